@@ -21,7 +21,7 @@ from common import Record, print_table, write_results
 
 from ftrain.comms import wire
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator, Phase
-from ftrain.comms.fleet.protocol.messages import OpState, PeerGone, Stall
+from ftrain.comms.fleet.protocol.messages import OpState, Stall
 from ftrain.comms.fleet.protocol.peer import (
     Build,
     FleetPeer,
@@ -86,11 +86,10 @@ class IdealFleet:
         self.peers[number].connected()
 
     def kill(self, number: int) -> None:
-        """A process ends, of which its launcher and both neighbours in the ring tell."""
+        """A process ends, of which both neighbours in the ring tell."""
         peer = self.peers.pop(number)
         incarnation = peer.status.incarnation
         self._by_coordinator(lambda: self.coordinator.disconnected(number, incarnation))
-        self.up.append(PeerGone(number, incarnation, "signal 9"))
         members = self.coordinator.hard.view.numbers
         at = members.index(number)
         for other in {members[at - 1], members[(at + 1) % len(members)]} - {number}:

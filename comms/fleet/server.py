@@ -25,7 +25,6 @@ from ftrain.comms.fleet.protocol.messages import (
     FleetHard,
     LinkMeasured,
     Order,
-    PeerGone,
     PeerStatus,
 )
 from ftrain.comms.fleet.protocol.plausible import fault_of_status
@@ -127,8 +126,6 @@ class FleetServer:
         peer = channel.peer
         old = self._channels.get(peer.node)
         if peer.role != "rank" or peer.node < 0:
-            if peer.role in ("front", "agent"):
-                await self._hear_of_ends(channel)
             return
         if old is not None and old.peer.incarnation > peer.incarnation:
             await self._send_away(channel)
@@ -218,15 +215,6 @@ class FleetServer:
         if self._arranging is None and (question := self._topology.question()):
             loop = asyncio.get_running_loop()
             self._arranging = loop.run_in_executor(None, better_order, question)
-
-    async def _hear_of_ends(self, channel: Channel) -> None:
-        """A launcher tells of processes that ended."""
-        while True:
-            message = await channel.receive()
-            if not isinstance(message, PeerGone):
-                raise RemoteProtocolError(f"{channel.peer} sent what it may not say")
-            self._machine.receive(message)
-            self._dirty.set()
 
     async def _pump(self) -> None:
         """Store, then send: one after the other, whatever comes in meanwhile."""

@@ -15,7 +15,6 @@ class Options:
     members_min: int = 1
     ticks: int = 300
     kill: float = 0.006
-    kill_told: float = 0.5  # of kills, whether a launcher tells of it
     stop: float = 0.004
     isolate: float = 0.003
     unreachable: float = 0.002

@@ -18,7 +18,7 @@ from fleet_engine import TAGS, SimOp, SimPeer, Value
 from fleet_options import Options
 
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator, Phase
-from ftrain.comms.fleet.protocol.messages import FleetHard, Member, PeerGone, Stall, View
+from ftrain.comms.fleet.protocol.messages import FleetHard, Member, Stall, View
 from ftrain.comms.fleet.protocol.peer import FleetPeer
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.protocol.place import Place
@@ -559,10 +559,5 @@ class World:
 
     def _kill(self, peer: SimPeer) -> None:
         self.faults["kill"] += 1
-        told = self.rng.random() < self.options.kill_told
         for number in self._of(self.member_of(peer.peer)):
-            one = self.peers[number]
-            self._end(one)
-            if told and self.coordinator is not None:
-                self.coordinator.receive(PeerGone(number, one.incarnation, "SIGKILL"))
-                self._pump_coordinator()
+            self._end(self.peers[number])

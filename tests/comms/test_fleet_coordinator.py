@@ -9,7 +9,6 @@ from ftrain.comms.fleet.protocol.messages import (
     Lost,
     Member,
     Order,
-    PeerGone,
     PeerStatus,
     Stage,
     View,
@@ -83,7 +82,7 @@ def test_a_halt_does_not_forget_that_the_run_has_ended() -> None:
         machine.receive(
             PeerStatus(peer, 1, 1, place, view=1, number=1, leaving=not peer, ended_s=ended_s)
         )
-    machine.receive(PeerGone(1, 1, "SIGKILL"))
+    machine.connected(1, 2)  # its next life
     hard = machine.ready().hard_state
     assert hard is not None
     assert (hard.view.numbers, hard.ended_s) == ((), 7.0)

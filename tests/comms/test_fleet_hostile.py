@@ -43,7 +43,6 @@ from ftrain.comms.fleet.protocol.messages import (
     Lost,
     OpState,
     Order,
-    PeerGone,
     PeerStatus,
     Stage,
 )
@@ -255,7 +254,6 @@ CLOSES: dict[str, Nasty] = {  # the connection only: it comes back
     "status of another": lambda s: replace(s, peer=0, sequence=2**40),
     "another life": lambda s: replace(s, incarnation=2**40),
     "a directive": lambda s: FleetDirective(0, 1, Order.LEAVE, 2**30),
-    "an end": lambda s: PeerGone(0, 1, "so it says"),
 }
 
 

@@ -4,9 +4,9 @@ While nothing changes it hears and says nothing.  Theory of operation:
 
 * A **view** is one membership, under a number that is never used twice: whatever number is said to
   anybody is in ``hard`` before.
-* **A failure.**  A peer tells that it lost a neighbour, or somebody that a process ended.  All are
-  told to HALT; when all that are not gone have said what they had under way, the next view is
-  granted without the gone, together with the decisions (:mod:`.verdicts`).
+* **A failure.**  A peer tells that it lost a neighbour.  All are told to HALT; when all that are
+  not gone have said what they had under way, the next view is granted without the gone, together
+  with the decisions (:mod:`.verdicts`).
 * **Silence.**  Peers whose operations stand still say so; then everybody is pinged, and who does
   not answer for ``silence_ticks`` is gone.  If all answer and it stands still all the same, all
   connections are made anew; of two peers that can't connect the later one in the ring goes.
@@ -32,7 +32,6 @@ from ftrain.comms.fleet.protocol.messages import (
     FleetHard,
     Member,
     Order,
-    PeerGone,
     PeerStatus,
     Stage,
     Stall,
@@ -69,8 +68,8 @@ class FleetCoordinator:
         members_min: with fewer no operation begins.
         members_expected: so many are waited for (``gather_ticks`` at most) before the first view.
 
-    Receives :class:`PeerStatus` and :class:`PeerGone`; sends :class:`FleetDirective` to peer
-    numbers; its effects are :class:`Announce`.
+    Receives :class:`PeerStatus`; sends :class:`FleetDirective` to peer numbers; its effects are
+    :class:`Announce`.
     """
 
     def __init__(
@@ -128,15 +127,13 @@ class FleetCoordinator:
         self._advance()
 
     def receive(self, message: object) -> None:
-        """A peer's status, or news of a process's end."""
+        """A peer's status."""
         if isinstance(message, PeerStatus):
             self._due.add(message.peer)  # if it says this again, it has not heard the answer
             if self._peers.accept(message):
                 self._check_number(message)
                 if message.ended_s > self._hard.ended_s:
                     self._hard = replace(self._hard, ended_s=message.ended_s)
-        elif isinstance(message, PeerGone):
-            self._peers.gone(message)
         self._unheeded = True
 
     def refuse(self, peer: int, incarnation: int, why: str) -> None:

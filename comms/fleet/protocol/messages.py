@@ -167,15 +167,6 @@ class LinkMeasured:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerGone:
-    """Somebody who would know (a launcher) saw a peer's process end."""
-
-    peer: int
-    incarnation: int
-    cause: str
-
-
-@dataclass(frozen=True, slots=True)
 class Member:
     """A replica group, in one of its lives."""
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from ftrain.comms.fleet.protocol.messages import Farewell, Member, PeerGone, PeerStatus
+from ftrain.comms.fleet.protocol.messages import Farewell, Member, PeerStatus
 
 _DELAYS = 16  # answers that are remembered
 _TIMES_SLOWER = 4  # than three of four answers a peer may be, beyond its silence
@@ -112,10 +112,6 @@ class Peers:
         record = self._records.get(peer)
         if record is not None and record.incarnation == incarnation:
             record.linked = False
-
-    def gone(self, news: PeerGone) -> None:
-        """Its process has ended."""
-        self.give_up(news.peer, news.incarnation, news.cause)
 
     def give_up(
         self, peer: int, incarnation: int, why: str, farewell: Farewell = Farewell.COME_AGAIN
