@@ -14,10 +14,11 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 from ftrain.checkpoint.lock import hold
@@ -45,6 +46,7 @@ from ftrain.launch.fleet_store import etcd_options
 from ftrain.launch.options import LaunchRequest
 from ftrain.launch.own_process import in_own_process
 from ftrain.launch.pulse import PERIOD_S, Pulse
+from ftrain.launch.report import groups_text
 from ftrain.launch.script import Script
 from ftrain.snapshot.memory import in_words
 
@@ -191,20 +193,19 @@ class FleetFront:
         command = ["-m", "ftrain.launch.fleet_coordinator", *place, "--listen-fd", str(fd)]
         coordinator = loop.create_task(self._keep("fleet", command, fd))
         first = max(0, fleet.group)
+        numbers = range(first, first + fleet.groups)
         others = ""
         if self._job.store.endpoints:
             others = "; others join with the same store and run id"
         elif secret_from_environment() is not None:
             others = f"; others join with --join {self._address}"
-        groups_text = f"{fleet.groups} replica group{'s' * (fleet.groups > 1)}"
-        self._console.line(f"ftrain: {groups_text} in {self._run_dir}{others}")
-        groups = asyncio.gather(*map(self._group, range(first, first + fleet.groups)))
+        counted = f"{fleet.groups} replica group{'s' * (fleet.groups > 1)}"
+        self._console.line(f"ftrain: {counted} in {self._run_dir}{others}")
+        groups = asyncio.gather(*map(self._group, numbers))
         try:
             await asyncio.wait((coordinator, groups), return_when=asyncio.FIRST_COMPLETED)
             if not groups.done():
                 return coordinator.result()
-            self._tell_failed(first, groups.result())
-            return max(groups.result(), key=lambda code: (code not in (0, EXIT_SAVED), code))
         finally:
             self._over = True
             self._end(END_SIGNAL)
@@ -212,11 +213,20 @@ class FleetFront:
             self._end(signal.SIGKILL)
             await asyncio.gather(coordinator, groups)
             self._console.close()
+        self._sum_up(dict(zip(numbers, groups.result(), strict=True)))
+        return max(groups.result(), key=lambda code: (code not in (0, EXIT_SAVED), code))
 
-    def _tell_failed(self, first: int, codes: Sequence[int]) -> None:
-        """Of several groups' words the last ones need not be those that matter."""
-        failed = [str(first + n) for n, code in enumerate(codes) if code not in (0, EXIT_SAVED)]
-        if failed and len(failed) < len(codes):
+    def _sum_up(self, codes: Mapping[int, int]) -> None:
+        """Of several groups' words the last ones need not be those that matter.  Where all failed
+        they do: the reason stays the last thing said."""
+        failed = [str(number) for number, code in codes.items() if code not in (0, EXIT_SAVED)]
+        if len(codes) in (1, len(failed)):
+            return
+        with suppress(OSError):  # the exit code is worth more than the table
+            if table := groups_text(map(self._directory, codes), self._job.began_s):
+                self._console.line(f"ftrain: all groups (more: ftrain report {self._run_dir})")
+                self._console.line(indent(table, "  "))
+        if failed:
             text = f"ftrain: replica group {', '.join(failed)} failed, the others did not"
             self._console.line(text, "error")
 
@@ -227,6 +237,9 @@ class FleetFront:
             format_address(fleet.host, int(address.rpartition(":")[2])) if fleet.host else address
         )
 
+    def _directory(self, number: int) -> Path:
+        return self._run_dir / f"group-{number}"
+
     def _group(self, number: int) -> Coroutine[Any, Any, int]:
         own = [o for o in self._request.overrides if not o.lstrip("+").startswith(_OWN)]
         leader = self._job.leader_file if self._job.store.endpoints else ""
@@ -234,7 +247,7 @@ class FleetFront:
         arguments = [
             *own,
             *kept,
-            f"launch.run_dir={self._run_dir / f'group-{number}'}",
+            f"launch.run_dir={self._directory(number)}",
             f"fleet.coordinator={leader or self._address}",
             f"fleet.group={number}",
             f"fleet.run_id={self._job.run_id}",

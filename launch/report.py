@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from ftrain.comms.events import read_events
 from ftrain.launch.console import summary_text
-from ftrain.launch.run_directory import read_run_record
+from ftrain.launch.run_directory import group_directories, read_run_record
+from ftrain.launch.words import end_text, table_text
 
 _PHASES = ("stopped", "forked", "script", "formed", "restored", "stepped")
+_GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
 _TOLD = ("warning", "error", "failed_start")
 
 
@@ -59,11 +61,14 @@ def tell(events: Iterable[Mapping[str, Any]]) -> tuple[list[LaunchStory], int]:
 
 
 def show_report(run_dir: str) -> int:
-    """Print the story of a run; returns the exit code.
+    """Print the story of a run, or of a fleet; returns the exit code.
 
     Raises :class:`RunDirectoryError` when the directory holds no run.
     """
     path = Path(run_dir)
+    if groups := group_directories(path):
+        _show_fleet(path, groups)
+        return 0
     record = read_run_record(path)
     stories, dropped = tell(read_events(path / "events.jsonl"))
     faults = sum(event["kind"] == "fault_begin" for event in read_events(path / "faults.jsonl"))
@@ -77,13 +82,56 @@ def show_report(run_dir: str) -> int:
     return 0
 
 
+def groups_text(groups: Iterable[Path], since_s: float = 0.0) -> str:
+    """A table with a row for each replica group's run directory, of its launches since a unix time;
+    empty where there were none."""
+    rows = []
+    for group in groups:
+        stories, _ = tell(read_events(group / "events.jsonl"))
+        if stories := [story for story in stories if story.began_s >= since_s]:
+            rows.append(_group_row(group.name.removeprefix("group-"), stories))
+    return table_text([_GROUP_COLUMNS, *rows]) if rows else ""
+
+
+def _group_row(name: str, stories: Sequence[LaunchStory]) -> tuple[str, ...]:
+    last = stories[-1]
+    incidents = [incident for story in stories for incident in story.incidents]
+    return (
+        name,
+        "none recorded" if last.exit_code is None else end_text(last.exit_code),
+        str(last.rows.get("steps", "-")).partition(" ")[0],
+        str(len(incidents)),
+        f"{sum(incident['restart_s'] for incident in incidents):.2f} s",
+        str(len(stories)),
+    )
+
+
+def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
+    """What its coordinators said and what happened in its groups, in the order of time."""
+    lines = [
+        (event["wall_s"], event["text"])
+        for log in path.glob("fleet*/events.jsonl")
+        for event in read_events(log)
+        if "text" in event
+    ]
+    lines += [  # an incident is recorded when it is over, and belongs where it began
+        (event["wall_s"] - event.get("restart_s", 0.0), f"{group.name}: {event['text']}")
+        for group in groups
+        for event in read_events(group / "events.jsonl")
+        if event["kind"] in ("incident", *_TOLD)
+    ]
+    print(f"{_count(len(groups), 'replica group')} of {read_run_record(groups[0]).script}\n")
+    for wall_s, text in sorted(lines):
+        print(f"{_date(wall_s)}  {text}")
+    print(f"\n{groups_text(groups)}\n\nmore of one group: ftrain report {groups[0]}")
+
+
 def _show_launch(number: int, story: LaunchStory) -> None:
-    began = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(story.began_s))
     code = story.exit_code
     end = "no end recorded" if code is None else f"exit code {code}"
     restarts = max(0, story.coordinators - 1)
     extra = f", {_count(restarts, 'coordinator restart')}" if restarts else ""
-    print(f"launch {number}, {began}: {end}{extra}")
+    print(f"launch {number}, {_date(story.began_s)}: {end}{extra}")
     for text in story.told:
         print(f"  {text}")
     if story.published:
@@ -110,6 +158,10 @@ def _show_phases(incidents: list[Mapping[str, Any]]) -> None:
         recomputed = str(incident["steps_recomputed"])
         table.add_row(str(incident["step"]), incident["restore"]["level"], *cells, recomputed)
     Console(width=None if sys.stdout.isatty() else 120).print(table)
+
+
+def _date(wall_s: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall_s))
 
 
 def _count(number: int, noun: str, ending: str = "s") -> str:

@@ -23,11 +23,10 @@ from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.launch.place import versions_folder
 from ftrain.launch.run_directory import RunRecord, group_directories, read_run_record
 from ftrain.launch.saved import SavedStatus, read_saved, saved_text
-from ftrain.launch.words import print_table
+from ftrain.launch.words import end_text, print_table
 from ftrain.recovery.node_file import NodeFile, NodeRank, read_node_files
 
 _COLUMNS = ("node", "rank", "pid", "doing", "for", "step", "loss", "step time", "snapshot")
-_ENDS = {0: "done", 1: "failed", 75: "stopped and saved", 130: "forced to stop"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +222,7 @@ def _past_text(past: PastStatus) -> str:
     code = past.exit_code
     said = "killed before it could say how it ended"
     if code is not None:
-        said = f"{_ENDS.get(code, 'ended')} (exit code {code})"
+        said = f"{end_text(code)} (exit code {code})"
     said = f"{said}; {past.step} steps completed"
     if past.durable_step < 0:
         again = "" if code == 0 else "; the same command starts from the beginning"

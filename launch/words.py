@@ -11,6 +11,7 @@ from ftrain.comms.errors import UsageError
 
 _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kMGTP]?)(i?)B?")
+_ENDS = {0: "done", 1: "failed", 75: "stopped and saved", 130: "forced to stop"}
 _AGES = ((86400.0, "d"), (3600.0, "h"), (60.0, "min"))
 
 
@@ -42,12 +43,20 @@ def parse_size(option: str, text: str) -> int:
     return nbytes
 
 
-def print_table(rows: Sequence[Sequence[str]]) -> None:
+def table_text(rows: Sequence[Sequence[str]]) -> str:
     """Plain columns: a table that is fitted to 80 characters would be cut or wrapped."""
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    for row in rows:
-        cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-        print("  ".join(cells).rstrip())
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+
+
+def print_table(rows: Sequence[Sequence[str]]) -> None:
+    """To standard output."""
+    print(table_text(rows))
+
+
+def end_text(exit_code: int) -> str:
+    """What a launch's exit code means."""
+    return _ENDS.get(exit_code, "ended")
 
 
 @contextmanager

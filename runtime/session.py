@@ -399,11 +399,10 @@ class Session:
             if isinstance(error, TimeoutError):  # as good as forever: trying again would not help
                 raise SessionError(f"{place.coordinator}: {error}") from None
             raise
-        if healed:
-            self._note(
-                f"joined the fleet at step {self._step} (came with step {came_at}; "
-                f"{member.bytes_healed / 1e6:.1f} MB from the others)"
-            )
+        if healed and self._step:  # at the beginning all but one do, which is no news
+            own = f"; its own was of step {came_at}" if came_at else ""
+            size = f"{member.bytes_healed / 1e6:.1f} MB"
+            self._note(f"took the fleet's state of step {self._step} ({size}{own})")
         self._page[Word.STEP] = self._page[Word.BEGAN_STEP] = self._step
         return member
 

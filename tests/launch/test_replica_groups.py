@@ -19,6 +19,8 @@ from launching import rows
 from s3_server import free_port
 from small_disk import small_disk
 
+from ftrain.launch.cli import main
+
 SOAK = pytest.mark.soak
 SCRIPT = Path(__file__).with_name("replicas_job.py")
 
@@ -102,7 +104,9 @@ class Fleet:
         pytest.param(["2:12:grad0", "0:32:optimizer", "2:52:boundary"], marks=SOAK),
     ],
 )
-def test_one_dies_in_each_phase_and_nothing_is_lost(tmp_path: Path, deaths: list[str]) -> None:
+def test_one_dies_in_each_phase_and_nothing_is_lost(
+    tmp_path: Path, deaths: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     arguments = [word for death in deaths for word in ("--die", death)]
     fleet = Fleet(tmp_path, 3, "--steps", "70", "--pause", "0.02", *arguments)
     shown = fleet.finish()
@@ -113,6 +117,14 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(tmp_path: Path, deaths: list
         rest = [number for number in range(3) if number != int(group)]
         rows = [row for number in rest for row in fleet.rows(number)]
         assert any(int(group) not in row["members"] for row in rows if row["step"] >= int(step))
+        assert shown.index(f"group {group} is lost (") < shown.index(f"group {group} is back")
+    incidents = Counter(death.split(":")[0] for death in deaths)
+    table = [line.split()[:4] for line in shown.splitlines()[-3:]]
+    assert table == [[group, "done", "70", str(incidents[group])] for group in "012"], shown
+    assert main(["report", str(tmp_path / "run")]) == 0
+    report = capsys.readouterr().out
+    for group in incidents:
+        assert report.index(f"group-{group}: step ") < report.index(f"group {group} is back")
     assert sorted(fleet.rows(1)[-1]["members"]) == [0, 1, 2]
     assert "Traceback" not in shown
     taken = fleet.averaged(range(3), 70)
@@ -394,8 +406,8 @@ def test_who_does_not_fit_is_refused_and_disturbs_nobody(
     fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 5)
     fleet.process.send_signal(signal.SIGTERM)
     shown = fleet.finish()
-    assert "the fleet is 0; joined: 0" in shown
-    assert "left: 0" not in shown
+    assert "the fleet begins with replica group 0" in shown
+    assert "is lost" not in shown
     assert {(row["pid"], *row["members"]) for row in fleet.rows(0)} == {
         (fleet.rows(0)[0]["pid"], 0)
     }

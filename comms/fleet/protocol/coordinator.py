@@ -354,18 +354,19 @@ class FleetCoordinator:
     def _grant(self, view: View, before: View) -> None:
         old = self._hard.view
         seen = {m.member: m for m in (*self._hard.seen, *view.members)}
-        gone = sorted(member.member for member in {*old.members} - {*view.members})
-        dropped = {m.member for m in old.members if view.halted and not self._leaves(m)}
+        why = self._halted_for if view.halted else ""
+        dropped = {
+            member.member: self._peers.why_gone(member) or why
+            for member in {*old.members} - {*view.members}
+            if view.halted and not self._leaves(member)
+        }
         lost = {*old.lost, *dropped} - {*view.numbers} if old.members else set()
         view = replace(view, lost=tuple(sorted(lost)))
-        come = sorted(member.member for member in {*view.members} - {*old.members})
         ended_s = self._hard.ended_s
         self._hard = FleetHard(view.number, view, before, tuple(seen.values()), ended_s=ended_s)
         self._next = View()
         self._enter(Phase.INSTALLING)
-        text = news_of(view, come, gone, self._members_min)
-        data = {"view": view.number, "members": view.numbers, "come": come, "gone": gone}
-        self._say("fleet", text, **data, why=self._halted_for if view.halted else "")
+        self._effects.append(Announce(news_of(old, view, dropped, why, self._members_min)))
 
     def _ordered(self, members: Sequence[Member]) -> tuple[Member, ...]:
         last = len(self._places)  # those that have no place there keep their order
@@ -426,8 +427,13 @@ class FleetCoordinator:
 
     def _failure(self, view: View) -> str:
         """Why a view can't go on as it is; empty: it can."""
-        gone = (self._peers.why_gone(member) for member in view.members)
-        return next(filter(None, gone), "") or self._complaints(view)
+        return self._absence(view.members) or self._complaints(view)
+
+    def _absence(self, members: Sequence[Member]) -> str:
+        for member in members:
+            if why := self._peers.why_gone(member):
+                return f"replica group {member.member} is gone: {why}"
+        return ""
 
     def _complaints(self, view: View) -> str:
         for status in self._peers.of(view.members):
@@ -444,7 +450,7 @@ class FleetCoordinator:
             self._peers.rest()
             return ""
         self._peers.ask(patiently=Stall.STUCK not in stalls)
-        if why := next(filter(None, map(self._peers.why_gone, members)), ""):
+        if why := self._absence(members):
             return why
         if Stall.NO in stalls:  # some still move, and others wait for them
             self._stuck_ticks = 0

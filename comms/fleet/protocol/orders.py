@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping
 
 from ftrain.comms.fleet.protocol.messages import Farewell, Terms, View
+from ftrain.comms.protocol.messages import Notice
 
 
 def refusal(
@@ -26,17 +27,51 @@ def _difference(member: int, terms: Terms, wanted: Terms) -> str:
     )
 
 
-def news_of(view: View, come: Sequence[int], gone: Sequence[int], members_min: int) -> str:
-    """What has changed, in words."""
-    if not view.members:
-        return "every replica group has left the fleet"
-    text = f"the fleet is {_listed(sorted(view.numbers))}"
-    text += f"; joined: {_listed(come)}" if come else ""
-    text += f"; left: {_listed(gone)}" if gone else ""
-    if len(view.members) < members_min:
-        return f"{text}; it waits, because it takes {members_min}"
-    return f"{text}, and its connections are made anew" if view.halted and not gone else text
+def news_of(old: View, new: View, lost: Mapping[int, str], why: str, members_min: int) -> Notice:
+    """What has changed from one view to the next, as one line and one record.
+
+    Args:
+        lost: who did not leave in order, and how that was noticed.
+        why: the rings were halted; empty: they were not.
+    """
+    come = {member.member for member in {*new.members} - {*old.members}}
+    gone = {member.member for member in {*old.members} - {*new.members}}
+    changes = [
+        _told([member for member in lost if lost[member] == how], "is lost", "are lost")
+        + f" ({how})"
+        for how in sorted({*lost.values()})
+    ]
+    changes += [
+        _told(gone - {*lost}, "has left", "have left"),
+        _told(come & {*old.lost}, "is back", "are back"),
+        _told(come - {*old.lost}, "has joined", "have joined"),
+    ]
+    otherwise = f"all connections are made anew ({why})" if why else "the ring has another order"
+    stands = _listed(new.numbers) or "empty"
+    text = f"{'; '.join(filter(None, changes)) or otherwise}: the fleet is {stands}"
+    if new.members and not old.members:
+        text = f"the fleet begins with {_groups(new.numbers)}"
+    if 0 < len(new.members) < members_min:
+        text += f"; it waits, because it takes {members_min} (fleet.groups_min)"
+    who = {"come": sorted(come), "gone": sorted(gone), "lost": sorted(lost)}
+    return Notice("fleet", text, {"view": new.number, "members": new.numbers, **who, "why": why})
 
 
-def _listed(numbers: Sequence[int]) -> str:
-    return ", ".join(map(str, numbers))
+def _told(members: Collection[int], of_one: str, of_several: str) -> str:
+    return f"{_groups(members)} {of_several if len(members) > 1 else of_one}" if members else ""
+
+
+def _groups(members: Collection[int]) -> str:
+    return f"replica group{'s' * (len(members) > 1)} {_listed(members)}"
+
+
+def _listed(numbers: Collection[int]) -> str:
+    """Longer runs as ranges: a fleet of a thousand still fits on a line."""
+    runs: list[list[int]] = []
+    for number in sorted(numbers):
+        if not runs or runs[-1][-1] != number - 1:
+            runs.append([])
+        runs[-1].append(number)
+    return ", ".join(
+        f"{run[0]}-{run[-1]}" if len(run) > 3 else ", ".join(map(str, run)) for run in runs
+    )

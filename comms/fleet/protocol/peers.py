@@ -125,7 +125,7 @@ class Peers:
         """Why a member can't go on, in words; empty: it can."""
         for peer in range(member.member * self._width, (member.member + 1) * self._width):
             if why := self._why(peer, member.incarnation):
-                return f"replica group {member.member} is gone: {why}"
+                return why
         return ""
 
     def _why(self, peer: int, incarnation: int) -> str:
