@@ -29,7 +29,6 @@ class Part:
     _own_start: int = field(init=False)
     _result: memoryview = field(init=False)
     _result_start: int = field(init=False)
-    _backup: memoryview | None = field(init=False)  # of inputs whose place the result takes
 
     def __post_init__(self) -> None:
         work = self.work
@@ -38,7 +37,6 @@ class Part:
         self._own_start = segment if work.kind is Kind.ALL_GATHER else 0
         self._result = work.source if gives_only else work.target
         self._result_start = segment if work.kind is Kind.REDUCE_SCATTER else 0
-        self._backup = work.backup if work.kind is Kind.ALL_REDUCE else None
 
     def place(self, chunk: ChunkId) -> tuple[int, int]:
         """First byte of a chunk, and the one behind its last."""
@@ -63,15 +61,15 @@ class Part:
     def save(self, start: int, stop: int) -> None:
         """Before the result takes the place of inputs: keep them, if they may have to be put back
         and this was not done before."""
-        if self._backup is not None and stop > start and (start, stop) not in self.saved:
-            copy(self.work.target[start:stop], self._backup[start:stop])
+        if self.work.backup is not None and stop > start and (start, stop) not in self.saved:
+            copy(self.work.target[start:stop], self.work.backup[start:stop])
             self.saved.add((start, stop))
 
     def restore(self) -> None:
         """Put the inputs back that the result took the place of."""
-        if self._backup is not None:
+        if self.work.backup is not None:
             for start, stop in self.saved:
-                self.work.target[start:stop] = self._backup[start:stop]
+                self.work.target[start:stop] = self.work.backup[start:stop]
         self.saved.clear()
 
 

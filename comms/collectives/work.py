@@ -16,9 +16,9 @@ class Work:
     """What a rank brings into a collective.
 
     ``source`` and ``target`` are bytes: of all elements, or of the rank's own segment where a
-    collective takes or leaves only that.  They may be the same memory; what an all-reduce
-    overwrites then is first copied to ``backup``, if that is given (as long as the target), so that
-    it can be put back.  The root of a broadcast gives a source only, the others a target.
+    collective takes or leaves only that.  They may be the same memory.  What an all-reduce or a
+    broadcast overwrites is first copied to ``backup``, if that is given (as long as the target), so
+    that it can be put back.  The root of a broadcast gives a source only, the others a target.
     """
 
     kind: Kind

@@ -37,7 +37,7 @@ def all_reduce(
 
     Args:
         tensor: contiguous, on the CPU, of any shape; of the same size and dtype on all members.
-        out: the same, for the result; ``tensor`` stays as it is.
+        out: the same, for the result; ``tensor`` stays as it is, unless this is its memory.
         retry: see :meth:`Fleet.begin`.
 
     Raises UsageError for tensors that can't be reduced.
@@ -55,12 +55,15 @@ def all_reduce(
         quantise=quantise,
         priority=priority,
     )
-    saves = out is None and restore
+    in_place = target.data_ptr() == tensor.data_ptr()
+    if not in_place:
+        _require_apart(tensor, target)
+    saves = in_place and restore
 
     def make(rank: int, ranks: int) -> Work:
         return replace(work, backup=fleet.backups.take(work.target.nbytes)) if saves else work
 
-    return fleet.begin(make, tag=tag, retry=retry and (saves or out is not None))
+    return fleet.begin(make, tag=tag, retry=retry and (restore or not in_place))
 
 
 def reduce_scatter(
@@ -75,7 +78,10 @@ def reduce_scatter(
 
     Segments are cut as :class:`~ftrain.comms.protocol.ring.Layout` says.  An operation that a
     change undoes is not tried again, because the segments' sizes depend on how many there are.
+
+    Raises UsageError where ``out`` has another dtype, or memory of ``tensor``.
     """
+    _require_apart(tensor, out)
     work = Work(
         Kind.REDUCE_SCATTER,
         tensor.numel(),
@@ -90,13 +96,23 @@ def reduce_scatter(
 def all_gather(
     fleet: Fleet, tensor: torch.Tensor, out: torch.Tensor, *, tag: int = 0
 ) -> FleetHandle:
-    """Put all members' segments, flat, into ``out``; not tried again, as :func:`reduce_scatter`."""
+    """Put all members' segments, flat and in the order of ``fleet.members``, into ``out``.
+
+    Not tried again, and raises, as :func:`reduce_scatter`.
+    """
+    _require_apart(tensor, out)
     work = Work(Kind.ALL_GATHER, out.numel(), out.element_size(), memory(tensor), memory(out))
     return fleet.begin(_always(work), tag=tag, retry=False)
 
 
-def broadcast(fleet: Fleet, tensor: torch.Tensor, root: int, *, tag: int = 0) -> FleetHandle:
-    """Send ``tensor`` from member ``root`` to all; not tried again when that one is lost."""
+def broadcast(
+    fleet: Fleet, tensor: torch.Tensor, root: int, *, tag: int = 0, restore: bool = True
+) -> FleetHandle:
+    """Send ``tensor`` from member ``root`` to all.
+
+    An operation that a change undoes is not tried again, and ``tensor`` is what it was before:
+    ``restore`` is as of :func:`all_reduce`.
+    """
     data = memory(tensor)
 
     def make(rank: int, ranks: int) -> Work:
@@ -106,7 +122,8 @@ def broadcast(fleet: Fleet, tensor: torch.Tensor, root: int, *, tag: int = 0) ->
         place = members.index(root)
         source, target = (data, _NOTHING) if rank == place else (_NOTHING, data)
         count, size = tensor.numel(), tensor.element_size()
-        return Work(Kind.BROADCAST, count, size, source, target, root=place)
+        backup = fleet.backups.take(target.nbytes) if restore and target.nbytes else None
+        return Work(Kind.BROADCAST, count, size, source, target, root=place, backup=backup)
 
     return fleet.begin(make, tag=tag, retry=False)
 
@@ -118,6 +135,15 @@ def memory(tensor: torch.Tensor) -> memoryview:
     if not tensor.numel():
         return memoryview(bytearray())
     return tensor.detach().view(-1).view(torch.uint8).numpy().data.cast("B")
+
+
+def _require_apart(tensor: torch.Tensor, out: torch.Tensor) -> None:
+    """What a result overwrites of the input would be sent on, or added up again in a second try."""
+    if out.dtype != tensor.dtype:
+        raise UsageError(f"out has to be {tensor.dtype}, not {out.dtype}")
+    last_start = max(one.data_ptr() for one in (tensor, out))
+    if last_start < min(one.data_ptr() + one.nbytes for one in (tensor, out)):
+        raise UsageError("out overlaps the input: give it memory of its own")
 
 
 def _always(work: Work) -> Make:

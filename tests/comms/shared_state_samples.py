@@ -12,8 +12,10 @@ from typing import Any
 import torch
 from fleet_samples import SECRET, Coordinator, Peer, until
 
+from ftrain.comms.collectives.meeting import RingSettings
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.fleet import Fleet
+from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.fleet.shared_state import Role, Synchronised, synchronise
 
 State = dict[str, torch.Tensor]
@@ -70,10 +72,14 @@ def processes(numbers: Sequence[int]) -> Iterator[tuple[Coordinator, list[StateP
 
 
 @contextmanager
-def fleets(count: int) -> Iterator[list[Fleet]]:
+def fleets(count: int, ring: RingSettings | None = None) -> Iterator[list[Fleet]]:
     """Peers in this process."""
     coordinator = Coordinator(members_expected=count)
-    made = [Fleet(coordinator.address, "run", SECRET, peer, 1) for peer in range(count)]
+    settings = FleetSettings(ring=ring or RingSettings())
+    made = [
+        Fleet(coordinator.address, "run", SECRET, peer, 1, settings=settings)
+        for peer in range(count)
+    ]
     try:
         for fleet in made:
             fleet.wait_for_view(10)
