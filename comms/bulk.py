@@ -26,12 +26,18 @@ def limit_window(sock: socket.socket, option: int, nbytes: int = WINDOW_BYTES) -
     much to be fast, and is left alone.  So is its congestion control: BBR, where that is the
     system's, sends by timers, which cost a short line core time and gain it nothing.
     """
+    least_s = round_trip_s(sock)
+    if least_s is not None and least_s <= _SHORT_S:
+        sock.setsockopt(socket.SOL_SOCKET, option, nbytes)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _PLAIN)
+
+
+def round_trip_s(sock: socket.socket) -> float | None:
+    """The shortest that the kernel has seen on a TCP connection; None where it does not tell."""
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT_AT + 4)
-    if len(info) == _MIN_RTT_AT + 4:
-        (round_trip_us,) = struct.unpack_from("=I", info, _MIN_RTT_AT)
-        if round_trip_us <= _SHORT_S * 1e6:
-            sock.setsockopt(socket.SOL_SOCKET, option, nbytes)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _PLAIN)
+    if len(info) < _MIN_RTT_AT + 4:
+        return None
+    return float(struct.unpack_from("=I", info, _MIN_RTT_AT)[0]) / 1e6
 
 
 def send_frames(sock: socket.socket, sender: FrameSender, views: Sequence[memoryview]) -> None:

@@ -21,7 +21,7 @@ from itertools import cycle
 from pathlib import Path
 
 from ftrain.comms.addresses import format_address, listen_tcp, parse_address, set_congestion, tune
-from ftrain.comms.bulk import limit_window
+from ftrain.comms.bulk import limit_window, round_trip_s
 from ftrain.comms.channel_blocking import shake_hands
 from ftrain.comms.collectives.lanes import InLane, OutLane, garbled
 from ftrain.comms.collectives.probe import send_probe, take_probe
@@ -201,8 +201,9 @@ class Meeting:
             undo.pop_all()
             return ring
 
-    def measure(self, target: Place, nbytes: int, seconds: float) -> tuple[int, float]:
-        """Bytes that arrived there, and in how many seconds; see :func:`send_probe`.
+    def measure(self, target: Place, nbytes: int, seconds: float) -> tuple[int, float, float]:
+        """Bytes that arrived there, in how many seconds (:func:`send_probe`), and the latency in
+        seconds, as half the shortest round trip.
 
         Raises PeerLostError when it can't be reached.
         """
@@ -212,7 +213,7 @@ class Meeting:
         )
         with sock, _reaching(target):
             sock.sendall(HeadSender(agreement.send_key).seal(Head(Word.PROBE, value=nbytes)))
-            return send_probe(sock, nbytes, seconds)
+            return *send_probe(sock, nbytes, seconds), (round_trip_s(sock) or 0.0) / 2
 
     def close(self) -> None:
         """Be found no more; rings go on."""

@@ -338,7 +338,7 @@ class Fleet:
             self._spawn(self._measure, effect)
 
     def _measure(self, wanted: MeasureLink) -> None:
-        found = 0, 0.0
+        found = 0, 0.0, 0.0
         with suppress(FtrainError):
             found = self._meeting.measure(wanted.target, wanted.nbytes, wanted.seconds)
         self._link.say(LinkMeasured(wanted.number, *found))

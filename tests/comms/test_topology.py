@@ -28,14 +28,19 @@ def view(number: int, hosts: list[int], width: int = 1, life: int = 1) -> View:
     return View(number, tuple(Member(n, life) for n in range(len(hosts))), tuple(places))
 
 
-def settle(topology: Topology, now: View, rate: Rate, ticks: int = 3000) -> Better | None:
+def settle(
+    topology: Topology, now: View, rate: Rate, ticks: int = 3000, latency_s: Rate = lambda a, b: 0.0
+) -> Better | None:
     """Measure for a while; ``rate``: bytes/s from host to host, 0 if it is cut."""
     for _ in range(ticks):
         topology.stands(now)
         for peer, wanted in topology.tick():
             source = next(place for place in now.places if place.node == peer)
-            found = rate(int(source.host[1:]), int(wanted.target.host[1:]))
-            answer = LinkMeasured(wanted.number, 1000, 1000 / found) if found else None
+            link = int(source.host[1:]), int(wanted.target.host[1:])
+            found = rate(*link)
+            answer = (
+                LinkMeasured(wanted.number, 1000, 1000 / found, latency_s(*link)) if found else None
+            )
             topology.measured(peer, answer or LinkMeasured(wanted.number, 0, 0.0))
         if (question := topology.question()) and (better := better_order(question)):
             return better
@@ -55,6 +60,13 @@ def test_the_ring_goes_round_a_slow_link(width: int) -> None:
     better = settle(Topology(width), view(1, [0, 1, 2, 3], width), slow((1, 2)))
     assert better is not None
     assert sorted(better.order) == [0, 1, 2, 3]
+    assert frozenset((1, 2)) not in neighbours(better.order)
+
+
+def test_of_equally_wide_links_a_long_one_is_avoided() -> None:
+    ring = view(1, [0, 1, 2, 3])
+    better = settle(Topology(), ring, slow(), latency_s=lambda *link: 0.05 * ({*link} == {1, 2}))
+    assert better is not None
     assert frozenset((1, 2)) not in neighbours(better.order)
 
 
@@ -119,9 +131,10 @@ def test_a_real_fleet_goes_round_a_slow_link() -> None:
 def test_a_link_on_which_all_arrives_between_two_looks_is_not_broken() -> None:
     one, other = (Meeting(Identity("run", "rank", node, 1), bytes(32)) for node in range(2))
     try:
-        nbytes, seconds = one.measure(other.place, 64 * 1024, 2.0)
+        nbytes, seconds, latency_s = one.measure(other.place, 64 * 1024, 2.0)
         assert nbytes >= 32 * 1024  # the second half
         assert 0 < seconds < 2
+        assert 0 < latency_s < 2
     finally:
         one.close()
         other.close()

@@ -164,6 +164,7 @@ class LinkMeasured:
     number: int
     nbytes: int
     seconds: float
+    latency_s: float = 0.0  # one way
 
 
 @dataclass(frozen=True, slots=True)

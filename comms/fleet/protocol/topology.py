@@ -22,6 +22,7 @@ from ftrain.comms.traffic.protocol.ring_links import measured_rows
 from ftrain.comms.traffic.protocol.ring_order import best_ring, decide
 
 HOSTS_MIN = 3  # with fewer there is one order only
+_CHUNK_BYTES = 1 << 20  # as rings have them by default
 PROBING = ProbingConfig(
     bytes_max=1 << 20,
     probe_ticks=10,
@@ -135,7 +136,9 @@ class Topology:
         if source is None or source.number * self._width != peer:
             return
         if message.nbytes:
-            self._probing.measured(message.number, message.nbytes, message.seconds)
+            # A chunk goes on only when all of it has come: each pays the link's latency once.
+            waits_s = max(0.0, message.latency_s) * message.nbytes / _CHUNK_BYTES
+            self._probing.measured(message.number, message.nbytes, message.seconds + waits_s)
         else:
             self._probing.failed(message.number)
         self._news = True

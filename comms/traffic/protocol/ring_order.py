@@ -9,7 +9,7 @@ Measured rates differ from one time to the next.  Rings whose slowest links diff
 ``slack`` count as equal, and of those the one with the largest sum of logarithms of its rates is
 taken.  That is what keeps the members of one host together: each way into another host is a slow
 link, however fast it is among such, and the logarithm counts how many there are whatever the span
-between the fastest and the slowest; a sum of latencies would need another measurement for the same.
+between the fastest and the slowest.
 What is still equal is decided by the numbers of the members, so that every process that has the
 same rates finds the same ring.
 """
