@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from functools import partial
+from typing import Any
 
 from common import Record, print_table, write_results
 
@@ -33,7 +34,9 @@ from ftrain.comms.fleet.protocol.peer import (
 )
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.protocol.place import Place
-from ftrain.comms.protocol.ring import OpId
+from ftrain.comms.protocol.ring import Kind, Layout, OpId, RingOperation
+from ftrain.comms.protocol.ring import Phase as ChunkPhase
+from ftrain.comms.protocol.ring_barrier import RingBarrier
 
 HOST = "1f0c8a7e-6a0b-4a70-9a57-6f2f6f8f2f0b-4026531840"  # as long as in reality
 COUNTS = ((0, 12345),)
@@ -209,6 +212,43 @@ def change(groups: int, what: str) -> Cost:
     return fleet.measure()
 
 
+class RingRank:
+    """One rank's part in the average of one bucket that is a chunk for each rank."""
+
+    def __init__(self, rank: int, ranks: int) -> None:
+        self.plan = RingOperation(Kind.ALL_REDUCE, rank, Layout(ranks, ranks, 1))
+        self.barriers = {"begun": RingBarrier(ranks), "done": RingBarrier(ranks)}
+        self.barriers["begun"].reach()
+
+    def answer(self, came: Iterable[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+        """What goes to the right, given what came from the left."""
+        said: list[tuple[Any, Any]] = []
+        for what, which in came:
+            if what in self.barriers:
+                self.barriers[what].heard(which)
+                continue
+            do = self.plan.do_with(what, which)
+            self.plan.arrived(what, which)
+            said += [(ChunkPhase.GATHER if do.keeps else what, which)] if do.sends else []
+        if self.barriers["begun"].passed and self.plan.left_to_start:
+            said.append(self.plan.start())
+        if self.plan.done:
+            self.barriers["done"].reach()
+        return said + [(word, n) for word, one in self.barriers.items() if (n := one.to_say())]
+
+
+def step(groups: int) -> Record:
+    """What a step costs the ring when all begin it at once: one-way delays, and messages of all."""
+    ranks = [RingRank(rank, groups) for rank in range(groups)]
+    said = [rank.answer(()) for rank in ranks]
+    rounds = messages = 0
+    while any(said):
+        rounds, messages = rounds + 1, messages + sum(map(len, said))
+        said = [rank.answer(said[number - 1]) for number, rank in enumerate(ranks)]
+    assert all(rank.barriers["done"].passed for rank in ranks)
+    return {"groups": groups, "rounds": rounds, "messages": messages}
+
+
 HEAD = ("groups", "change", "up", "down", "rounds", "largest, bytes", "all, bytes", "CPU, ms")
 
 
@@ -228,7 +268,9 @@ def main() -> None:
             rows.append((groups, what, cost.up, cost.down, cost.rounds, largest, cost.nbytes, took))
             records.append({"groups": groups, "change": what, **asdict(cost)})
     print_table("the coordinator's messages for a change of the membership", HEAD, rows)
-    write_results("fleet_scale", {"changes": records})
+    steps = [step(groups) for groups in arguments.groups]
+    print_table("the ring's for a step", tuple(steps[0]), [tuple(one.values()) for one in steps])
+    write_results("fleet_scale", {"changes": records, "steps": steps})
 
 
 if __name__ == "__main__":

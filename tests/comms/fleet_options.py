@@ -26,6 +26,8 @@ class Options:
     leave: float = 0.004
     rounds: bool = False  # members do one operation after the other, of each tag one in a round
     reorder: float = 0.01
+    slow_disk: float = 0.004
+    clock_jump: float = 0.004
 
     @classmethod
     def drawn(cls, rng: random.Random) -> Options:
@@ -36,6 +38,6 @@ class Options:
         )
         for name in ("kill", "stop", "isolate", "unreachable", "cut", "kill_coordinator"):
             setattr(options, name, getattr(options, name) * rng.choice((0, 1, 1, 4)))
-        for name in ("uplink_cut", "replay", "join", "leave", "reorder"):
+        for name in ("uplink_cut", "replay", "join", "leave", "reorder", "slow_disk", "clock_jump"):
             setattr(options, name, getattr(options, name) * rng.choice((0, 1, 1, 3)))
         return options

@@ -1,27 +1,23 @@
-"""A simulated fleet: the real machines over a fake network and clock, with faults as data.
-
-Faults: a peer is killed, stopped for a while, cut off from the others and the coordinator; one
-connection breaks or two peers can't reach each other; the coordinator is killed before or after it
-stored something; connections to it break; old messages come again.  Members join (again) and leave,
-and are to stand in another order.
-"""
+"""A simulated fleet: the real machines over a fake network and clock, with faults as data."""
 
 from __future__ import annotations
 
 import random
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from fleet_engine import TAGS, SimOp, SimPeer, Value
+from fleet_faults import Fault, commit, draw_faults
 from fleet_options import Options
 
-from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator, Phase
+from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.messages import FleetHard, Member, Stall, View
 from ftrain.comms.fleet.protocol.peer import FleetPeer
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.protocol.place import Place
+from ftrain.comms.protocol.ready import Ready
 from ftrain.comms.protocol.ring import OpId
 
 LIMITS = Limits(
@@ -65,9 +61,11 @@ class World:
         make_peer: Callable[..., FleetPeer] = FleetPeer,
         make_engine: Callable[..., SimPeer] = SimPeer,
         store_first: bool = True,
+        schedule: Sequence[Fault] | None = None,
     ) -> None:
         self.rng = random.Random(seed)
         self.options = options or Options.drawn(self.rng)
+        self.schedule = draw_faults(seed, self.options) if schedule is None else schedule
         self._make_coordinator, self._make_peer = make_coordinator, make_peer
         self._make_engine, self._store_first = make_engine, store_first
         self.now = 0
@@ -88,7 +86,8 @@ class World:
         self.heirs: set[Member] = set()  # have a part in what the fleet did until the newest view
         self.replays: list[tuple[int, int, str, object]] = []  # when, peer, which way, message
         self.faults: Counter[str] = Counter()
-        self.phases: set[Phase] = set()
+        self.disk_busy_until = 0
+        self._storing: Ready[FleetHard] | None = None  # waits for the disk
         self.calm = False
         self.ends_undone = 0
         self._crash: str | None = None  # the coordinator's next write is its last
@@ -100,8 +99,10 @@ class World:
 
     def run(self) -> None:
         """Faults, then calm until everybody got further; WrongError."""
-        for _ in range(self.options.ticks):
-            self._misfortune()
+        for tick in range(self.options.ticks):
+            for fault in self.schedule:
+                if fault.tick == tick and commit(self, fault):
+                    self.faults[fault.kind] += 1
             self._tick()
         self.calm = True
         self.isolated.clear()
@@ -164,8 +165,8 @@ class World:
         self.now += 1
         self._uplinks()
         if self.coordinator is not None and self.now % 2 == 0:
-            self.phases.add(self.coordinator.phase)
-            self.coordinator.tick()
+            if self._storing is None:  # as in the server, it hears meanwhile, and no time passes
+                self.coordinator.tick()
             self._pump_coordinator()
         elif self.coordinator is None and self.now >= self.restart_at:
             self._begin_coordinator()
@@ -194,8 +195,11 @@ class World:
             uplink.retry_at = self.now + self.rng.randint(1, 8)
 
     def _pump_coordinator(self) -> None:
-        while self.coordinator is not None and (ready := self.coordinator.ready()):
-            hard = ready.hard_state
+        while self.coordinator is not None and (ready := self._storing or self.coordinator.ready()):
+            hard, self._storing = ready.hard_state, None
+            if hard is not None and self.now < self.disk_busy_until:
+                self._storing = ready
+                return
             if hard is not None and self._crash == "before":
                 self._coordinator_dies()
                 return
@@ -238,7 +242,7 @@ class World:
 
     def _coordinator_dies(self, *, said: bool = False) -> None:
         """``said``: what it sent last still arrives."""
-        self._crash = None
+        self._crash = self._storing = None
         self.coordinator = None
         self.restart_at = self.now + self.rng.choice((1, 10, 60))
         for uplink in self.uplinks.values():
@@ -508,56 +512,7 @@ class World:
         known = self.outcomes.setdefault((self.histories.get(view, 0), lane, op), outcome)
         self.check(known == outcome, f"{op} gave {outcome} at {peer.peer} and {known} elsewhere")
 
-    # ---------------------------------------------------------------- faults
-
-    def _misfortune(self) -> None:
-        options, rng = self.options, self.rng
-        living = [p for p in self._living() if p.peer % options.width == 0]
-        if living and rng.random() < options.kill:
-            self._kill(rng.choice(living))
-            if rng.random() < 0.3 and len(living) > 1:
-                self._kill(rng.choice(living))
-        if living and rng.random() < options.stop:
-            self.faults["stop"] += 1
-            peer = rng.choice(living)
-            peer.stopped_until = self.now + rng.choice((5, 20, 100))
-        if rng.random() < options.isolate:
-            self.faults["isolate"] += 1
-            self.isolated[rng.randrange(options.members)] = self.now + rng.choice((10, 60, 150))
-        if len(living) > 1 and rng.random() < options.unreachable:
-            self.faults["unreachable"] += 1
-            one, other = sorted(peer.peer for peer in rng.sample(living, 2))
-            self.apart[one, other] = self.now + rng.choice((20, 150))
-        if living and rng.random() < options.cut:
-            peer = rng.choice(living)
-            if peer.ring is not None and not peer.ring.broken and len(peer.ring.ring) > 1:
-                self.faults["cut"] += 1
-                peer.ring.broken = True
-                peer.machine.lost(peer.ring.view, peer.ring.left, "connection reset")
-        if self.coordinator is not None and rng.random() < options.kill_coordinator:
-            self.faults["kill_coordinator"] += 1
-            self._crash = rng.choice(("before", "after"))
-            if rng.random() < 0.4:
-                self._coordinator_dies()
-        if living and rng.random() < options.uplink_cut:
-            self.faults["uplink_cut"] += 1
-            self._close(self.uplinks[rng.choice(living).peer])
-        if self.coordinator is not None and rng.random() < options.reorder:
-            self.faults["reorder"] += 1
-            self.coordinator.reorder(rng.sample(range(options.members), options.members))
-        if rng.random() < options.join:
-            absent = [m for m in range(options.members + 1) if not self._here(m)]
-            if absent:
-                self.faults["join"] += 1
-                self._begin_member(rng.choice(absent))
-        if len(living) > 1 and rng.random() < options.leave:
-            self.faults["leave"] += 1
-            ranks = [self.peers[n] for n in self._of(self.member_of(rng.choice(living).peer))]
-            end = {tag: max(rank.counts[tag] for rank in ranks) for tag in TAGS}
-            for rank in ranks:
-                rank.leaves_at = rank.leaves_at or dict(end)
-
-    def _kill(self, peer: SimPeer) -> None:
-        self.faults["kill"] += 1
+    def kill(self, peer: SimPeer) -> None:
+        """With all ranks of its member."""
         for number in self._of(self.member_of(peer.peer)):
             self._end(self.peers[number])

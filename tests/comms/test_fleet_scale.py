@@ -86,6 +86,18 @@ def test_the_coordinators_time_grows_no_faster_than_the_fleet(scale: ModuleType,
     assert large < 8 * 2.5 * small  # a look at all for each of them would be 64 times as much
 
 
+@pytest.mark.parametrize("groups", [2, 3, 64])
+def test_a_step_takes_four_times_round_the_ring(scale: ModuleType, groups: int) -> None:
+    rounds = 4 * (groups - 1)
+    assert scale.step(groups) == {"groups": groups, "rounds": rounds, "messages": groups * rounds}
+
+
+def test_one_of_a_thousand_is_lost(scale: ModuleType) -> None:
+    cost = cost_of(scale, 1000, "failure")
+    assert cost.messages <= MESSAGES_MAX["failure"] * 1000
+    assert cost.rounds == ROUNDS_MAX["failure"]
+
+
 def test_the_change_came_about(scale: ModuleType) -> None:
     fleet = scale.IdealFleet(8)
     fleet.kill(4)

@@ -11,9 +11,11 @@ from functools import partial
 from typing import Any
 
 import pytest
-from fleet_engine import SimOp, SimPeer
+from fleet_engine import CHUNKS, SimOp, SimPeer
+from fleet_faults import KINDS, Fault
 from fleet_options import Options
 from fleet_world import World, WrongError
+from shrinking import fewest
 
 from ftrain.comms.fleet.protocol import coordinator, verdicts
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator, Phase
@@ -36,36 +38,96 @@ from ftrain.comms.protocol.ring import OpId
 from ftrain.comms.protocol.ring_barrier import RingBarrier
 
 SEEDS = 80
-FRESH = 1500
 SCHEDULES_MAX = 700
+TRANSITIONS = {  # of the coordinator: every one is taken, and no other
+    Phase.RECOVERING: {Phase.STEADY, Phase.HALTING},
+    Phase.GATHERING: {Phase.PREPARING},
+    Phase.STEADY: {Phase.GATHERING, Phase.PREPARING, Phase.HALTING},
+    Phase.PREPARING: {Phase.HOLDING, Phase.HALTING, Phase.STEADY, Phase.GATHERING},
+    Phase.HOLDING: {Phase.INSTALLING, Phase.HALTING, Phase.STEADY, Phase.GATHERING},
+    Phase.HALTING: {Phase.INSTALLING},
+    Phase.INSTALLING: {Phase.STEADY, Phase.HALTING},
+}
+
+
+def failure(seed: int, schedule: Sequence[Fault], **parts: Any) -> str:
+    try:
+        World(seed, schedule=schedule, **parts).run()
+    except WrongError as error:
+        return str(error)
+    return ""
+
+
+def ended_well(seed: int, **parts: Any) -> World:
+    """A run; else WrongError, with as few of its faults as it takes."""
+    world = World(seed, **parts)
+    try:
+        world.run()
+    except WrongError:
+        few = fewest(world.schedule, partial(failure, seed, **parts))
+        told = f"seed {seed}, {len(few)} of {len(world.schedule)} faults: {few}"
+        raise WrongError(f"{told}\n{failure(seed, few, **parts)}") from None
+    return world
 
 
 def test_every_schedule_ends_well() -> None:
+    taken: dict[Phase, set[Phase]] = {phase: set() for phase in Phase}
+
+    class Watched(FleetCoordinator):
+        def _enter(self, phase: Phase, why: str = "") -> None:
+            taken[self.phase].add(phase)
+            super()._enter(phase, why)
+
     faults: Counter[str] = Counter()
-    phases: set[Phase] = set()
     undone = 0
     for seed in range(SEEDS):
-        world = World(seed)
-        world.run()
+        world = ended_well(seed, make_coordinator=Watched)
         faults += world.faults
-        phases |= world.phases
         undone += world.ends_undone
     print(faults)
     assert sum(faults.values()) > 5 * SEEDS
-    assert min(faults.values()) > SEEDS / 5, faults
-    assert phases == set(Phase)
+    assert min(faults[kind] for kind in (*KINDS, "replay")) > SEEDS / 5, faults
+    assert taken == TRANSITIONS
     assert undone > SEEDS
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(3600)
-def test_fresh_schedules() -> None:
+@pytest.mark.parametrize("count", [10, pytest.param(1500, marks=pytest.mark.soak)])
+def test_fresh_schedules(count: int) -> None:
     begin = int(os.environ.get("FTRAIN_TEST_SEED", random.SystemRandom().randrange(10**9)))
-    for seed in range(begin, begin + FRESH):
-        try:
-            World(seed).run()
-        except WrongError as error:
-            raise WrongError(f"seed {seed}: {error}") from None
+    for seed in range(begin, begin + count):
+        ended_well(seed)
+
+
+def test_a_schedule_that_fails_is_told_with_few_faults() -> None:
+    with pytest.raises(WrongError, match=r"seed \d+, [0-5] of \d\d faults"):
+        list(map(partial(ended_well, make_engine=ReturnsAlone), range(SEEDS)))
+
+
+def test_an_owner_dies_when_exactly_one_other_has_its_segment() -> None:
+    """The others get it from that one: the sum counts, with the dead one's part."""
+    world = World(5, replace(QUIET, members=3))
+    while not all(peer.began is not None for peer in world.peers.values()):
+        world._tick()
+    owner, *rest = world.peers.values()
+
+    def only_one_has(op: OpId) -> bool:
+        held = [{*peer.ops[op].values} for peer in rest if op in peer.ops]
+        owners = [sum(chunk.segment == 0 for chunk in one) for one in held]
+        return owners == [CHUNKS, 0] and len(held[0] | held[1]) == 3 * CHUNKS
+
+    while (op := next(filter(only_one_has, owner.ops), None)) is None:
+        world._tick()
+        assert world.now < 5000
+    world.kill(owner)
+    world.lanes.clear()  # nor does anything arrive that was on its way
+    world.run()
+    assert [peer.returned[op][1] for peer in rest] == [{0, 1, 2}] * 2
+    assert any(
+        (decision.op, decision.verdict) == (op, Verdict.MEND)
+        for view in world.views.values()
+        for decision in view.decisions
+    )
 
 
 def at_random(seed: int, often: Mapping[str, Any] | None = None, **parts: Any) -> World:
@@ -146,20 +208,7 @@ def test_who_does_not_answer_is_silent_only_if_others_answer() -> None:
 # ---------------------------------------------------------------- broken variants
 
 
-QUIET = Options(
-    ticks=0,
-    stop=0.0,
-    kill=0,
-    isolate=0,
-    unreachable=0,
-    cut=0,
-    kill_coordinator=0,
-    uplink_cut=0,
-    replay=0,
-    join=0,
-    leave=0,
-    reorder=0,
-)
+QUIET = Options(ticks=0, replay=0)
 
 
 @pytest.mark.parametrize("ticks", range(1, 10))
@@ -197,7 +246,7 @@ def test_who_begins_anew_misses_nobody(killed: tuple[int, ...]) -> None:
     for _ in range(150):
         world._tick()
     for peer in killed:
-        world._kill(world.peers[peer])
+        world.kill(world.peers[peer])
     if len(killed) == 1:
         for _ in range(150):
             world._tick()
@@ -381,12 +430,15 @@ VARIANTS: dict[str, dict[str, Any]] = {
 
 # Schedules that caught the rarest ones when last looked for, tried before all others.
 KNOWN = {
-    "old life let back in": 14,
-    "old view forgotten": 7,
-    "switches anyhow": 76,
+    "old life let back in": 40,
+    "old view forgotten": 5,
+    "says before it stores": 19,
+    "ends without its mates": 27,
+    "switches anyhow": 77,
     "leaves out what waits": 6,
     "tries alone": 9,
-    "seems to have returned": 48,
+    "seems to have returned": 99,
+    "lanes decided apart": 24,
 }
 
 
@@ -404,6 +456,8 @@ def test_a_broken_variant_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) 
             run(seed, **variant)
         except (AssertionError, ValueError, KeyError, StopIteration) as error:
             print(f"{name}: seed {seed}: {str(error)[:300]}")
+            monkeypatch.undo()  # the schedule is one that the right machines stand
+            run(seed, **{key: variant[key] for key in variant.keys() & {"often"}})
             return
     pytest.fail(f"{name} was not caught in {SCHEDULES_MAX} schedules")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from shrinking import fewest
 from sim_cluster import Machines, simulate
 from sim_schedule import Schedule
 
@@ -18,16 +19,6 @@ def failure(schedule: Schedule, machines: Machines | None = None) -> str:
 
 
 def shrink(schedule: Schedule, machines: Machines | None = None) -> Schedule:
-    """Drop faults, many at once first, as long as the schedule still fails."""
-    size = max(1, len(schedule.faults) // 2)
-    while size:
-        start = 0
-        while start < len(schedule.faults):
-            faults = schedule.faults
-            fewer = replace(schedule, faults=faults[:start] + faults[start + size :])
-            if failure(fewer, machines):
-                schedule = fewer
-            else:
-                start += size
-        size //= 2
-    return schedule
+    """The same with as few faults as still fail."""
+    faults = fewest(schedule.faults, lambda few: failure(replace(schedule, faults=few), machines))
+    return replace(schedule, faults=faults)
