@@ -8,6 +8,10 @@ Float32 sums in place among processes of one host with one thread each, over TCP
 checked against corruption at both ends; gloo checks none) and over shared memory; the arms take
 turns, in every round.  Time is from the first rank's call to the last one's return; memory is what
 comes on top in an operation, so without buffers that a ring has from its beginning.
+
+Gloo can't put inputs back after a failure, so the arms beside it don't keep them either
+(``restore=False``; a sum into other memory and a step's average need no copy).  *Restorable* ones
+do, into memory of a pool, which is counted.  PCCL's rows are not of this run.
 """
 
 from __future__ import annotations
@@ -26,7 +30,28 @@ from statistics import median
 from common import Columns, Record, print_records, write_results
 
 MIB = 1 << 20
-ARMS = ("gloo", "ftrain, TCP", "ftrain, shared memory")
+ARMS = (
+    "gloo",
+    "ftrain, TCP",
+    "ftrain, shared memory",
+    "ftrain, TCP, restorable",
+    "ftrain, shared memory, restorable",
+    "ftrain, TCP, int8",
+)
+# PCCL has no package to install. Built from its sources of 2025-05-22 and measured beside gloo on
+# another 2-core machine: ranks, MiB, whether that was busy, then wall and core time in seconds of
+# PCCL and of gloo.
+PCCL = (
+    (2, 64, "quiet", 0.1605, 0.165, 0.0989, 0.105),
+    (2, 4, "busy", 0.0552, 0.014, 0.0057, 0.008),
+    (2, 256, "busy", 0.995, 0.481, 0.508, 0.375),
+    (3, 4, "busy", 0.0677, 0.037, 0.0190, 0.014),
+    (3, 64, "busy", 0.289, 0.353, 0.277, 0.205),
+    (3, 256, "busy", 0.982, 1.320, 1.195, 0.786),
+    (4, 4, "busy", 0.0776, 0.074, 0.0275, 0.025),
+    (4, 64, "busy", 0.647, 0.451, 0.261, 0.367),
+    (4, 256, "busy", 2.595, 1.592, 1.267, 1.196),
+)
 
 
 def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
@@ -36,7 +61,9 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
 
     from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
     from ftrain.comms.collectives.meeting import Meeting, RingSettings
+    from ftrain.comms.collectives.quantise import Quantisation
     from ftrain.comms.collectives.work import Work
+    from ftrain.comms.fleet.backups import Backups
     from ftrain.comms.protocol.handshake import Identity
     from ftrain.comms.protocol.ring import Kind
 
@@ -50,11 +77,17 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
         for n in range(2)
     )
     how = Arithmetic(Reduction.SUM, torch.float32)
+    pool, sums = Backups(), (sum(range(ranks)), ranks)
     while (asked := pipe.recv()) is not None:
         arm, nbytes = asked
         tensor = torch.full((nbytes // 4,), float(rank))
+        tensor.view(-1, 2, 512)[:, 1] = 1  # a chunk of equal values is no work to quantise
         part = memoryview(tensor.view(torch.uint8).numpy())
-        work = Work(Kind.ALL_REDUCE, tensor.numel(), 4, part, part, how)
+        backup = pool.take(nbytes) if "restorable" in arm else None
+        quantise = Quantisation() if "int8" in arm else None
+        work = Work(
+            Kind.ALL_REDUCE, tensor.numel(), 4, part, part, how, quantise=quantise, backup=backup
+        )
         pipe.send("ready")
         pipe.recv()
         before_bytes = reset_peak()
@@ -62,11 +95,18 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
         if arm == "gloo":
             dist.all_reduce(tensor)
         else:
-            (tcp if arm == "ftrain, TCP" else shared).begin(work).wait(60)
+            (tcp if "TCP" in arm else shared).begin(work).wait(60)
         ended_s = time.monotonic()
         cores_s = time.process_time() - cores_s
         more_bytes = peak() - before_bytes
-        right = bool((tensor == sum(range(ranks))).all())
+        if backup is not None:
+            more_bytes += nbytes
+            pool.give(backup)
+        right = all(
+            abs(end - wanted) <= (0.1 if quantise else 0)
+            for half, wanted in zip(tensor.view(-1, 2, 512).unbind(1), sums, strict=True)
+            for end in (half.amin().item(), half.amax().item())
+        )
         pipe.send((began_s, ended_s, cores_s, more_bytes, right))
     for one in (tcp, shared, *meetings):
         one.close()
@@ -157,6 +197,18 @@ def measure(ranks: int, sizes: Sequence[int], rounds: int) -> list[Record]:
     return records
 
 
+def with_pccl(records: list[Record]) -> list[Record]:
+    """PCCL's row behind those of each size that was measured."""
+    known = [
+        {"ranks": ranks, "mib": mib, "arm": f"(PCCL of 2025-05, another machine, {load})"}
+        | {"wall_s": wall_s, "wall_ratio": wall_s / gloo_wall_s}
+        | {"cores_s": cores_s, "cores_ratio": cores_s / gloo_cores_s}
+        for ranks, mib, load, wall_s, cores_s, gloo_wall_s, gloo_cores_s in PCCL
+        if any((one["ranks"], one["mib"]) == (ranks, mib) for one in records)
+    ]
+    return sorted([*records, *known], key=lambda one: (one["ranks"], one["mib"]))
+
+
 COLUMNS: Columns = (
     ("ranks", lambda r: str(r["ranks"])),
     ("size", lambda r: f"{r['mib']} MiB"),
@@ -165,7 +217,7 @@ COLUMNS: Columns = (
     ("of gloo's", lambda r: f"{r['wall_ratio']:.2f}"),
     ("core time", lambda r: f"{r['cores_s'] * 1e3:.1f} ms"),
     ("of gloo's ", lambda r: f"{r['cores_ratio']:.2f}"),
-    ("memory", lambda r: f"{r['memory_bytes'] / MIB:.0f} MiB more"),
+    ("memory", lambda r: f"{r['memory_bytes'] / MIB:.0f} MiB more" if "memory_bytes" in r else "-"),
 )
 
 
@@ -180,7 +232,7 @@ def main() -> None:
     records: list[Record] = []
     for ranks in options.ranks:
         records += measure(ranks, options.mib, options.rounds)
-        print_records(f"all-reduce, {os.cpu_count()} cores", COLUMNS, records)
+        print_records(f"all-reduce, {os.cpu_count()} cores", COLUMNS, with_pccl(records))
     if not options.no_results:
         write_results("allreduce", {"records": records})
 

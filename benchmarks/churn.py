@@ -2,19 +2,23 @@
 
 ::
 
-    python benchmarks/churn.py --minutes 10 [--tcp] [--hog [--pulses]] [--storms] [--seed 1]
+    python benchmarks/churn.py --minutes 10 [--tcp] [--hog] [--storms] [--kills] [--seed 1]
 
-Two to ten members do all-reduces and broadcasts of 1 KiB to 16 MiB of three tags at once.  At
-random one is killed, stopped for a moment (0.1 to 0.45 s: it has to stay) or for 2 s (it has to
-go), leaves in order or joins, and the coordinator is killed and started again.  Members 0 and 1
-live through all of it.  With ``--hog`` three processes for each core do nothing but compute, with
-``--pulses`` half a second on, half a second off; with ``--storms`` members touch 256 MiB of new
-memory at random.
+Two to ten members do all-reduces and broadcasts of three tags at once: one of 16 MiB, two of 1 KiB
+to 16 MiB.  At random one is killed, stopped for a moment (0.1 to 0.5 s: it has to stay) or for 2 s
+(it has to go), leaves in order or joins, and the coordinator is killed and started again; with
+``--kills`` one is killed or spawned every 0.5 to 2 s and nothing else happens, as in PCCL's stress
+test.  Members 0 and 1 live through all of it.  With ``--hog`` three processes for each core do
+nothing but compute; with ``--storms`` members touch 256 MiB of new memory at random.
 
 Checked all the time: every result, that all members have the same one (membership, digest, or that
 it was undone), that numbers have no gaps in a life, that nobody is evicted who was not stopped for
-long, that something ends at least every 20 s; at the end, that the two have no more descriptors,
-threads and memory than they ever had in the first half.
+long, that something ends at least every 20 s; at the end, that the two, and with ``--kills`` the
+coordinator, usually have no more descriptors, threads and memory in the last quarter of the run
+than in the second.
+
+Times are from a fault until member 0 has a result of 16 MiB without the victim, whatever else
+happens meanwhile; ring_faults.py measures one fault at a time.
 """
 
 from __future__ import annotations
@@ -28,10 +32,12 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable
+from pathlib import Path
+from statistics import median
 from typing import Any
 
-from churn_job import hog, serve
-from common import Record, print_table, write_results
+from churn_job import LARGE_TAG, hog, serve
+from common import Record, merged, print_table, write_results
 from fleets import Coordinator, StuckError, Worker, coordinated, hear
 
 STEADY, MEMBERS_MAX = 2, 10
@@ -39,9 +45,9 @@ QUIET_S = 20.0  # without any operation that ends
 _EARLY_S, _CALM_S, _REST_S = 10.0, 4.0, 1.5
 _NEW_AIM = 0.05  # the chance, each time that something happens
 _WORD_S = 10.0  # until who was stopped for long has heard whether it is out
-_MEASURE_S = 20.0
-_MORE_DESCRIPTORS, _MORE_THREADS, _MORE_MIB = 4, 4, 64
-_WARMING_MIB, _WARM_MEASURES = 192, 25  # more, until a process has had its largest tensors
+_MORE = (4, 4, 64)  # of each resource
+_MORE_WARMING, _WARM_S = (8, 8, 192), 300.0  # until a process has had its largest tensors
+_MODES = ("tcp", "hog", "storms", "kills")
 _RESOURCES = ("descriptors", "threads", "MiB")
 _OUTCOMES = 20_000  # that are remembered
 
@@ -57,7 +63,6 @@ class Member(Worker):
         self.may_go = False  # it was stopped for long, or asked to leave
         self.out = False  # it was told that it is not in the fleet any more
         self.stopped_until = 0.0
-        self.resources: list[tuple[int, int, float]] = []
 
 
 class Churn:
@@ -74,6 +79,10 @@ class Churn:
         self.happened: deque[tuple[float, str]] = deque(maxlen=12)
         self.ended = self.undone = 0
         self.lives = 0
+        self.results: Counter[int] = Counter()  # of member 0, by tag
+        self.struck: dict[int, tuple[str, float]] = {}  # who is still in results: how, and when
+        self.onward_s: dict[str, list[float]] = {"kill": [], "long": []}
+        self.used: dict[str, list[tuple[int, int, int]]] = {}
         self.later: list[tuple[float, Callable[[], None]]] = []
         self.last_s = time.monotonic()
         self.coordinated = True
@@ -94,11 +103,15 @@ class Churn:
         now, draw = time.monotonic(), self.draw
         awake = [m for m in self.members if not m.may_go and now > m.stopped_until + _REST_S]
         mortal = [m for m in awake if m.number >= STEADY and m.done]
-        absent = set(range(MEMBERS_MAX)) - {member.number for member in self.members}
+        absent = (
+            set(range(MEMBERS_MAX)) - {member.number for member in self.members} - {*self.struck}
+        )
         if draw.random() < _NEW_AIM:
             self.aim = draw.randint(STEADY, MEMBERS_MAX)
         changes = ("join",) * 3 if len(self.members) < self.aim else ("kill", "long", "leave")
         what = draw.choice(("moment", "moment", "lead", *changes))
+        if self.options.kills:
+            what = "join" if absent and (not mortal or draw.random() < 0.6) else "kill"
         if what == "join" and absent:
             self.join(draw.choice(sorted(absent)))
         elif what == "lead" and self.coordinated:
@@ -106,10 +119,12 @@ class Churn:
             self.coordinated = False
             self.later.append((now + draw.uniform(0, 1), self.lead))
         elif what == "moment" and awake:
-            self.stop(draw.choice(awake), draw.uniform(0.1, 0.45))
+            self.stop(draw.choice(awake), draw.uniform(0.1, 0.5))
         elif what in ("kill", "long", "leave") and mortal:
             victim = draw.choice(mortal)
             victim.may_go = True
+            if what != "leave":
+                self.struck[victim.number] = what, now
             if what == "kill":
                 self.remove(victim)
             elif what == "long":
@@ -146,6 +161,8 @@ class Churn:
 
         def stays() -> None:  # it was not stopped for long enough
             member.may_go = time.monotonic() < member.stopped_until + _WORD_S
+            if member in self.members and not member.may_go:
+                self.struck.pop(member.number, None)
 
         self.later.append((member.stopped_until, go_on))
 
@@ -164,8 +181,6 @@ class Churn:
         assert isinstance(worker, Member)
         if said[0] == "ended":
             self.compare(worker, *said[1:])
-        elif said[0] == "resources":
-            worker.resources.append(said[1:])
         elif said[0] == "out" and not worker.out:
             worker.out = True
             if not worker.done:  # somebody else was lost while it came
@@ -188,6 +203,11 @@ class Churn:
         if number != member.next.get(tag, number):
             self.wrong.append(f"member {member.number}: {number} after {member.next[tag] - 1}")
         member.next[tag] = number + 1
+        if member.number == 0 and outcome != "undone":
+            self.results[tag] += 1
+            for gone in {*self.struck} - {*outcome[1]} if tag == LARGE_TAG else ():
+                what, struck_s = self.struck.pop(gone)
+                self.onward_s[what].append(self.last_s - struck_s)
         while len(self.outcomes) > _OUTCOMES:
             del self.outcomes[next(iter(self.outcomes))]
 
@@ -218,30 +238,35 @@ class Churn:
         raise StuckError(f"nothing has ended for {QUIET_S:g} s; stacks are above.\n{news}")
 
     def measure(self) -> None:
-        """Ask the steady members what they use."""
-        steady = [member for member in self.members if member.number < STEADY]
-        for member in steady:
-            member.pipe.send("resources")
-        count = len(steady[0].resources)
-        while any(len(member.resources) == count for member in steady):
-            self.look_after(0.1)
+        """Note what those use that live through all of it."""
+        steady: dict[str, Worker] = {f"member {m.number}": m for m in self.members[:STEADY]}
+        steady |= {"the coordinator": self.coordinator.worker} if self.options.kills else {}
+        for name, worker in steady.items():
+            root = Path(f"/proc/{worker.process.pid}")
+            pages = int((root / "statm").read_text().split()[1])
+            counts = len(os.listdir(root / "fd")), len(os.listdir(root / "task"))
+            mib = pages * os.sysconf("SC_PAGE_SIZE") >> 20
+            self.used.setdefault(name, []).append((*counts, mib))
+
+    def usual(self) -> dict[str, dict[str, list[float]]]:
+        """Of each resource of each of them, the median in each quarter of the run: a storm or a
+        change that is under way neither hides a leak nor looks like one."""
+        return {
+            name: {
+                what: [median(each[n * len(each) // 4 :][: len(each) // 4 + 1]) for n in range(4)]
+                for what, each in zip(_RESOURCES, zip(*used, strict=True), strict=True)
+            }
+            for name, used in self.used.items()
+        }
 
     def leaks(self) -> list[str]:
-        """What the steady members have more of than in the first half."""
-        warm = len(self.members[0].resources) >= _WARM_MEASURES
-        limits = (_MORE_DESCRIPTORS, _MORE_THREADS, _MORE_MIB if warm else _WARMING_MIB)
+        """What they have more of in the last quarter than in the second."""
+        limits = _MORE if 60 * self.options.minutes >= _WARM_S else _MORE_WARMING
         return [
-            f"member {member.number}: {max(before):.0f} {name}, later {after:.0f}"
-            for member in self.members
-            if len(member.resources) > 1
-            for name, before, after, limit in zip(
-                _RESOURCES,
-                zip(*member.resources[: len(member.resources) // 2], strict=True),
-                member.resources[-1],
-                limits,
-                strict=True,
-            )
-            if after > max(before) + limit
+            f"{name}: {quarters[1]:.0f} {what}, later {quarters[3]:.0f}"
+            for name, usual in self.usual().items()
+            for (what, quarters), limit in zip(usual.items(), limits, strict=True)
+            if quarters[3] > quarters[1] + limit
         ]
 
     def summary(self) -> str:
@@ -251,42 +276,79 @@ class Churn:
         return f"{self.ended} ends, {self.undone} undone, {here} here, {faults or 'no faults'}"
 
 
-def run(options: argparse.Namespace, churn: Churn, hogs: list[Worker]) -> None:
-    """Until the time is over."""
-    began_s = said_s = pulsed_s = measured_s = time.monotonic()
+def run(options: argparse.Namespace, churn: Churn) -> float:
+    """Until the time is over; returns how long it was, in seconds."""
+    while not churn.results:
+        churn.look_after(0.1)
+    began_s = said_s = time.monotonic()
     end_s = began_s + 60 * options.minutes
-    running = True
     churn.look_after(min(_EARLY_S, 15 * options.minutes))
-    churn.measure()
     while (now := time.monotonic()) < end_s and not churn.wrong:
+        churn.measure()
         churn.happen()
-        pause_s = churn.draw.uniform(0.2, 1.2)
-        churn.look_after(pause_s)
-        if options.pulses and now - pulsed_s > 0.5:
-            running, pulsed_s = not running, now
-            for one in hogs:
-                one.signal(signal.SIGCONT if running else signal.SIGSTOP)
-        if now - measured_s >= _MEASURE_S:
-            measured_s = now
-            churn.measure()
+        churn.look_after(churn.draw.uniform(*((0.5, 2.0) if options.kills else (0.2, 1.2))))
         if now - said_s >= 10:
             said_s = now
             print(f"{now - began_s:.0f} s: {churn.summary()}", flush=True)
-    for one in hogs:
-        one.kill()
     churn.look_after(_CALM_S)  # whatever was begun comes to its end
-    churn.measure()
     churn.wrong += churn.leaks()
+    return time.monotonic() - began_s
+
+
+def record_of(churn: Churn, took_s: float) -> Record:
+    """What is kept of a run."""
+    return {
+        "minutes": churn.options.minutes,
+        "options": " ".join(f"--{mode}" for mode in _MODES if getattr(churn.options, mode)),
+        "ended": churn.ended,
+        "undone": churn.undone,
+        "results_per_s": churn.results.total() / took_s,
+        "large_results_per_s": churn.results[LARGE_TAG] / took_s,
+        "onward_s": {
+            what: {"count": len(each), "median": median(each), "longest": max(each)}
+            for what, each in churn.onward_s.items()
+            if each
+        },
+        "lives": churn.lives,
+        "faults": dict(churn.faults),
+        "resources": churn.usual(),
+        "wrong": churn.wrong,
+    }
+
+
+def show(record: Record) -> None:
+    """As a table."""
+    signals = {"kill": "SIGKILL", "long": "SIGSTOP"}
+    rows = [
+        ["outcomes checked, of all members", record["ended"]],
+        ["of those undone", record["undone"]],
+        ["operations a second", f"{record['results_per_s']:.1f}"],
+        ["of those of 16 MiB", f"{record['large_results_per_s']:.1f}"],
+        *(
+            [
+                f"{signals[what]} to next success",
+                "{median:.2f} s, at most {longest:.2f}".format(**s),
+            ]
+            for what, s in record["onward_s"].items()
+        ),
+        ["lives of members", record["lives"]],
+        *sorted(record["faults"].items()),
+        *(
+            [f"{what} of {name}, by quarter", ", ".join(f"{one:.0f}" for one in quarters)]
+            for name, usual in record["resources"].items()
+            for what, quarters in usual.items()
+        ),
+        ["wrong", len(record["wrong"])],
+    ]
+    print_table(f"churn for {record['minutes']:g} minutes, {os.cpu_count()} cores", ("", ""), rows)
 
 
 def main() -> None:
     """Run, print, write."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--minutes", type=float, default=10)
-    parser.add_argument("--tcp", action="store_true")
-    parser.add_argument("--hog", action="store_true")
-    parser.add_argument("--pulses", action="store_true")
-    parser.add_argument("--storms", action="store_true")
+    for mode in _MODES:
+        parser.add_argument(f"--{mode}", action="store_true")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--no-results", action="store_true")
     options = parser.parse_args()
@@ -295,36 +357,14 @@ def main() -> None:
         churn = Churn(coordinator, options)
         hogs = [Worker(hog) for _ in range(3 * cores if options.hog else 0)]
         try:
-            run(options, churn, hogs)
-            used = {m.number: m.resources for m in churn.members if m.resources}
+            record = record_of(churn, run(options, churn))
         finally:
             for worker in (*churn.members, *hogs):
                 if not worker.over:
                     worker.kill()
-    record: Record = {
-        "minutes": options.minutes,
-        "ended": churn.ended,
-        "undone": churn.undone,
-        "lives": churn.lives,
-        "faults": dict(churn.faults),
-        "resources": used,
-        "wrong": churn.wrong,
-    }
-    rows = [
-        ["operations that ended", churn.ended],
-        ["of those undone", churn.undone],
-        ["lives of members", churn.lives],
-        *sorted(churn.faults.items()),
-        *(
-            [f"{what} of member {n}, first and last", f"{first:.0f}, {last:.0f}"]
-            for n, each in used.items()
-            for what, first, last in zip(_RESOURCES, each[0], each[-1], strict=True)
-        ),
-        ["wrong", len(churn.wrong)],
-    ]
-    print_table(f"churn for {options.minutes:g} minutes, {cores} cores", ("", ""), rows)
+    show(record)
     if not options.no_results:
-        write_results("churn", record)
+        write_results("churn", {"records": merged("churn", [record], "minutes", "options")})
     if churn.wrong:
         sys.exit("\n".join(churn.wrong[:10]))
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import faulthandler
-import os
 import random
 import signal
 import threading
-from collections.abc import Callable
 from multiprocessing.connection import Connection
-from pathlib import Path
 
 import torch
 import xxhash
@@ -25,6 +22,7 @@ from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.protocol.ring import Kind
 
 TAGS = range(3)
+LARGE_TAG = 0  # always 16 MiB, so that faults land inside; the others have any size up to that
 KINDS = ("in place", "in place, told", "apart", "apart, told", "broadcast")
 _COUNT_MAX = 4 << 20  # float32 of 16 MiB
 _STORM_BYTES = 256 << 20
@@ -63,6 +61,7 @@ class Member:
         number = self.fleet.next_number(tag)
         draw = random.Random(f"{tag}-{number}")
         count = min(_COUNT_MAX, round(256 * 2 ** draw.triangular(0, 14.01, 3)))
+        count = _COUNT_MAX if tag == LARGE_TAG else count
         kind = draw.choice(KINDS)
         source = self.pattern[:count] + extra(self.member, tag, number)
         apart = kind.startswith("apart")
@@ -83,7 +82,7 @@ class Member:
         try:
             handle.wait(_OVER_S)
         except FleetChangedError:
-            restored = kind == "broadcast" or xxhash.xxh3_64_intdigest(memory(source)) == brought
+            restored = xxhash.xxh3_64_intdigest(memory(source)) == brought
             return number, "undone", same and restored
         members = handle.members
         if kind == "broadcast":
@@ -100,7 +99,8 @@ class Member:
         def make(rank: int, ranks: int) -> Work:
             root = number % ranks
             source, target = (data, nothing) if rank == root else (nothing, data)
-            return Work(Kind.BROADCAST, tensor.numel(), 4, source, target, root=root)
+            backup = None if rank == root else self.fleet.backups.take(data.nbytes)
+            return Work(Kind.BROADCAST, tensor.numel(), 4, source, target, root=root, backup=backup)
 
         return self.fleet.begin(make, tag=tag, retry=False)
 
@@ -110,20 +110,13 @@ def extra(member: int, tag: int, number: int) -> float:
     return float((7 * number + 13 * member + 5 * tag) % 61)
 
 
-def resources() -> tuple[int, int, float]:
-    """Descriptors, threads, and MiB resident."""
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
-    resident = pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
-    return len(os.listdir("/proc/self/fd")), threading.active_count(), resident
-
-
 def storm() -> None:
     """Memory that is touched for the first time, and dropped."""
     torch.ones(_STORM_BYTES // 4)
 
 
 def serve(pipe: Connection, address: str, member: int, life: int, shares: bool) -> None:
-    """Does what the pipe says: "leave", "resources", "storm"."""
+    """Does what the pipe says: "storm", "leave"."""
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     torch.set_num_threads(1)
     one = Member(pipe, address, member, life, shares)
@@ -135,12 +128,8 @@ def serve(pipe: Connection, address: str, member: int, life: int, shares: bool) 
     threads = [threading.Thread(target=one.work, args=(tag,), daemon=True) for tag in TAGS]
     for thread in threads:
         thread.start()
-    asked: dict[str, Callable[[], object]] = {
-        "resources": lambda: one.say("resources", *resources()),
-        "storm": lambda: threading.Thread(target=storm, daemon=True).start(),
-    }
-    while (what := pipe.recv()) != "leave":
-        asked[what]()
+    while pipe.recv() != "leave":
+        threading.Thread(target=storm, daemon=True).start()
     one.leaving.set()
     for thread in threads:
         thread.join()

@@ -112,6 +112,11 @@ def back(record: Record, key: str) -> str:
     return text_of(came) + (f"; {missing}x not" if missing and came else "") if came else "not"
 
 
+def rejoin_step(record: Record) -> str:
+    """The step in which the others wait for it to get their state."""
+    return text_of([one["rejoin_step_s"] for one in record["tries"] if "rejoin_step_s" in one])
+
+
 def lost(record: Record) -> str:
     """Steps that were trained for nothing, at most."""
     restarted = [one for one in record["tries"] if one["exited"]]
@@ -141,6 +146,7 @@ FAULT: Columns = (
     ("others' next step, median (most)", onward),
     ("back after", lambda r: back(r, "back_s")),
     ("since its start", lambda r: back(r, "start_s")),
+    ("others' longest step until then", rejoin_step),
     ("steps lost", lost),
     ("same weights", equal),
 )

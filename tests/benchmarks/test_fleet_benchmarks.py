@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
-LOADED = ("--hog", "--pulses", "--storms")
+LOADED = ("--hog", "--storms")
 
 
 def shown(script: str, *arguments: str, timeout_s: float = 110) -> str:
@@ -35,7 +35,9 @@ def test_nothing_is_wrong_or_left_over_for_a_moment() -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("options", [(), ("--tcp",), LOADED], ids=["memory", "tcp", "loaded"])
+@pytest.mark.parametrize(
+    "options", [(), ("--tcp", "--kills"), LOADED], ids=["memory", "tcp", "loaded"]
+)
 def test_nothing_is_wrong_or_left_over(options: tuple[str, ...]) -> None:
     text = shown("churn.py", "--minutes", "10", *options, timeout_s=800)
     assert text.splitlines()[-1].split() == ["wrong", "0"]
