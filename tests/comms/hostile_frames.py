@@ -137,10 +137,9 @@ def known(sock: socket.socket, who: Identity) -> Agreement:
     return agreement
 
 
-def wrong_frames(rng: random.Random, dial: Dial, who: Identity, frames: int) -> None:
+def wrong_frames(rng: random.Random, dial: Dial, who: Identity, frames: int, said: object) -> None:
     """Authenticated connections, on each of which one control frame is wrong."""
-    place = Place(who.node, who.incarnation, "127.0.0.1:1", "", "")
-    payload = wire.encode(PeerStatus(who.node, who.incarnation, 1, place))
+    payload = wire.encode(said)
     for number in range(frames):
         with dial() as sock, suppress(OSError):
             key = known(sock, who).send_key

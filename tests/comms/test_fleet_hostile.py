@@ -11,9 +11,9 @@ import os
 import random
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,6 +22,7 @@ import pytest
 import torch
 from fleet_samples import SECRET, Coordinator, Peer, fleet_of, until
 from hostile_frames import (
+    Dial,
     dial_tcp,
     dial_unix,
     resources,
@@ -30,12 +31,16 @@ from hostile_frames import (
     wrong_joins,
 )
 from test_fleet import agree, last_members
+from test_mates import group
 
+from ftrain.comms.channel_blocking import connect_blocking
 from ftrain.comms.collectives import shared_lane
 from ftrain.comms.collectives.meeting import RingSettings
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.collectives import all_reduce
 from ftrain.comms.fleet.fleet import Fleet
+from ftrain.comms.fleet.mates import Reached
 from ftrain.comms.fleet.protocol.messages import (
     LOST_MAX,
     OPS_MAX,
@@ -47,12 +52,15 @@ from ftrain.comms.fleet.protocol.messages import (
     Stage,
 )
 from ftrain.comms.fleet.protocol.plausible import fault_of_directive, fault_of_status
+from ftrain.comms.fleet.protocol.state_messages import StateAsk
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.protocol.chunk_frames import Head, HeadSender, Word
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
+from ftrain.runtime.replicas.standing import Standing
 
+FRAMES = 10_000  # at each port
 HONEST = (0, 1, 2)
 STRANGER = Identity("run", "rank", 9, 1)
 RESIDENT_KIB_MORE = 64 * 1024  # what malloc keeps of the rings of 20 views, not more for 40
@@ -101,10 +109,6 @@ def go_on(peers: Sequence[Peer], sums: int = 3) -> None:
     )
 
 
-def places_of(coordinator: Coordinator) -> list[Place]:
-    return list(coordinator.machine.hard.view.places)
-
-
 # ---------------------------------------------------------------- strangers
 
 
@@ -124,57 +128,75 @@ def descriptors(rng: random.Random) -> list[int]:
     return found
 
 
-def attack_all_ports(coordinator: Coordinator, seed: int, frames: int) -> int:
-    """At every port at once; how many frames were sent."""
-    rng, sent = random.Random(seed), 0
-    jobs: list[Callable[[], None]] = []
-    share = frames // 10
-    at_coordinator = partial(dial_tcp, coordinator.address)
-    jobs.append(partial(strangers, random.Random(rng.random()), at_coordinator, 3 * share))
-    jobs.append(partial(wrong_frames, random.Random(rng.random()), at_coordinator, STRANGER, share))
-    sent += 4 * share
-    for place in places_of(coordinator):
-        for dial in (partial(dial_tcp, place.address), partial(dial_unix, place.local)):
-            own = random.Random(rng.random())
-            jobs.append(partial(strangers, own, dial, share * 2 // 3 + 1))
-            passed = partial(descriptors, own)
-            jobs.append(partial(wrong_joins, own, dial, STRANGER, share // 3 + 1, passed))
-            sent += share
-    failed: list[BaseException] = []
-
-    def run(job: Callable[[], None]) -> None:
-        try:
-            job()
-        except BaseException as error:
-            failed.append(error)
-
-    threads = [threading.Thread(target=run, args=(job,)) for job in jobs]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert not failed, failed
-    return sent
+def attack(dial: Dial, seed: int, said: object = None) -> None:
+    """So many frames at one port, each on a connection of its own: most from strangers, the others
+    from who knows the secret, and says ``said`` wrongly or, without that, opens a lane wrongly."""
+    one, other = random.Random(seed), random.Random(seed + 1)
+    known = FRAMES // 4
+    with ThreadPoolExecutor(2) as pool:
+        unknown = pool.submit(strangers, one, dial, FRAMES - known)
+        if said is None:
+            wrong_joins(other, dial, STRANGER, known, partial(descriptors, other))
+        else:
+            wrong_frames(other, dial, STRANGER, known, said)
+        unknown.result()
 
 
-def test_ten_thousand_wrong_frames(capfd: pytest.CaptureFixture[str]) -> None:
+@pytest.fixture(params=["fixed", pytest.param("fresh", marks=pytest.mark.soak)])
+def seed(request: pytest.FixtureRequest) -> int:
+    fresh = int(os.environ.get("FTRAIN_TEST_SEED", secrets.randbelow(10**9)))
+    print(f"seed {(found := 1 if request.param == 'fixed' else fresh)}")
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_wrong_frames_at_the_coordinator_and_the_ring(
+    capfd: pytest.CaptureFixture[str], seed: int
+) -> None:
+    status = PeerStatus(9, 1, 1, Place(9, 1, "127.0.0.1:1", "", ""))
     with honest_fleet(capfd) as (coordinator, peers):
-        began, view = peers[0].sums()[-1]["op"], coordinator.machine.hard.view.number
-        began_s = time.monotonic()
-        assert attack_all_ports(coordinator, 1, 10_000) >= 10_000
-        print(f"{time.monotonic() - began_s:.1f} s, {peers[0].sums()[-1]['op'] - began} sums")
-        assert peers[0].sums()[-1]["op"] > began + 10
-        assert coordinator.machine.hard.view.number == view, "nobody had to stop for that"
+        view = coordinator.machine.hard.view
+        for dial, said in (
+            (partial(dial_tcp, coordinator.address), status),
+            (partial(dial_tcp, view.places[0].address), None),
+            (partial(dial_unix, view.places[1].local), None),
+        ):
+            began = peers[0].sums()[-1]["op"]
+            attack(dial, seed, said)
+            assert peers[0].sums()[-1]["op"] > began + 10
+        assert coordinator.machine.hard.view.number == view.number, "nobody had to stop for that"
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-def test_wrong_frames_with_fresh_seeds(capfd: pytest.CaptureFixture[str]) -> None:
-    seed = int(os.environ.get("FTRAIN_TEST_SEED", secrets.randbelow(10**9)))
-    with honest_fleet(capfd) as (coordinator, _):
-        for number in range(20):
-            print(f"seed {seed + number}")
-            attack_all_ports(coordinator, seed + number, 10_000)
+@pytest.mark.slow
+def test_wrong_frames_where_a_newcomer_gets_the_state(seed: int) -> None:
+    with closing(Standing(Access(Identity("run", "rank", 0, 1), SECRET))) as standing:
+        standing.settle()
+        standing.stand(9, 5, (), b"small")
+        with closing(connect_blocking(standing.address, STRANGER, SECRET)) as newcomer:
+            newcomer.send(StateAsk("9"))
+            answer = newcomer.receive()
+        before = [resources(os.getpid())]
+        attack(partial(dial_tcp, standing.address), seed, StateAsk("9"))
+        with closing(connect_blocking(standing.address, STRANGER, SECRET)) as newcomer:
+            newcomer.send(StateAsk("9"))
+            assert newcomer.receive() == answer
+        assert (answer.found, answer.revision) == (True, 5)
+        until(lambda: not grown([os.getpid()], before), "the end of what was opened")
+
+
+@pytest.mark.slow
+def test_wrong_frames_between_the_ranks_of_a_group(seed: int) -> None:
+    with group(2) as made:
+        passed = [threading.Event() for _ in made.mates]
+        made.mates[0].reach(1, OpId(0, 0), passed[0].set)
+        before = [resources(os.getpid())]
+        attack(partial(dial_tcp, made.mates[0].address), seed, Reached((1, 0, 0), 0))
+        assert not passed[0].is_set(), "a stranger's word counted"
+        made.mates[1].reach(1, OpId(0, 0), passed[1].set)
+        assert all(event.wait(10) for event in passed)
+        assert not made.lost
+        until(lambda: not grown([os.getpid()], before), "the end of what was opened")
 
 
 # ---------------------------------------------------------------- broken members
@@ -357,7 +379,7 @@ class Garbler:
         return bytes(sealed)
 
 
-@pytest.mark.parametrize("links", ["memory", pytest.param("tcp", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("links", ["memory", "tcp"])
 def test_a_member_that_sends_garbage_on_its_lane_is_removed_alone(
     links: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import signal
 import subprocess
@@ -11,23 +12,23 @@ import time
 from pathlib import Path
 
 import pytest
+from launching import wait_for
 from test_replica_groups import SCRIPT, Fleet
 
 CHANGES = 20
-BATCH = 4  # samples
 STEPS = ["--small", "--steps", "100000", "--pause", "0.03", "--samples", "400000", "--in-order"]
 
 
 class Guest:
     """One ``ftrain launch --join``."""
 
-    def __init__(self, fleet: Fleet, number: int, script: list[str]) -> None:
+    def __init__(self, fleet: Fleet, number: int) -> None:
         job = json.loads((fleet.folder / "run" / "group-0" / "job.json").read_text())
         config = job["config"]["fleet"]
         command = [sys.executable, "-m", "ftrain.launch.cli", "launch"]
         command += ["--join", config["coordinator"], f"fleet.run_id={config['run_id']}"]
         command += [f"fleet.group={number}", "--run-dir", str(fleet.folder / f"guest-{number}")]
-        script = ["--out", str(fleet.out), *STEPS, *script]
+        script = ["--out", str(fleet.out), *STEPS]
         self.number = number
         self.log = (fleet.folder / f"guest-{number}.log").open("w+")
         self.process = subprocess.Popen(
@@ -41,30 +42,39 @@ class Guest:
         self.log.close()
 
 
+def kill_until_back(fleet: Fleet, group: int) -> None:
+    pid = fleet.rows(group)[-1]["pid"]
+    os.kill(pid, signal.SIGKILL)
+    wait_for(lambda: fleet.rows(group)[-1]["pid"] != pid, 60)
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_twenty_joins_and_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All that take part in a step have the same state after it, and no sample is averaged twice
-    or left out; some guests are killed in the middle of a step and come back, too."""
+    or left out; some are killed at any moment and come back, too."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
-    rng = random.Random(5)
+    seed = int(os.environ.get("FTRAIN_TEST_SEED", random.SystemRandom().randrange(10**9)))
+    print(f"seed {seed}")
+    rng = random.Random(seed)
     fleet = Fleet(tmp_path, 2, *STEPS)
     fleet.wait_for_step(0, 5)
     guests: list[Guest] = []
     changes, number = 0, 10
     while changes < CHANGES:
         if len(guests) < 2 or (len(guests) < 3 and rng.random() < 0.5):
-            later = fleet.rows(0)[-1]["step"] + 400
-            die = ["--die", f"{number}:{later}:forward"] if rng.random() < 0.5 else []
-            guests.append(Guest(fleet, number, die))
+            guests.append(Guest(fleet, number))
             fleet.wait_for_step(number, 0, timeout_s=120)
             number += 1
         else:
             guests.pop(rng.randrange(len(guests))).leave()
         changes += 1
         time.sleep(rng.uniform(0, 1))
+        if changes % 4 == 0:
+            kill_until_back(fleet, rng.choice([0, 1, *(guest.number for guest in guests)]))
     for guest in guests:
         guest.leave()
+    fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 10)  # what those had drawn is dealt out
     fleet.process.send_signal(signal.SIGTERM)
     shown = fleet.finish()
     assert fleet.process.returncode in (0, 75), shown
@@ -78,8 +88,7 @@ def test_twenty_joins_and_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert sorted(states) == list(range(steps))
     taken = fleet.averaged(groups, steps)
     assert set(taken.values()) == {1}
-    left = {*range(max(taken))} - {*taken}  # by those that left last: the next would draw them
-    assert len(left) <= 4 * BATCH
+    assert not {*range(max(taken))} - {*taken}, "these were left out"
     sizes_seen = {len(members) for *_, members in states.values()}
-    print(f"{steps} steps, {changes} changes, memberships of {sorted(sizes_seen)} groups")
+    print(f"{steps} steps, {len(taken)} samples, memberships of {sorted(sizes_seen)} groups")
     assert max(sizes_seen) >= 4

@@ -18,6 +18,8 @@ from s3_server import free_port
 from secured_etcd import PASSWORD, USER, secured_etcd
 from test_replica_groups import Fleet
 
+from ftrain.launch.status import read_status
+
 
 class GroupedFleet(Fleet):
     """Of groups with several ranks."""
@@ -26,6 +28,7 @@ class GroupedFleet(Fleet):
 
 
 STEPS = ("--small", "--steps", "1000000", "--pause", "0.02")
+AWAY = "none can begin, come back or leave for now"
 DOWN_S = 30.0
 RETURN_S_MAX = 2.0  # from etcd's return to the end of a change that waited for it
 
@@ -83,6 +86,12 @@ def step_after(
         time.sleep(0.02)
 
 
+def snapshots(fleet: Fleet) -> list[int]:
+    """The step of each group's newest version in memory."""
+    groups = (fleet.folder / "run" / f"group-{group}" for group in range(fleet.groups))
+    return [read_status(group).nodes[0].ranks[0].snapshot_step for group in groups]
+
+
 def pids(fleet: Fleet, *groups: int | str) -> set[int]:
     return {row["pid"] for group in groups for row in fleet.rows(group)}
 
@@ -95,7 +104,7 @@ def test_a_coordinator_that_dies_is_replaced_at_once(
     fleet.wait_for_step(1, 10)
     kill(coordinator(fleet))
     killed_s = kill(fleet.rows(0)[-1]["pid"])
-    step_after(fleet, 0, killed_s, members=2, timeout_s=30)
+    print(f"together {step_after(fleet, 0, killed_s, members=2, timeout_s=30):.2f} s after that")
     fleet.process.send_signal(signal.SIGINT)
     shown = fleet.finish()
     assert fleet.process.returncode == 75, shown
@@ -164,9 +173,12 @@ def test_all_of_etcd_is_gone_for_long(
     down_s = time.monotonic()
     if "coordinator" in how:
         kill(coordinator(fleet))
-    time.sleep(DOWN_S / 3)
-    last = fleet.rows(0)[-1]
-    assert last["at_s"] - down_s > DOWN_S / 3 - 1, "training stood still without etcd"
+    for _ in range(5):  # far beyond the end of the coordinator's lease
+        step = fleet.rows(0)[-1]["step"]
+        time.sleep(DOWN_S / 6)
+        last = fleet.rows(0)[-1]
+        assert last["at_s"] > time.monotonic() - 1, "training stood still without etcd"
+        assert min(snapshots(fleet)) > step, "no snapshot was taken without etcd"
     killed_s = kill(last["pid"])
     time.sleep(DOWN_S + down_s - time.monotonic())
     for node in etcd.nodes:
@@ -179,7 +191,7 @@ def test_all_of_etcd_is_gone_for_long(
     print(f"{how}: all were together {onward_s:.2f} s after etcd answered again")
     step_after(fleet, 0, killed_s + 1, members=3)  # the one that came back has made one, too
     fleet.process.send_signal(signal.SIGINT)
-    print(fleet.finish())
+    assert AWAY in fleet.finish()
     assert len(pids(fleet, 1, 2)) == 2
     came_with = next(row for row in fleet.rows(0) if row["pid"] != last["pid"])["step"]
     assert came_with >= last["step"]
@@ -198,7 +210,7 @@ def test_etcd_that_is_not_there_yet_is_waited_for(
     print(f"began {step_after(fleet, 0, time.monotonic(), members=2):.2f} s after etcd was there")
     fleet.process.send_signal(signal.SIGINT)
     shown = fleet.finish()
-    print(shown)
+    assert shown.index(AWAY) < shown.index("etcd answers again"), shown
 
 
 @pytest.mark.soak
