@@ -18,18 +18,28 @@ _PLAIN = b"reno"  # built into every kernel, and allowed to everybody
 _MIN_RTT_AT = 148  # in Linux's struct tcp_info: u32, in microseconds
 
 
-def limit_window(sock: socket.socket, option: int, nbytes: int = WINDOW_BYTES) -> None:
+def limit_window(sock: socket.socket, option: int) -> None:
     """Let no more queue up in ``SO_SNDBUF`` or ``SO_RCVBUF`` of a connection on a short line.
 
     Linux lets megabytes queue up, which then have left the cores' caches before they are copied
     again: on a loopback device moving them takes up to twice the core time.  A long line needs that
-    much to be fast, and is left alone.  So is its congestion control: BBR, where that is the
-    system's, sends by timers, which cost a short line core time and gain it nothing.
+    much to be fast, and is left alone.
     """
-    least_s = round_trip_s(sock)
-    if least_s is not None and least_s <= _SHORT_S:
-        sock.setsockopt(socket.SOL_SOCKET, option, nbytes)
+    if _is_short(sock):
+        sock.setsockopt(socket.SOL_SOCKET, option, WINDOW_BYTES)
+    send_unpaced(sock)
+
+
+def send_unpaced(sock: socket.socket) -> None:
+    """On a short line: BBR, where that is the system's congestion control, sends by timers, which
+    cost such a line core time and gain it nothing."""
+    if _is_short(sock):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _PLAIN)
+
+
+def _is_short(sock: socket.socket) -> bool:
+    least_s = round_trip_s(sock)
+    return least_s is not None and least_s <= _SHORT_S
 
 
 def round_trip_s(sock: socket.socket) -> float | None:

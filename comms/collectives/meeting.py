@@ -21,7 +21,7 @@ from itertools import cycle
 from pathlib import Path
 
 from ftrain.comms.addresses import format_address, listen_tcp, parse_address, set_congestion, tune
-from ftrain.comms.bulk import limit_window, round_trip_s
+from ftrain.comms.bulk import round_trip_s, send_unpaced
 from ftrain.comms.channel_blocking import shake_hands
 from ftrain.comms.collectives.lanes import InLane, OutLane, garbled
 from ftrain.comms.collectives.probe import send_probe, take_probe
@@ -62,7 +62,6 @@ _BACKLOG = 256
 _PAUSE_S = 0.02
 _CONNECTIONS_MAX = 64
 _PROBE_BYTES_MAX, _PROBE_S_MAX = 64 * 1024 * 1024, 5.0
-_WINDOW_BYTES = 1024 * 1024  # a neighbour goes on while a chunk is being added up
 _OTHERS_S = 0.5  # for a link's other connections, once one is there
 _SHARED, _STRIPED = 1, 2  # phase of a JOIN whose lane is memory, or has several connections
 _SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
@@ -307,7 +306,9 @@ class Meeting:
             _expect(agreement.peer, right)
             sock.setblocking(True)
             if sock.family != socket.AF_UNIX:
-                limit_window(sock, socket.SO_SNDBUF, _WINDOW_BYTES)
+                # Buffers stay the kernel's: the ring bounds what is under way, and with less room
+                # than that chunks leave in pieces, which costs a sixth more core time.
+                send_unpaced(sock)
                 if settings.congestion:
                     set_congestion(sock, settings.congestion)
             undo.pop_all()
@@ -331,8 +332,6 @@ class Meeting:
                 arrivals.append(self._await(left, epoch, lane, deadline_s))
                 undo.callback(arrivals[-1].close)
             if fd < 0:
-                for one in arrivals:
-                    limit_window(one.sock, socket.SO_RCVBUF, _WINDOW_BYTES)
                 ways = [(one.sock, one.agreement.receive_key) for one in arrivals]
                 undo.pop_all()
                 if first.lanes:
