@@ -177,7 +177,7 @@ class WorkerServer:
             directory = sys.path.pop(0)
             if problems and (hiding := _hiding(directory)):
                 problems = [*hiding, problems[0]]  # the others are as good as the same
-        gc.collect()
+        # Garbage included: to find those 3 % of the objects would delay every start by 0.3 s.
         gc.freeze()  # the collector of a rank leaves these pages shared
         gc.enable()
         self._socket.send(ServerReady(time.monotonic() - began, tuple(problems)))

@@ -278,9 +278,9 @@ class Watchdog:
             counts = self._counts[step]
             if len(wanted) < 2 or not wanted <= counts.keys():
                 continue
-            told = Counter(counts[rank] for rank in wanted)
-            if len(told) == 1:
+            if len({counts[rank] for rank in wanted}) == 1:
                 continue
+            told = Counter(counts[rank] for rank in wanted)
             # Most votes win; between equals the higher count, for leaving out is the usual fault.
             usual = max(told, key=lambda count: (told[count], count))
             for rank in sorted(rank for rank in wanted if counts[rank] != usual):
