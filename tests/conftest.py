@@ -11,7 +11,7 @@ import signal
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from multiprocessing import forkserver
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -32,6 +32,17 @@ GRACE_S = 2.0  # a killed process takes a moment to go
 def pytest_configure(config: pytest.Config) -> None:
     """Declare the opt-out."""
     config.addinivalue_line("markers", "may_leak(why): exempt from the leak check")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """What is imported and collected stays: the collector need not look at it again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def _parent(pid: int) -> int:
@@ -56,10 +67,19 @@ def _is_ours(pid: int) -> bool:
     return f"{SESSION_VARIABLE}={SESSION}".encode() in environment.split(b"\0")
 
 
+def _listed() -> set[tuple[str, int]]:
+    """Names in /proc, with inodes: a pid that is used again has another one."""
+    with os.scandir("/proc") as entries:
+        return {(entry.name, entry.inode()) for entry in entries}
+
+
+_BEFORE = _listed()  # none of ours, and most of what there is: not read twice for every test
+
+
 def processes() -> set[str]:
     """Living processes of this session besides pytest itself."""
     found = set()
-    for entry in os.listdir("/proc"):
+    for entry, _ in _listed() - _BEFORE:
         if not entry.isdigit() or int(entry) == os.getpid():
             continue
         parent = _parent(int(entry))

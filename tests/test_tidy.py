@@ -62,6 +62,11 @@ class Source:
         """The parsed text."""
         return ast.parse(self.text)
 
+    @cached_property
+    def nodes(self) -> list[ast.AST]:
+        """All of the tree, which every rule goes through."""
+        return list(ast.walk(self.tree))
+
     @property
     def folder(self) -> str:
         """The top-level folder."""
@@ -80,7 +85,7 @@ class Source:
     def imports(self) -> Iterator[tuple[int, str]]:
         """Line and absolute name of every import, also inside functions."""
         package = ("ftrain", *PurePosixPath(self.path).parent.parts)
-        for node in ast.walk(self.tree):
+        for node in self.nodes:
             if isinstance(node, ast.Import):
                 for alias in node.names:
                     yield node.lineno, alias.name
@@ -92,7 +97,7 @@ class Source:
 
     def calls(self) -> Iterator[tuple[ast.Call, str]]:
         """Every call with the called name as written, such as ``time.sleep``."""
-        for node in ast.walk(self.tree):
+        for node in self.nodes:
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name | ast.Attribute):
                 yield node, ast.unparse(node.func)
 
@@ -102,7 +107,7 @@ class Source:
 
     def functions(self) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
         """Every function and method."""
-        for node in ast.walk(self.tree):
+        for node in self.nodes:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 yield node
 
@@ -147,7 +152,7 @@ def environment_reads(source: Source) -> Complaints:
     if not source.is_package_code or source.path == "comms/environment.py":
         return
     names = {"environ", "environb", "getenv", "getenvb", "putenv", "unsetenv"}
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if isinstance(node, ast.Attribute) and node.attr in names:
             if ast.unparse(node.value) == "os":
                 yield node.lineno, f"uses os.{node.attr}: ask comms/environment.py"
@@ -174,7 +179,7 @@ def file_length(source: Source) -> Complaints:
 
 def exception_handlers(source: Source) -> Complaints:
     """No bare except; a broad one in package code says why, in a comment beside it."""
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if not isinstance(node, ast.ExceptHandler):
             continue
         if node.type is None:
@@ -237,7 +242,7 @@ def _base(node: ast.expr) -> str:
 
 def annotations_future(source: Source) -> Complaints:
     """Annotations are never evaluated at import."""
-    defines = any(isinstance(node, ast.ClassDef | ast.arguments) for node in ast.walk(source.tree))
+    defines = any(isinstance(node, ast.ClassDef | ast.arguments) for node in source.nodes)
     if defines and "__future__.annotations" not in {name for _, name in source.imports()}:
         yield 1, "without `from __future__ import annotations`"
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from forked_script import Forked
 
 from ftrain.comms.channel import check_bind
 from ftrain.comms.errors import FtrainError
@@ -86,13 +86,7 @@ class Peer:
 
     def __init__(self, coordinator: str, number: int, incarnation: int, *args: object) -> None:
         self.number = number
-        command = [sys.executable, str(self.script), coordinator, str(number), str(incarnation)]
-        self.process = subprocess.Popen(
-            [*command, *map(str, args)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
+        self.process = Forked(*map(str, (self.script, coordinator, number, incarnation, *args)))
         self.said: list[Any] = []
         self._thread = threading.Thread(target=self._listen, daemon=True)
         self._thread.start()

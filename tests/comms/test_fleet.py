@@ -201,7 +201,7 @@ def test_memory_for_inputs_is_used_again() -> None:
         fleet.wait_for_view(10)
         for _ in range(3):
             all_reduce(fleet, torch.ones(1000)).wait(10)
-        assert [spare.nbytes for spare in fleet.backups._spare] == [4000]
+        assert [spare.nbytes for _, spare in fleet.backups._spare] == [4000]
     finally:
         fleet.close()
         coordinator.stop()

@@ -3,29 +3,20 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from forked_script import Forked
 
 SCRIPT = Path(__file__).with_name("ring_process.py")
 
 
 @contextmanager
-def ranks(count: int, elements: int, links: str) -> Iterator[list[subprocess.Popen[str]]]:
-    started = [
-        subprocess.Popen(
-            [sys.executable, str(SCRIPT), str(rank), str(elements), links],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for rank in range(count)
-    ]
+def ranks(count: int, elements: int, links: str) -> Iterator[list[Forked]]:
+    started = [Forked(str(SCRIPT), str(rank), str(elements), links) for rank in range(count)]
     try:
         places = [heard(process) for process in started]
         for process in started:
@@ -42,12 +33,12 @@ def ranks(count: int, elements: int, links: str) -> Iterator[list[subprocess.Pop
                 pipe.close()
 
 
-def heard(process: subprocess.Popen[str]) -> object:
+def heard(process: Forked) -> object:
     assert process.stdout is not None
     return json.loads(process.stdout.readline())
 
 
-@pytest.mark.parametrize("links", [pytest.param("memory", marks=pytest.mark.soak), "tcp"])
+@pytest.mark.parametrize("links", ["memory", "tcp"])
 def test_the_others_are_told_that_a_rank_is_gone(links: str) -> None:
     with ranks(3, 4_000_000, links) as started:
         for process in started:

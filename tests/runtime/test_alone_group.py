@@ -130,7 +130,7 @@ def test_an_import_is_not_mixed_with_what_a_damaged_version_left(tmp_path: Path)
     words = ("checkpoints", "import", "--from", "torch", str(tmp_path / "model.pt"))
     subprocess.run([sys.executable, "-m", "ftrain.launch.cli", *words, checkpoints], check=True)
 
-    with imported("ftrain", "torch._dynamo"):
+    with imported():
         _import_and_damage(tmp_path, checkpoints)
 
 

@@ -40,9 +40,7 @@ def job(folder: Path, what: str, ranks: int, *, fails: bool = False) -> Any:
 @pytest.fixture(scope="module", autouse=True)
 def warm() -> Iterator[None]:
     """The process that the ranks are forked from."""
-    wanted = ("fsdp", "checkpoint", "checkpoint.state_dict")
-    names = (f"torch.distributed.{name}" for name in wanted)
-    with imported("ftrain.runtime.dcp", "torch._dynamo", *names):
+    with imported():
         yield
 
 

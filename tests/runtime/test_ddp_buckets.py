@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from forked_script import imported, python
 
 from ftrain.runtime import ddp
 
@@ -59,7 +58,7 @@ def run(rank, world, path):
 
 
 if __name__ == "__main__":
-    mp.spawn(run, (4, sys.argv[1]), nprocs=4)
+    mp.start_processes(run, (4, sys.argv[1]), nprocs=4, start_method="fork")
 """
 
 
@@ -70,11 +69,8 @@ def test_four_ranks_resume_bit_exactly_with_the_kept_layout_and_not_without(
     script = tmp_path / "buckets.py"
     script.write_text(SCRIPT)
     result = tmp_path / "result.json"
-    subprocess.run(
-        [sys.executable, str(script), str(tmp_path / "rendezvous"), str(result)],
-        check=True,
-        timeout=100,
-    )
+    with imported():
+        python(tmp_path, str(script), str(tmp_path / "rendezvous"), str(result)).check_returncode()
     assert json.loads(result.read_text()) == {"kept": True, "plain": False}
 
 
@@ -103,14 +99,9 @@ for step, _ in session.steps():
 def test_a_module_that_is_first_trained_later_has_its_layout_kept_as_well(tmp_path: Path) -> None:
     script = tmp_path / "late.py"
     script.write_text(LATE)
-    found = subprocess.run(
-        [sys.executable, str(script), str(tmp_path / "rendezvous")],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=100,
-    )
+    with imported():
+        found = python(tmp_path, str(script), str(tmp_path / "rendezvous"))
+    assert found.returncode == 0, found.stderr
     shown = dict(line.split(maxsplit=1) for line in found.stdout.splitlines())
     assert shown["1"].startswith("[None, [")
     assert shown["4"].startswith("[[")

@@ -72,7 +72,7 @@ torch.save({"begun": begun, "first": first, "model": model.state_dict(),
 @pytest.fixture(scope="module", autouse=True)
 def warm() -> Iterator[None]:
     """The process that scripts are forked from."""
-    with imported("ftrain", "torch._dynamo"):
+    with imported():
         yield
 
 

@@ -19,8 +19,7 @@ Result = dict[str, Any]
 @pytest.fixture(scope="module", autouse=True)
 def warm() -> Iterator[None]:
     """The process that the ranks are forked from."""
-    wanted = ("fsdp", "tensor.parallel", "checkpoint.state_dict", "device_mesh")
-    with imported("ftrain", "torch._dynamo", *(f"torch.distributed.{name}" for name in wanted)):
+    with imported():
         yield
 
 

@@ -67,7 +67,7 @@ def losses(folder: Path) -> dict[int, float]:
 @pytest.fixture(scope="module", autouse=True)
 def warm() -> Iterator[None]:
     """The process that scripts are forked from."""
-    with imported("ftrain", "torch._dynamo"):
+    with imported():
         yield
 
 

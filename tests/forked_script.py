@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import gc
 import multiprocessing
 import os
 import runpy
@@ -10,26 +11,92 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from multiprocessing import forkserver
+from multiprocessing.connection import Connection
 from pathlib import Path
 from subprocess import CompletedProcess
 
 import pytest
 
+from ftrain.launch.worker_server import PRELOADED
+
 FORKED = multiprocessing.get_context("forkserver")
+_ALSO = (
+    "pytest",
+    "ftrain.launch.worker_server",
+    "ftrain.comms.fleet.collectives",
+    "ftrain.runtime.dcp",
+    "torch.distributed.checkpoint.state_dict",
+)
+
+
+@cache
+def _warm() -> None:
+    """Start the server that most tests can share, once: importing takes it seconds."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("OMP_NUM_THREADS", "1")
+        FORKED.set_forkserver_preload([*PRELOADED, *_ALSO])
+        forkserver.ensure_running()
+
+
+def _stop() -> None:
+    forkserver._forkserver._stop()  # type: ignore[attr-defined]  # by itself only at the end
+    _warm.cache_clear()
 
 
 @contextmanager
 def imported(*modules: str, **environment: str) -> Iterator[None]:
     """While this lasts, processes of FORKED begin with these modules, which take seconds to import,
-    and with threads as ``environment`` wants them."""
+    and with this environment; without any, with what ranks have imported."""
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {"OMP_NUM_THREADS": "1", **environment}.items():
             patch.setenv(name, value)
-        FORKED.set_forkserver_preload(list(modules))
+        if not modules:
+            _warm()
+            yield
+            return
+        _stop()
+        FORKED.set_forkserver_preload(["pytest", *modules])
         forkserver.ensure_running()
         yield
-        forkserver._forkserver._stop()  # type: ignore[attr-defined]  # by itself only at the end
+        _stop()
+
+
+class Forked:
+    """``python COMMAND`` as a Popen with pipes of text for input and output, but begun at once."""
+
+    def __init__(self, *command: str) -> None:
+        _warm()
+        (their_in, own_in), (own_out, their_out) = os.pipe(), os.pipe()
+        streams = [Connection(fd) for fd in (their_in, their_out, os.dup(2))]
+        self._process = FORKED.Process(target=_piped, args=(list(command), streams), daemon=True)
+        self._process.start()
+        for stream in streams:
+            stream.close()
+        self.stdin, self.stdout = os.fdopen(own_in, "w"), os.fdopen(own_out)
+        self.pid, self.kill = self._process.pid, self._process.kill
+
+    def poll(self) -> int | None:
+        return self._process.exitcode
+
+    def wait(self, timeout_s: float | None = None) -> int:
+        self._process.join(timeout_s)
+        code = self.poll()
+        assert code is not None, f"it has not ended in {timeout_s} s"
+        return code
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+
+def _piped(command: list[str], streams: list[Connection]) -> None:
+    for number, stream in enumerate(streams):
+        os.dup2(stream.fileno(), number)
+        stream.close()
+    sys.stdin = os.fdopen(0, closefd=False)
+    _interpret(command)
 
 
 def python(folder: Path, *command: str, timeout_s: float = 100) -> CompletedProcess[str]:
@@ -45,14 +112,19 @@ def python(folder: Path, *command: str, timeout_s: float = 100) -> CompletedProc
 
 
 def _script(command: list[str], folder: Path) -> None:
-    """Begins and ends as an interpreter does."""
     for number, name in ((1, ".stdout"), (2, ".stderr")):
         fd = os.open(folder / name, os.O_WRONLY | os.O_TRUNC | os.O_CREAT, 0o644)
         os.dup2(fd, number)
         os.close(fd)
     os.chdir(folder)
-    sys.argv = command
     sys.path.insert(0, str(folder))
+    _interpret(command)
+
+
+def _interpret(command: list[str]) -> None:
+    """Begins and ends as an interpreter does."""
+    gc.freeze()  # else the first collection copies all pages of what is imported
+    sys.argv = command
     code = 0
     try:
         runpy.run_path(command[0], run_name="__main__")
