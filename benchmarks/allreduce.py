@@ -77,11 +77,11 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
         for n in range(2)
     )
     how = Arithmetic(Reduction.SUM, torch.float32)
-    pool, sums = Backups(), (sum(range(ranks)), ranks)
+    pool, sums = Backups(), (sum(range(ranks)), -ranks)
     while (asked := pipe.recv()) is not None:
         arm, nbytes = asked
         tensor = torch.full((nbytes // 4,), float(rank))
-        tensor.view(-1, 2, 512)[:, 1] = 1  # a chunk of equal values is no work to quantise
+        tensor.view(-1, 2, 512)[:, 1] = -1  # a chunk of equal values is no work to quantise
         part = memoryview(tensor.view(torch.uint8).numpy())
         backup = pool.take(nbytes) if "restorable" in arm else None
         quantise = Quantisation() if "int8" in arm else None

@@ -60,6 +60,7 @@ class Member(Worker):
         self.number, self.life = number, life
         self.next: dict[int, int] = {}
         self.done = 0
+        self.view = 0  # of its newest result
         self.may_go = False  # it was stopped for long, or asked to leave
         self.out = False  # it was told that it is not in the fleet any more
         self.stopped_until = 0.0
@@ -80,7 +81,7 @@ class Churn:
         self.ended = self.undone = 0
         self.lives = 0
         self.results: Counter[int] = Counter()  # of member 0, by tag
-        self.struck: dict[int, tuple[str, float]] = {}  # who is still in results: how, and when
+        self.struck: dict[int, tuple[str, float, int]] = {}  # still in results: how, when, view
         self.onward_s: dict[str, list[float]] = {"kill": [], "long": []}
         self.used: dict[str, list[tuple[int, int, int]]] = {}
         self.later: list[tuple[float, Callable[[], None]]] = []
@@ -102,7 +103,7 @@ class Churn:
         """One thing at random."""
         now, draw = time.monotonic(), self.draw
         awake = [m for m in self.members if not m.may_go and now > m.stopped_until + _REST_S]
-        mortal = [m for m in awake if m.number >= STEADY and m.done]
+        mortal = [m for m in awake if m.number >= STEADY and m.view]
         absent = (
             set(range(MEMBERS_MAX)) - {member.number for member in self.members} - {*self.struck}
         )
@@ -124,7 +125,7 @@ class Churn:
             victim = draw.choice(mortal)
             victim.may_go = True
             if what != "leave":
-                self.struck[victim.number] = what, now
+                self.struck[victim.number] = what, now, victim.view
             if what == "kill":
                 self.remove(victim)
             elif what == "long":
@@ -155,8 +156,9 @@ class Churn:
         def go_on() -> None:
             if member in self.members:
                 member.signal(signal.SIGCONT)
-                late_s = time.monotonic() - stopped_s
-                member.may_go = member.may_go or late_s >= 0.5  # this benchmark stood still
+                if not member.may_go and time.monotonic() - stopped_s >= 0.5:
+                    self.faults["moment, overdue"] += 1  # this benchmark stood still
+                    member.may_go = True
                 self.later.append((time.monotonic() + _WORD_S, stays))
 
         def stays() -> None:  # it was not stopped for long enough
@@ -203,13 +205,20 @@ class Churn:
         if number != member.next.get(tag, number):
             self.wrong.append(f"member {member.number}: {number} after {member.next[tag] - 1}")
         member.next[tag] = number + 1
-        if member.number == 0 and outcome != "undone":
-            self.results[tag] += 1
-            for gone in {*self.struck} - {*outcome[1]} if tag == LARGE_TAG else ():
-                what, struck_s = self.struck.pop(gone)
-                self.onward_s[what].append(self.last_s - struck_s)
+        if outcome != "undone":
+            member.view = outcome[0]
+            if member.number == 0:
+                self.count(tag, *outcome[:2])
         while len(self.outcomes) > _OUTCOMES:
             del self.outcomes[next(iter(self.outcomes))]
+
+    def count(self, tag: int, view: int, members: tuple[int, ...]) -> None:
+        """A result of member 0: perhaps the first large one after a fault."""
+        self.results[tag] += 1
+        for victim, (what, struck_s, last_view) in list(self.struck.items()):
+            if tag == LARGE_TAG and victim not in members and view > last_view:
+                self.onward_s[what].append(self.last_s - struck_s)
+                del self.struck[victim]
 
     def look_after(self, seconds: float) -> None:
         """Listen for a while, and do what is due."""
@@ -222,7 +231,7 @@ class Churn:
             workers += [self.coordinator.worker] if self.coordinated else []
             hear(workers, self.heard, 0.02)
             for member in [member for member in self.members if member.over or member.out]:
-                if not member.may_go and not member.out:
+                if member.number < STEADY or not (member.may_go or member.out):
                     self.wrong.append(f"member {member.number} ended")
                 self.remove(member)
             if now - self.last_s > QUIET_S:

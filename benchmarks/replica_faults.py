@@ -102,13 +102,14 @@ class Run:
         missing = [*exited, *([victim] if victim >= 0 else [])]
         if exited or victim < 0 or "onward_s" in found:
             found |= self._return(missing, pids, struck_ns)
-        if "back_s" in found and "onward_s" in found and not exited:
-            since = [r for r in self._read() if r["step"] > done and r["epoch"] in others.values()]
-            found["rejoin_step_s"] = longest_pause(since, max(r["t_ns"] for r in since))
         self.whole = not exited and (victim < 0 or "back_s" in found)
         here = [rank for rank in pids if rank not in missing or "back_s" in found]
         goes_on = victim < 0 or "onward_s" in found or "back_s" in found
-        return found | {"equal": self._agree(here) if goes_on else None}
+        found["equal"] = self._agree(here) if goes_on else None
+        if "back_s" in found and "onward_s" in found and not exited:
+            since = [r for r in self._read() if r["step"] > done and r["epoch"] in others.values()]
+            found["rejoin_step_s"] = longest_pause(since, max(r["t_ns"] for r in since))
+        return found
 
     def _gather(self) -> None:
         """Until all take part, and have for some steps."""

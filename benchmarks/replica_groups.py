@@ -146,7 +146,7 @@ FAULT: Columns = (
     ("others' next step, median (most)", onward),
     ("back after", lambda r: back(r, "back_s")),
     ("since its start", lambda r: back(r, "start_s")),
-    ("others' longest step until then", rejoin_step),
+    ("others' longest step after that", rejoin_step),
     ("steps lost", lost),
     ("same weights", equal),
 )

@@ -59,8 +59,10 @@ def imported(*modules: str, **environment: str) -> Iterator[None]:
         _stop()
         FORKED.set_forkserver_preload(["pytest", *modules])
         forkserver.ensure_running()
-        yield
-        _stop()
+        try:
+            yield
+        finally:
+            _stop()
 
 
 class Forked:

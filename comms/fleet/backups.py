@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import threading
-from collections import deque
 
 import numpy as np
 
-_SPARE_MAX = 8
-_IDLE_TAKES = 64  # a buffer that so many operations had no use for goes back to the system
+_SPARE_MAX = 64
+_IDLE_TIMES = 256  # its own size, taken meanwhile: to make it anew costs little beside that
 
 
 class Backups:
-    """Buffers that are not in use; may be used from any thread."""
+    """Buffers that are not in use, until they have not been for long; for any thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._takes = 0
-        self._spare: deque[tuple[int, memoryview]] = deque(maxlen=_SPARE_MAX)  # since; newest first
+        self._taken_bytes = 0  # so far: the clock by which buffers age
+        self._spare: list[tuple[int, memoryview]] = []  # kept until, and which; newest first
 
     def take(self, nbytes: int) -> memoryview:
         """A buffer of so many bytes, whatever is in it."""
         with self._lock:
-            self._takes += 1
-            while self._spare and self._takes - self._spare[-1][0] > _IDLE_TAKES:
-                self._spare.pop()
+            self._taken_bytes += nbytes
             for index, (_, spare) in enumerate(self._spare):
                 if nbytes <= spare.nbytes <= 2 * nbytes:
                     del self._spare[index]
@@ -35,4 +32,5 @@ class Backups:
         """It is needed no more."""
         whole = memoryview(buffer.obj)
         with self._lock:
-            self._spare.appendleft((self._takes, whole))
+            kept = [one for one in self._spare[: _SPARE_MAX - 1] if one[0] > self._taken_bytes]
+            self._spare = [(self._taken_bytes + _IDLE_TIMES * whole.nbytes, whole), *kept]

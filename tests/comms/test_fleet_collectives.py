@@ -18,7 +18,7 @@ from ftrain.comms.fleet.collectives import all_gather, all_reduce, broadcast, re
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.operations import FleetHandle
 
-SLOW = RingSettings(chunk_bytes=256)  # thousands of chunks: there is a middle to be lost in
+SLOW = RingSettings(chunk_bytes=64)  # an operation takes seconds: there is a middle to be lost in
 LONG = 300_000
 Begin = Callable[[Fleet, torch.Tensor], FleetHandle]
 
@@ -126,8 +126,9 @@ def test_the_pool_follows_what_is_asked_of_it() -> None:
     large = [weakref.ref(buffer.obj) for buffer in taken]
     while taken:
         pool.give(taken.pop())
-    small = pool.take(100)
-    for _ in range(100):
-        pool.give(small)
-        assert pool.take(100).obj is small.obj
-    assert all(one() is None for one in large)
+    small = pool.take(1 << 18)
+    for takes, kept in ((100, True), (1000, False)):
+        for _ in range(takes):
+            pool.give(small)
+            assert pool.take(1 << 18).obj is small.obj
+        assert [one() is not None for one in large] == [kept] * 8

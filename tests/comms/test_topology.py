@@ -63,8 +63,9 @@ def test_the_ring_goes_round_a_slow_link(width: int) -> None:
     assert frozenset((1, 2)) not in neighbours(better.order)
 
 
-def test_of_equally_wide_links_a_long_one_is_avoided() -> None:
+def test_a_link_is_avoided_that_is_too_long_to_be_filled() -> None:
     ring = view(1, [0, 1, 2, 3])
+    assert not settle(Topology(), ring, slow(), latency_s=lambda *link: 0.02 * ({*link} == {1, 2}))
     better = settle(Topology(), ring, slow(), latency_s=lambda *link: 0.05 * ({*link} == {1, 2}))
     assert better is not None
     assert frozenset((1, 2)) not in neighbours(better.order)

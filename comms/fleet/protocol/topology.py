@@ -22,7 +22,7 @@ from ftrain.comms.traffic.protocol.ring_links import measured_rows
 from ftrain.comms.traffic.protocol.ring_order import best_ring, decide
 
 HOSTS_MIN = 3  # with fewer there is one order only
-_CHUNK_BYTES = 1 << 20  # as rings have them by default
+_UNDER_WAY_BYTES = 3 << 20  # that a ring has for each of its links, by default
 PROBING = ProbingConfig(
     bytes_max=1 << 20,
     probe_ticks=10,
@@ -136,9 +136,9 @@ class Topology:
         if source is None or source.number * self._width != peer:
             return
         if message.nbytes:
-            # A chunk goes on only when all of it has come: each pays the link's latency once.
-            waits_s = max(0.0, message.latency_s) * message.nbytes / _CHUNK_BYTES
-            self._probing.measured(message.number, message.nbytes, message.seconds + waits_s)
+            # However wide a link is, no more than is under way crosses it in one latency.
+            least_s = message.latency_s * message.nbytes / _UNDER_WAY_BYTES
+            self._probing.measured(message.number, message.nbytes, max(message.seconds, least_s))
         else:
             self._probing.failed(message.number)
         self._news = True
