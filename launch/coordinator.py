@@ -514,6 +514,8 @@ class Coordinator:
         if hard.incident is not None:  # it ended with the job
             lost_s = (time.monotonic_ns() - self._heard_ns) / 1e9
             self._account.count(lost_s, steps_recomputed=0)
+            text = f"step {hard.incident.step}: {hard.incident.cause}. It made no step after that."
+            self._events.write("unrecovered", launch=self._launch, text=text, restart_s=lost_s)
         rows = self._account.rows(time.time(), max(0, hard.formations - 1))
         failed = effect.exit_code not in (0, 75)
         saved = effect.exit_code == 75 and hard.durable is not None

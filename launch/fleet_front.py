@@ -30,7 +30,7 @@ from ftrain.comms.environment import (
     inherited_environment,
     secret_from_environment,
 )
-from ftrain.comms.errors import RunDirectoryError, UsageError
+from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
 from ftrain.comms.process import (
     available_memory_bytes,
     describe_returncode,
@@ -48,6 +48,7 @@ from ftrain.launch.own_process import in_own_process
 from ftrain.launch.pulse import PERIOD_S, Pulse
 from ftrain.launch.report import groups_text
 from ftrain.launch.script import Script
+from ftrain.launch.status import read_status
 from ftrain.snapshot.memory import in_words
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
@@ -213,8 +214,22 @@ class FleetFront:
             self._end(signal.SIGKILL)
             await asyncio.gather(coordinator, groups)
             self._console.close()
-        self._sum_up(dict(zip(numbers, groups.result(), strict=True)))
-        return max(groups.result(), key=lambda code: (code not in (0, EXIT_SAVED), code))
+        codes = dict(zip(numbers, groups.result(), strict=True))
+        self._sum_up(codes)
+        if self._stopping and self._saved_by_others(codes):
+            self._console.line("ftrain: those have saved every step: the same command goes on")
+            return EXIT_SAVED
+        return max(codes.values(), key=lambda code: (code not in (0, EXIT_SAVED), code))
+
+    def _saved_by_others(self, codes: Mapping[int, int]) -> bool:
+        """Whether some groups could not save, and need not have: one version serves all."""
+        if {*codes.values()} != {EXIT_SAVED, EXIT_FAILED}:
+            return False
+        try:
+            pasts = [past for n in codes if (past := read_status(self._directory(n)).past)]
+        except (FtrainError, OSError):
+            return False
+        return any(all(one.durable_step >= past.step for past in pasts) for one in pasts)
 
     def _sum_up(self, codes: Mapping[int, int]) -> None:
         """Of several groups' words the last ones need not be those that matter.  Where all failed
@@ -222,7 +237,7 @@ class FleetFront:
         failed = [str(number) for number, code in codes.items() if code not in (0, EXIT_SAVED)]
         if len(codes) in (1, len(failed)):
             return
-        with suppress(OSError):  # the exit code is worth more than the table
+        with suppress(FtrainError, OSError):  # the exit code is worth more than the table
             if table := groups_text(map(self._directory, codes), self._job.began_s):
                 self._console.line(f"ftrain: all groups (more: ftrain report {self._run_dir})")
                 self._console.line(indent(table, "  "))

@@ -12,11 +12,12 @@ from typing import Any
 from ftrain.comms.events import read_events
 from ftrain.launch.console import summary_text
 from ftrain.launch.run_directory import group_directories, read_run_record
+from ftrain.launch.status import read_status
 from ftrain.launch.words import end_text, table_text
 
 _PHASES = ("stopped", "forked", "script", "formed", "restored", "stepped")
 _GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
-_TOLD = ("warning", "error", "failed_start")
+_TOLD = ("warning", "error", "failed_start", "unrecovered")
 
 
 @dataclass(slots=True)
@@ -26,6 +27,7 @@ class LaunchStory:
     began_s: float
     coordinators: int = 0  # processes, so restarts plus one
     incidents: list[Mapping[str, Any]] = field(default_factory=list)
+    restarts_s: list[float] = field(default_factory=list)  # also of one that it ended in
     published: list[str] = field(default_factory=list)
     told: list[str] = field(default_factory=list)
     rows: Mapping[str, Any] = field(default_factory=dict)
@@ -45,6 +47,8 @@ def tell(events: Iterable[Mapping[str, Any]]) -> tuple[list[LaunchStory], int]:
         launch = event.get("launch")
         if launch is not None:
             story = stories.setdefault(launch, LaunchStory(float(event["wall_s"])))
+        if kind in ("incident", "unrecovered"):
+            story.restarts_s.append(float(event["restart_s"]))
         if kind == "launch":
             story.coordinators += 1
         elif kind == "incident":
@@ -89,21 +93,18 @@ def groups_text(groups: Iterable[Path], since_s: float = 0.0) -> str:
     for group in groups:
         stories, _ = tell(read_events(group / "events.jsonl"))
         if stories := [story for story in stories if story.began_s >= since_s]:
-            rows.append(_group_row(group.name.removeprefix("group-"), stories))
+            rows.append(_group_row(group, stories))
     return table_text([_GROUP_COLUMNS, *rows]) if rows else ""
 
 
-def _group_row(name: str, stories: Sequence[LaunchStory]) -> tuple[str, ...]:
-    last = stories[-1]
-    incidents = [incident for story in stories for incident in story.incidents]
-    return (
-        name,
-        "none recorded" if last.exit_code is None else end_text(last.exit_code),
-        str(last.rows.get("steps", "-")).partition(" ")[0],
-        str(len(incidents)),
-        f"{sum(incident['restart_s'] for incident in incidents):.2f} s",
-        str(len(stories)),
-    )
+def _group_row(group: Path, stories: Sequence[LaunchStory]) -> tuple[str, ...]:
+    end, step = "running", "-"
+    if (past := read_status(group).past) is not None:
+        end = "none recorded" if past.exit_code is None else end_text(past.exit_code)
+        step = str(past.step)
+    restarts_s = [seconds for story in stories for seconds in story.restarts_s]
+    number = group.name.removeprefix("group-")
+    return number, end, step, str(len(restarts_s)), f"{sum(restarts_s):.2f} s", str(len(stories))
 
 
 def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
@@ -123,7 +124,7 @@ def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
     print(f"{_count(len(groups), 'replica group')} of {read_run_record(groups[0]).script}\n")
     for wall_s, text in sorted(lines):
         print(f"{_date(wall_s)}  {text}")
-    print(f"\n{groups_text(groups)}\n\nmore of one group: ftrain report {groups[0]}")
+    print(f"\n{groups_text(groups)}\n\nmore of one group: ftrain report {path}/group-K")
 
 
 def _show_launch(number: int, story: LaunchStory) -> None:

@@ -115,7 +115,11 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
         for name, status in found.items():
             if groups:
                 print(f"{name}: ", end="")
-            _print_status(status)
+            _print_status(status, alone=len(found) == 1)
+        pasts = [status.past for status in found.values() if status.past is not None]
+        if len(pasts) == len(found) > 1 and any(past.exit_code != 0 for past in pasts):
+            step = max(0, *(past.durable_step for past in pasts))
+            print(f"the same command goes on from step {step}, the newest that any of them has")
     return 0 if any(status.running for status in found.values()) else 1
 
 
@@ -217,26 +221,26 @@ def _newest_durable(path: Path) -> tuple[int, str]:
     return -1, next(iter(survey.problems), "")
 
 
-def _past_text(past: PastStatus) -> str:
-    """How the run ended and how it goes on, in one line."""
+def _past_text(past: PastStatus, *, alone: bool) -> str:
+    """How the run ended and, unless other replica groups have a say, how it goes on."""
     code = past.exit_code
     said = "killed before it could say how it ended"
     if code is not None:
         said = f"{end_text(code)} (exit code {code})"
     said = f"{said}; {past.step} steps completed"
     if past.durable_step < 0:
-        again = "" if code == 0 else "; the same command starts from the beginning"
+        again = "" if code == 0 or not alone else "; the same command starts from the beginning"
         what = f"no version can be used ({past.damage})" if past.damage else "no step is durable"
         return f"{said}; {what}{again}"
-    again = "" if code == 0 else "; the same command goes on from there"
+    again = "" if code == 0 or not alone else "; the same command goes on from there"
     return f"{said}; newest durable step {past.durable_step}{again}"
 
 
-def _print_status(status: RunStatus) -> None:
+def _print_status(status: RunStatus, *, alone: bool) -> None:
     state = "running" if status.past is None else "not running"
     print(f"{status.run_id}: {state}, {status.world_size} ranks of {status.script}")
     if status.past is not None:
-        print(_past_text(status.past))
+        print(_past_text(status.past, alone=alone))
         return
     if line := saved_text(status.saved):
         print(line)

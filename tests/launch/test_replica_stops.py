@@ -15,6 +15,8 @@ import pytest
 from s3_server import free_port
 from test_replica_groups import SCRIPT, Fleet, joined
 
+from ftrain.launch.cli import main
+
 SOAK, SLOW = pytest.mark.soak, pytest.mark.slow
 ENDLESS = ("--steps", "9999")
 PLAIN = (*ENDLESS, "--small", "--pause", "0.01")
@@ -111,3 +113,23 @@ def test_who_is_left_without_anybody_saves_the_model(
     said, _ = guest.communicate(timeout=60)
     assert guest.returncode == 0, said
     assert (tmp_path / "out-7-saves").exists(), said
+
+
+@SLOW
+def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    fleet, run = Fleet(tmp_path, 2, *PLAIN), tmp_path / "run"
+    fleet.wait_for_step(0, 100)
+    assert main(["inject", str(run / "group-0"), "kind=node"]) == 0
+    fleet.wait_for_step(1, fleet.rows(0)[-1]["step"] + 5)
+    fleet.process.send_signal(signal.SIGTERM)  # its next node takes seconds to import torch
+    shown = fleet.finish()
+    assert fleet.process.returncode == 75, shown
+    assert re.search(r"^  0 +failed +\d+ +1 ", shown, re.MULTILINE), shown
+    main(["status", str(run)])
+    main(["report", str(run)])
+    told = capsys.readouterr().out
+    assert f"goes on from step {fleet.rows(1)[-1]['step'] + 1}," in told
+    assert "from the beginning" not in told
+    assert "node 0 was lost: SIGKILL" in told
