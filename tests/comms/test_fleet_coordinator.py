@@ -13,7 +13,7 @@ from ftrain.comms.fleet.protocol.messages import (
     Stage,
     View,
 )
-from ftrain.comms.fleet.protocol.peers import Limits
+from ftrain.comms.fleet.protocol.peers import Limits, Peers
 from ftrain.comms.protocol.place import Place
 
 
@@ -126,3 +126,24 @@ def test_peers_that_went_for_good_are_forgotten() -> None:
 
 def _place(peer: int) -> Place:
     return Place(peer, 1, "127.0.0.1:1", "host", "name")
+
+
+def test_idle_newcomers_do_not_set_the_pace_for_members_that_work() -> None:
+    """On busy cores a member that adds up answers far later than one that waits to be let in."""
+    peers = Peers(1, Limits(silence_ticks=4))
+
+    def answer(peer: int, pong: int) -> None:
+        peers.accept(PeerStatus(peer, 1, pong + 1, _place(peer), view=int(peer < 2), pong=pong))
+
+    for peer in range(10):
+        peers.connected(peer, 1)
+        answer(peer, 0)
+    gone = []
+    for _ in range(40):
+        peers.ask()
+        answer(1, max(0, peers.ping - 2))  # four ticks late; member 0 says nothing
+        for peer in range(2, 10):
+            answer(peer, peers.ping)
+        peers.tick()
+        gone.append(bool(peers.why_gone(Member(0, 1))))
+    assert gone.index(True) >= 16

@@ -93,9 +93,9 @@ class Peers:
             return False
         if record.status and record.status.place != status.place:
             self.give_up(status.peer, status.incarnation, "it says to be somewhere else")
-        if status.pong in self._asked_at and (
-            not record.status or record.status.pong < status.pong
-        ):
+        answers = not record.status or record.status.pong < status.pong
+        works = status.view > 0  # who waits to be let in is quick however busy the others are
+        if answers and works and status.pong in self._asked_at:
             self._delays_ticks.append(self._age_ticks - self._asked_at[status.pong])
         record.status = status
         record.silent_ticks = 0
