@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import faulthandler
 import random
 import signal
 import threading
+import time
 from multiprocessing.connection import Connection
 
 import torch
@@ -115,6 +117,14 @@ def storm() -> None:
     torch.ones(_STORM_BYTES // 4)
 
 
+def trim() -> None:
+    """Have malloc give back what is free, so that what is resident is what somebody holds: it keeps
+    hundreds of MiB of this job's own temporaries otherwise, more with every new peak."""
+    while True:
+        time.sleep(1)
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def serve(pipe: Connection, address: str, member: int, life: int, shares: bool) -> None:
     """Does what the pipe says: "storm", "leave"."""
     faulthandler.register(signal.SIGUSR1, all_threads=True)
@@ -128,6 +138,7 @@ def serve(pipe: Connection, address: str, member: int, life: int, shares: bool) 
     threads = [threading.Thread(target=one.work, args=(tag,), daemon=True) for tag in TAGS]
     for thread in threads:
         thread.start()
+    threading.Thread(target=trim, daemon=True).start()
     while pipe.recv() != "leave":
         threading.Thread(target=storm, daemon=True).start()
     one.leaving.set()

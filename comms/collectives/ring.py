@@ -234,7 +234,9 @@ class Ring:
         with self._lock:
             self._error = self._error or PeerLostError("the ring was halted")
         self.close()
-        return self._running
+        with self._lock:
+            running, self._running = self._running, {}
+        return running
 
     def close(self) -> None:
         """Leave the ring; what is under way here ends with PeerLostError."""
@@ -278,7 +280,9 @@ class Ring:
             assert self._error is not None
             error = self._error
         except FtrainError as raised:
-            error = raised
+            # Its frames would keep this ring, and callers' tensors, until a full collection.
+            error = raised.with_traceback(None)
+            error.__context__ = None
         except BaseException as raised:  # whatever it is, nobody may wait for this thread for ever
             error = StateError(f"the ring's thread failed: {raised!r}")
         with self._lock:

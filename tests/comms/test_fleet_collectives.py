@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 import weakref
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import pytest
 import torch
@@ -75,6 +77,19 @@ def test_what_cannot_be_restored_is_not_tried_again() -> None:
         for handle, _ in lose_the_last(made, lambda f, t: all_reduce(f, t, restore=False)):
             with pytest.raises(FleetChangedError):
                 handle.wait(30)
+
+
+@pytest.mark.parametrize("shares", [True, False])
+def test_a_ring_that_broke_is_freed_without_the_collector(shares: bool) -> None:
+    """With torch imported full collections are rare, and many scripts switch them off."""
+    with fleets(3, replace(SLOW, share_memory=shares)) as made:
+        rings = [weakref.ref(fleet._ring) for fleet in made[:2]]
+        gc.disable()
+        try:
+            lose_the_last(made, lambda f, t: all_reduce(f, t, retry=False))
+            until(lambda: not any(ring() for ring in rings), "the end of the rings", 5)
+        finally:
+            gc.enable()
 
 
 def test_a_result_does_not_fit_into_a_part_of_its_input() -> None:

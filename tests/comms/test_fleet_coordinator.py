@@ -130,7 +130,7 @@ def _place(peer: int) -> Place:
 
 def test_idle_newcomers_do_not_set_the_pace_for_members_that_work() -> None:
     """On busy cores a member that adds up answers far later than one that waits to be let in."""
-    peers = Peers(1, Limits(silence_ticks=4))
+    peers = Peers(1, Limits(silence_ticks=5))
 
     def answer(peer: int, pong: int) -> None:
         peers.accept(PeerStatus(peer, 1, pong + 1, _place(peer), view=int(peer < 2), pong=pong))

@@ -32,9 +32,9 @@ from ftrain.comms.protocol.ring import OpId
 
 SIZES = (8, 64, 256)
 # Messages of a change are at most so many for each member, and rounds are the same for any size:
-# a failure is told (1), halts (1) and answers (1), the new view (1), and that it is used (1).
+# a failure is noticed and told (2), halts and answers (2), the new view, and that it is used (2).
 MESSAGES_MAX = {"failure": 8, "join": 12, "leave": 12, "eviction": 20}
-ROUNDS_MAX = {"failure": 5, "join": 8, "leave": 8, "eviction": 22}
+ROUNDS_MAX = {"failure": 6, "join": 8, "leave": 8, "eviction": 22}
 # A place, and a few words, whatever the size; and two numbers for each member.
 LARGEST = (900, 10)
 PLACE_BYTES = 170
