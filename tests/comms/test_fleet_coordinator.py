@@ -139,11 +139,12 @@ def test_idle_newcomers_do_not_set_the_pace_for_members_that_work() -> None:
         peers.connected(peer, 1)
         answer(peer, 0)
     gone = []
-    for _ in range(40):
+    for tick in range(60):
         peers.ask()
-        answer(1, max(0, peers.ping - 2))  # four ticks late; member 0 says nothing
+        for member in (0, 1) if tick < 20 else (1,):
+            answer(member, max(0, peers.ping - 2))  # four ticks late
         for peer in range(2, 10):
             answer(peer, peers.ping)
         peers.tick()
         gone.append(bool(peers.why_gone(Member(0, 1))))
-    assert gone.index(True) >= 16
+    assert gone.index(True) >= 20 + 16
