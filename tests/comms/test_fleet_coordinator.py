@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+from dataclasses import replace
+
+import pytest
+
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.messages import (
     Farewell,
@@ -110,6 +115,30 @@ def test_who_was_not_told_of_a_view_is_not_to_blame_for_it() -> None:
         )
     told = dict(machine.ready().messages)
     assert [told[peer].members for peer in range(3)] == [(0, 1, 2)] * 3
+
+
+@pytest.mark.parametrize("prepared", [False, True])
+def test_only_who_cannot_connect_twice_in_a_row_is_parted(prepared: bool) -> None:
+    """Once it may be that the neighbour stood still, while no coordinator was there to see it."""
+    places = tuple(_place(peer) for peer in range(3))
+    members = tuple(Member(number, 1) for number in range(3))
+    machine = FleetCoordinator(hard=FleetHard(6, View(5, members, places), seen=members))
+    sequence = itertools.count(1)
+
+    def after(*lost: Lost) -> tuple[int, ...]:
+        """Who is left when the last one has complained."""
+        for stage in (Stage.NONE, Stage.HALTED):
+            for peer, place in enumerate(places):
+                machine.connected(peer, 1)
+                status = PeerStatus(peer, 1, next(sequence), place, 5, machine.hard.number, stage)
+                machine.receive(replace(status, lost=lost if peer == 2 else ()))
+            machine.ready()
+        return machine.hard.view.numbers
+
+    stale = [Lost(1, "no answer", 6, reached=False)] * prepared  # of a ring that was never used
+    assert after(Lost(0, "closed", 5), *stale) == (0, 1, 2)
+    assert after(Lost(1, "no answer", 7, reached=False)) == (0, 1, 2)
+    assert after(Lost(1, "no answer", 8, reached=False)) == (0, 1)
 
 
 def test_peers_that_went_for_good_are_forgotten() -> None:

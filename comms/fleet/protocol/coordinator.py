@@ -9,7 +9,7 @@ While nothing changes it hears and says nothing.  Theory of operation:
   with the decisions (:mod:`.verdicts`).
 * **Silence.**  Peers whose operations stand still say so; then everybody is pinged, and who does
   not answer for ``silence_ticks`` is gone.  If all answer and it stands still all the same, all
-  connections are made anew; of two peers that can't connect the later one in the ring goes.
+  connections are made anew; of two peers that can't connect, twice, the later one in the ring goes.
 * **Who comes or leaves in order** stops nobody: the next ring is built beside the present one
   (PREPARE), then all say what they have begun (HOLD), and the new view holds from the first
   operation that nobody has begun.  What disturbs that only puts it off.
@@ -92,7 +92,7 @@ class FleetCoordinator:
         self._places: dict[int, int] = {}  # that members should have in the ring, by number
         self._peers = Peers(width, self._limits)
         self._phase = Phase.RECOVERING if self._hard.view.number else Phase.GATHERING
-        self._inherited = self._hard.view.number  # of which an earlier one may have told only some
+        self._apart: set[tuple[int, int, int]] = set()  # view of their second try, two members
         self._next = View()  # that is being prepared
         self._ticks = 0  # in this phase
         self._stuck_ticks = 0
@@ -407,20 +407,21 @@ class FleetCoordinator:
         return self._present(members)
 
     def _reachable(self, members: tuple[Member, ...]) -> tuple[Member, ...]:
-        """Without the later one of any two that are there and can't connect to each other."""
+        """Without the later one of any two that are there and could not connect to each other
+        twice in a row: the first time the earlier one may have stood still."""
         places = {peer: n for n, member in enumerate(members) for peer in self._of(member)}
+        view, before, self._apart = self._hard.view.number, self._apart, set()
         out: set[int] = set()
-        for pair in sorted(
+        for first, later in sorted(
             sorted((places[status.peer], places[lost.peer]))
             for status in self._peers.of(members)
             for lost in status.lost
-            if not lost.reached
-            and lost.number >= self._hard.view.number
-            and lost.number != self._inherited
-            and lost.peer in places
+            if not lost.reached and lost.number == view and lost.peer in places
         ):
-            if pair[0] not in out:
-                out.add(pair[1])
+            pair = members[first].member, members[later].member
+            self._apart.add((self._hard.number, *pair))
+            if (view, *pair) in before and first not in out:
+                out.add(later)
         return tuple(member for n, member in enumerate(members) if n not in out)
 
     # ------------------------------------------------------------------ who is there
