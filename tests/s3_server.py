@@ -14,10 +14,14 @@ import socket
 import subprocess
 import sysconfig
 import time
+from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 
 KEY, SECRET = "tester", "not-much-of-a-secret"
 _START_S_MAX = 20.0
+_FIRST_PORT = 10_000 + os.getpid() % 100 * 190  # workers of pytest have ranges of their own
+_PORTS = cycle(range(_FIRST_PORT, _FIRST_PORT + 190))
 
 ENVIRONMENT = {
     "AWS_ACCESS_KEY_ID": KEY,
@@ -36,9 +40,12 @@ def rclone() -> str:
 
 
 def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
+    """One below those that the kernel hands out, so that no other test gets it meanwhile."""
+    while True:
+        port = next(_PORTS)
+        with socket.socket() as sock, suppress(OSError):
+            sock.bind(("127.0.0.1", port))
+            return port
 
 
 class S3Server:
