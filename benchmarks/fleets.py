@@ -183,6 +183,12 @@ class Network:
         """The contrary."""
         ip("-n", self._bridge, "link", "set", f"port{number}", "master", "bridge")
 
+    def part(self, *numbers: int) -> None:
+        """No packet gets from one of these to another; all other links are whole."""
+        for number in range(len(self.names)):
+            isolated = ["type", "bridge_slave", "isolated", "on" if number in numbers else "off"]
+            ip("-n", self._bridge, "link", "set", f"port{number}", *isolated)
+
     def remove(self) -> None:
         """All of it."""
         for name in (*self.names, self._bridge):

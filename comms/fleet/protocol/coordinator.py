@@ -309,7 +309,9 @@ class FleetCoordinator:
             stuck = any(status.stall is Stall.STUCK for status in self._peers.of(movers))
             self._stuck_ticks *= stuck
             self._peers.ask(patiently=self._ticks > self._limits.change_ticks and not stuck)
-            if self._stuck_ticks > self._limits.link_ticks:
+            # After a halt they connect anew, and who can't says so only when its time is over.
+            ticks_max = self._limits.change_ticks if view.halted else self._limits.link_ticks
+            if self._stuck_ticks > ticks_max:
                 self._halt("a new membership does not come about though every member answers")
 
     # ------------------------------------------------------------------ changes
@@ -411,7 +413,6 @@ class FleetCoordinator:
         twice in a row: the first time the earlier one may have stood still."""
         places = {peer: n for n, member in enumerate(members) for peer in self._of(member)}
         view, before, self._apart = self._hard.view.number, self._apart, set()
-        out: set[int] = set()
         for first, later in sorted(
             sorted((places[status.peer], places[lost.peer]))
             for status in self._peers.of(members)
@@ -420,9 +421,11 @@ class FleetCoordinator:
         ):
             pair = members[first].member, members[later].member
             self._apart.add((self._hard.number, *pair))
-            if (view, *pair) in before and first not in out:
-                out.add(later)
-        return tuple(member for n, member in enumerate(members) if n not in out)
+            if (view, *pair) in before and self._present((members[first],)):
+                why = f"it can't connect with replica group {pair[0]}: check their network"
+                for peer in self._of(members[later]):
+                    self._peers.give_up(peer, members[later].incarnation, why)
+        return self._present(members)
 
     # ------------------------------------------------------------------ who is there
 
