@@ -100,17 +100,18 @@ class FaultConfig:
     """One deliberate fault. Exactly one of ``at_step``, ``at_s``, ``mtbf_s`` is set."""
 
     kind: str  # sigkill sigstop segfault exit exception gil_hang oom node smp worker_server agent
-    #            coordinator skip_collective
+    #            coordinator fleet_coordinator skip_collective
     at_step: int = -1
     at_s: float = -1.0
     mtbf_s: float = -1.0
     count_max: int = 1  # for mtbf_s
     rank: int = -1  # -1: random
     node: int = -1  # -1: random
+    group: int = -1  # replica group, in a fleet; -1: random
     phase: str = "any"  # any | forward_backward | optimizer | boundary | recovery
     delay_s: float = 0.0  # after the step or phase was seen
     resume_s: float = -1.0  # sigstop: SIGCONT after this long; < 0 never
-    down_s: float = 0.0  # coordinator: stays down this long
+    down_s: float = 0.0  # a coordinator stays down this long
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,6 +152,12 @@ class FleetConfig:
     silence_s: float = 0.5  # of a rank that stands still in the middle of an average
     patience_s: float = 10.0  # ... while the others wait for it to begin one
     join_timeout_s: float = 600.0  # for a group to find the coordinator
+
+    @property
+    def numbers(self) -> range:
+        """Of the replica groups that this launch starts or is; none outside a fleet."""
+        first = max(0, self.group)
+        return range(first, first + (self.groups or bool(self.coordinator)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 import ftrain
 from ftrain.comms.errors import FtrainError, UsageError
@@ -91,17 +90,11 @@ def _inject(tokens: Sequence[str]) -> int:
         epilog="example: ftrain inject ftrain-runs/train kind=sigkill rank=1",
     )
     parser.add_argument("run_dir", metavar="RUN_DIR")
-    parser.add_argument("fault", nargs="+", metavar="key=value", help="kind, rank, node, phase, …")
+    parser.add_argument("fault", nargs="+", metavar="key=value", help="kind, rank, node, group, …")
     found = parser.parse_args(tokens)
-    from ftrain.launch.run_directory import read_run_record
-    from ftrain.recovery.faults import parse_fault
-    from ftrain.recovery.injection import inject_now
+    from ftrain.launch.inject import inject
 
-    read_run_record(Path(found.run_dir))
-    done = inject_now(found.run_dir, parse_fault(found.fault))
-    where = [f"{key} {done[key]}" for key in ("rank", "node", "pid") if done.get(key, -1) >= 0]
-    print(f"{done['fault']} ({', '.join(where)}): {done['outcome']}")
-    return 0
+    return inject(found.run_dir, found.fault)
 
 
 def _report(tokens: Sequence[str]) -> int:

@@ -61,6 +61,7 @@ from ftrain.launch.progress import Progress
 from ftrain.launch.pulse import answer_pulse
 from ftrain.launch.remote_copies import RemoteCopies
 from ftrain.launch.state import HardStore, begin_with, withdrawn_in
+from ftrain.recovery.hold import write_pid
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.planner import Memory
 
@@ -147,8 +148,7 @@ class Coordinator:
         secret = bytes.fromhex(self._job.secret)
         asyncio.get_running_loop().set_exception_handler(self._unexpected)
         server = await serve(listener, identity, secret, self._handle)
-        with suppress(OSError):  # a full disk hides us from `ftrain inject`, no more
-            (self._state / "coordinator.pid").write_text(f"{os.getpid()}\n")
+        write_pid(self._state)
         self._events.write("launch", launch=self._launch, pid=os.getpid(), run_id=self._job.run_id)
         self._driver.pump()
         for coroutine in (self._tick(), self._show_progress(), self._flush_now_and_then()):

@@ -39,6 +39,7 @@ from ftrain.comms.store.base import CoordinatorStore, Leader, LeaderWatch, Term
 from ftrain.launch.fleet_job import END_SIGNAL, FleetJob, read_fleet_job
 from ftrain.launch.fleet_store import open_store
 from ftrain.launch.pulse import answer_pulse
+from ftrain.recovery.hold import write_pid
 
 _LEAD_S = 10.0  # for the coordinator before to be gone
 _PAUSE_S = 0.2
@@ -208,6 +209,7 @@ async def coordinate(job: FleetJob, listener: socket.socket, address: str, pulse
     answer_pulse(pulse_fd)
     events = EventLog(Path(job.directory, "events.jsonl"), _EVENTS_BYTES_MAX)
     store = open_store(job)
+    write_pid(Path(job.directory))
 
     def announce(notice: Notice) -> None:
         events.write(notice.kind, text=notice.text, **notice.data)

@@ -14,12 +14,12 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from textwrap import indent
-from typing import Any
 
 from ftrain.checkpoint.lock import hold
 from ftrain.comms.addresses import bound_address, check_bind, format_address, listen_tcp
@@ -49,19 +49,22 @@ from ftrain.launch.pulse import PERIOD_S, Pulse
 from ftrain.launch.report import groups_text
 from ftrain.launch.script import Script
 from ftrain.launch.status import read_status
+from ftrain.recovery.fleet_faults import deal_faults
+from ftrain.recovery.hold import is_held
 from ftrain.snapshot.memory import in_words
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
 _GROUP_BYTES = 256 * 1024 * 1024  # agent, snapshot manager, worker server
 _PAUSE_S = 0.2  # before what was killed is started again; doubled for what does not last
 _DOUBLED_MAX = 5
+_HELD_S = 0.05  # between two looks whether a deliberate fault keeps the coordinator down
 _RESTARTS_MAX = 20
 _QUICK_S = 3.0  # a process that ran for longer did work
 _END_S = 3.0  # for the coordinator to let another one take its place
 _FORCED_S = 10.0  # for groups to end once they are forced to
 _STOPPED_S, _SILENT_TIMES = 2.0, 5  # until a coordinator that hangs is killed: see Pulse
 _LINE_BYTES_MAX = 1024 * 1024
-_OWN = ("fleet.", "store", "launch.run_dir=")
+_OWN = ("fleet.", "store", "faults", "launch.run_dir=")
 _KEPT = (  # of these, what groups are told as well
     *("fleet.bind", "fleet.host", "fleet.join_timeout_s"),
     *("fleet.ways", "fleet.connections", "fleet.congestion"),
@@ -147,6 +150,19 @@ def _check_shared(config: FtrainConfig, secret: str | None) -> None:
         )
 
 
+def _faults_of(config: FtrainConfig, group: int) -> list[str]:
+    """Overrides that give a replica group its share of the deliberate faults."""
+    faults = config.faults
+    entries = [
+        "{" + ",".join(f"{key}:{value}" for key, value in asdict(fault).items()) + "}"
+        for fault in deal_faults(faults.schedule, config.fleet.numbers, faults.seed)
+        if fault.group == group
+    ]
+    if not entries:
+        return []
+    return [f"faults.schedule=[{','.join(entries)}]", f"faults.seed={faults.seed}"]
+
+
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[str]:
     """Of one that is read to its end whatever comes: else who writes it would have to wait."""
     while True:
@@ -179,6 +195,7 @@ class FleetFront:
         self._request, self._config, self._job = request, config, job
         self._run_dir, self._listener = run_dir, listener
         self._running: dict[str, asyncio.subprocess.Process] = {}
+        self._ended_early: list[int] = []  # exit codes of groups that no stop had come to
         self._stopping = False
         self._over = False
 
@@ -193,8 +210,6 @@ class FleetFront:
         place = ["--job", str(self._job.write()), "--address", self._address]
         command = ["-m", "ftrain.launch.fleet_coordinator", *place, "--listen-fd", str(fd)]
         coordinator = loop.create_task(self._keep("fleet", command, fd))
-        first = max(0, fleet.group)
-        numbers = range(first, first + fleet.groups)
         others = ""
         if self._job.store.endpoints:
             others = "; others join with the same store and run id"
@@ -202,7 +217,7 @@ class FleetFront:
             others = f"; others join with --join {self._address}"
         counted = f"{fleet.groups} replica group{'s' * (fleet.groups > 1)}"
         self._console.line(f"ftrain: {counted} in {self._run_dir}{others}")
-        groups = asyncio.gather(*map(self._group, numbers))
+        groups = asyncio.gather(*map(self._group, fleet.numbers))
         try:
             await asyncio.wait((coordinator, groups), return_when=asyncio.FIRST_COMPLETED)
             if not groups.done():
@@ -214,7 +229,7 @@ class FleetFront:
             self._end(signal.SIGKILL)
             await asyncio.gather(coordinator, groups)
             self._console.close()
-        codes = dict(zip(numbers, groups.result(), strict=True))
+        codes = dict(zip(fleet.numbers, groups.result(), strict=True))
         self._sum_up(codes)
         if self._stopping and self._saved_by_others(codes):
             self._console.line("ftrain: those have saved every step: the same command goes on")
@@ -223,7 +238,7 @@ class FleetFront:
 
     def _saved_by_others(self, codes: Mapping[int, int]) -> bool:
         """Whether some groups could not save, and need not have: one version serves all."""
-        if {*codes.values()} != {EXIT_SAVED, EXIT_FAILED}:
+        if {*codes.values()} != {EXIT_SAVED, EXIT_FAILED} or EXIT_FAILED in self._ended_early:
             return False
         try:
             pasts = [past for n in codes if (past := read_status(self._directory(n)).past)]
@@ -255,13 +270,14 @@ class FleetFront:
     def _directory(self, number: int) -> Path:
         return self._run_dir / f"group-{number}"
 
-    def _group(self, number: int) -> Coroutine[Any, Any, int]:
+    async def _group(self, number: int) -> int:
         own = [o for o in self._request.overrides if not o.lstrip("+").startswith(_OWN)]
         leader = self._job.leader_file if self._job.store.endpoints else ""
         kept = [o for o in self._request.overrides if o.lstrip("+").startswith(_KEPT)]
         arguments = [
             *own,
             *kept,
+            *_faults_of(self._config, number),
             f"launch.run_dir={self._directory(number)}",
             f"fleet.coordinator={leader or self._address}",
             f"fleet.group={number}",
@@ -280,9 +296,11 @@ class FleetFront:
             arguments.append(f"launch.threads_per_rank={each}")
         module = ["-m"] if self._request.module else []
         script = [*module, "--", *self._request.argv]
-        return self._keep(
-            f"group {number}", ["-m", "ftrain.launch.cli", "launch", *arguments, *script]
-        )
+        command = ["-m", "ftrain.launch.cli", "launch", *arguments, *script]
+        code = await self._keep(f"group {number}", command)
+        if not self._stopping:
+            self._ended_early.append(code)
+        return code
 
     async def _keep(self, name: str, arguments: list[str], fd: int = -1) -> int:
         """Run a process, again when it was killed; returns the code that it ended with."""
@@ -302,6 +320,12 @@ class FleetFront:
                 break
             self._console.line(f"ftrain: {name}: {how}: it is started again", "warning")
             await asyncio.sleep(_PAUSE_S * 2 ** min(restarts, _DOUBLED_MAX))
+            while (
+                fd >= 0
+                and is_held(Path(self._job.directory))
+                and not (self._stopping or self._over)
+            ):
+                await asyncio.sleep(_HELD_S)
             if self._over or (self._stopping and fd < 0):
                 break
         return code if code >= 0 else EXIT_FAILED

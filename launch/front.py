@@ -15,7 +15,6 @@ import socket
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -196,7 +195,7 @@ class Front:
         self._nodes_started = True
         for node in self._local_nodes():
             self._start(f"agent of node {node}", partial(self._start_agent, node))
-        if self._job.config.faults.schedule or self._job.config.faults.replay:
+        if self._job.config.faults.schedule:
             self._start("fault injector", self._start_injector)
 
     def _start_coordinator(self) -> None:
@@ -316,10 +315,7 @@ class Front:
         """A fault beyond the end of the run proves nothing, and should not seem to have done so."""
         if self._injector is None or len(self._local_nodes()) < self._job.all_nodes:
             return  # other hosts' injectors have done their part
-        missed = []
-        with suppress(FtrainError):  # a replay that can't be read: the injector has said so
-            missed = never_struck(self._job, self._injector.pid)
-        if missed:
+        if missed := never_struck(self._job, self._injector.pid):
             what = ", ".join(missed)
             self._console.line(f"ftrain: never struck, the run was over before: {what}", "warning")
 

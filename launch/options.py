@@ -37,6 +37,7 @@ The command line has three parts:
   ftrain launch checkpoint.durable_every_steps=500 checkpoint.keep_last=3 train.py
   ftrain launch checkpoint.remote=s3://bucket/prefix train.py
   ftrain launch --replica-groups 3 train.py       (Session(replicas="sync"))
+  ftrain launch --replica-groups 3 faults=kill_rank faults.group=1 train.py
   ftrain launch --replica-groups 2 --run-id my-run store=etcd store.endpoints=a:2379,b:2379 train.py
   ftrain launch --local-nodes 2 --nproc-per-node 2 launch.max_restarts=5 -m my.package.train
   ftrain launch -- odd=name.py            (-- when the script's name contains '=')

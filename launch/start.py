@@ -47,6 +47,7 @@ from ftrain.launch.run_directory import (
 )
 from ftrain.launch.script import Script, check_script
 from ftrain.recovery.faults import check_schedule
+from ftrain.recovery.injection import with_replay
 from ftrain.snapshot.memory import in_words
 
 _NODE_BYTES = 256 * 1024 * 1024  # agent, snapshot manager and a worker server with torch in it
@@ -69,6 +70,16 @@ def launch(tokens: Sequence[str]) -> int:
             " ftrain launch --help"
         )
     script = check_script(request.argv[0], module=request.module)
+    config = dataclasses.replace(config, faults=with_replay(config.faults))
+    settings = config.launch
+    nodes = settings.local_nodes or settings.nnodes
+    world_size = nodes * settings.nproc_per_node
+    check_schedule(
+        config.faults,
+        nodes=nodes + settings.spares,
+        world_size=world_size,
+        groups=config.fleet.numbers,
+    )
     if config.fleet.groups:
         from ftrain.launch.fleet_front import launch_fleet
 
@@ -78,10 +89,6 @@ def launch(tokens: Sequence[str]) -> int:
             "store=etcd is for replica groups, and takes no --join: say --replica-groups N in every"
             " launch, with fleet.group=K where others have the numbers below K"
         )
-    settings = config.launch
-    nodes = settings.local_nodes or settings.nnodes
-    world_size = nodes * settings.nproc_per_node
-    check_schedule(config.faults, nodes=nodes + settings.spares, world_size=world_size)
     _check_spares(settings)
     _check_room(settings)
     secret = _secret(settings)

@@ -120,6 +120,8 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
         if len(pasts) == len(found) > 1 and any(past.exit_code != 0 for past in pasts):
             step = max(0, *(past.durable_step for past in pasts))
             print(f"the same command goes on from step {step}, the newest that any of them has")
+            if any(past.exit_code is None for past in pasts):
+                print("(a group with no end recorded may still run on another host)")
     return 0 if any(status.running for status in found.values()) else 1
 
 
@@ -205,9 +207,12 @@ def _past(path: Path, record: RunRecord) -> PastStatus:
         elif event["kind"] == "end":
             exit_code = int(event["data"]["exit_code"])
     records = read_events(path / "steps" / "rank0.jsonl")
-    steps = (int(event["step"]) + 1 for event in records if event["kind"] == "step")
+    step = 0
+    for event in records:  # the newest, not the highest: a launch may have gone back
+        if event["kind"] == "step":
+            step = int(event["step"]) + 1
     durable_step, damage = _newest_durable(path)
-    return PastStatus(exit_code, max(steps, default=0), durable_step, damage)
+    return PastStatus(exit_code, step, durable_step, damage)
 
 
 def _newest_durable(path: Path) -> tuple[int, str]:

@@ -56,6 +56,7 @@ class FaultKind(IntEnum):
     WORKER_SERVER = 11
     AGENT = 12
     COORDINATOR = 13
+    FLEET_COORDINATOR = 14
 
 
 class Target(Enum):
@@ -95,6 +96,7 @@ _ROWS = (
     FaultSpec(FaultKind.WORKER_SERVER, Target.NODE, False, "SIGKILL of a node's worker server"),
     FaultSpec(FaultKind.AGENT, Target.NODE, False, "SIGKILL of a node's agent"),
     FaultSpec(FaultKind.COORDINATOR, Target.JOB, False, "SIGKILL of the coordinator"),
+    FaultSpec(FaultKind.FLEET_COORDINATOR, Target.JOB, False, "SIGKILL of a fleet's coordinator"),
 )
 CATALOGUE: dict[str, FaultSpec] = {row.name: row for row in _ROWS}
 
@@ -107,10 +109,18 @@ PHASES: dict[str, tuple[Phase, ...]] = {
 }
 
 
-def check_fault(fault: FaultConfig, *, nodes: int, world_size: int, now: bool = False) -> FaultSpec:
+def check_fault(
+    fault: FaultConfig,
+    *,
+    nodes: int,
+    world_size: int,
+    groups: Sequence[int] = (),
+    now: bool = False,
+) -> FaultSpec:
     """The fault's row of the catalogue; ``now`` says that it strikes at once if no time is set.
 
-    Raises :class:`ConfigError` for a fault that means nothing in a job of that size.
+    Raises :class:`ConfigError` for a fault that means nothing in a job of that size, with
+    these replica groups.
     """
     spec = CATALOGUE.get(fault.kind)
     if spec is None:
@@ -130,6 +140,11 @@ def check_fault(fault: FaultConfig, *, nodes: int, world_size: int, now: bool = 
         )
     if not -1 <= fault.node < nodes:
         raise ConfigError(f"{where}: node={fault.node}, but the job has nodes 0 to {nodes - 1}")
+    if not groups and (fault.group != -1 or spec.kind is FaultKind.FLEET_COORDINATOR):
+        raise ConfigError(f"{where}: this job has no replica groups; see --replica-groups")
+    if fault.group not in (-1, *groups):
+        here = ", ".join(map(str, groups))
+        raise ConfigError(f"{where}: group={fault.group} is not in this launch, which has {here}")
     if spec.target is Target.RANK and fault.node >= 0 and fault.rank >= 0:
         raise ConfigError(f"{where}: set rank or node, not both, for a fault of one rank")
     if spec.target is Target.JOB and max(fault.rank, fault.node) >= 0:
@@ -140,15 +155,17 @@ def check_fault(fault: FaultConfig, *, nodes: int, world_size: int, now: bool = 
         raise ConfigError(f"{where}: count_max must be 1 or more, delay_s and down_s not negative")
     if fault.resume_s >= 0 and spec.kind is not FaultKind.SIGSTOP:
         raise ConfigError(f"{where}: resume_s belongs to sigstop, leave it out")
-    if fault.down_s > 0 and spec.kind is not FaultKind.COORDINATOR:
+    if fault.down_s > 0 and spec.target is not Target.JOB:
         raise ConfigError(f"{where}: down_s belongs to coordinator, leave it out")
     return spec
 
 
-def check_schedule(faults: FaultsConfig, *, nodes: int, world_size: int) -> None:
+def check_schedule(
+    faults: FaultsConfig, *, nodes: int, world_size: int, groups: Sequence[int] = ()
+) -> None:
     """Check every fault of the configuration; raises :class:`ConfigError` for the first bad one."""
     for fault in faults.schedule:
-        check_fault(fault, nodes=nodes, world_size=world_size)
+        check_fault(fault, nodes=nodes, world_size=world_size, groups=groups)
 
 
 def parse_fault(pairs: Sequence[str]) -> FaultConfig:

@@ -5,10 +5,19 @@ The file says until when, by the wall clock, so that the wish of an injector tha
 
 from __future__ import annotations
 
+import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
+PID_FILE = "coordinator.pid"
 _FILE = "hold-coordinator"
+
+
+def write_pid(directory: Path) -> None:
+    """Say that this process is the coordinator."""
+    with suppress(OSError):  # a full disk hides it from the injector, no more
+        (directory / PID_FILE).write_text(f"{os.getpid()}\n")
 
 
 def hold_coordinator(run_dir: Path, down_s: float) -> None:

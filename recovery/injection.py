@@ -55,8 +55,9 @@ class Injector:
 
     def __init__(self, job: JobSpec, faults: Sequence[FaultConfig], seed: int) -> None:
         self._job = job
-        self._faults = faults
-        self._seed = seed
+        group = min(job.config.fleet.numbers, default=-1)
+        self._faults = [replace(fault, group=group) for fault in faults]
+        self._seed = f"{seed}/{group}" if group >= 0 else str(seed)  # else all are hit at once
         self._began_s = time.monotonic()
         self._sightings = Sightings(job.run_dir, job.all_nodes)
         self._log = EventLog(Path(job.run_dir) / FAULTS_FILE, _LOG_BYTES_MAX)
@@ -204,7 +205,13 @@ def inject_now(run_dir: str | os.PathLike[str], fault: FaultConfig) -> dict[str,
     job runs there.
     """
     job = read_job(Path(run_dir) / "job.json")
-    check_fault(fault, nodes=job.all_nodes, world_size=job.nodes * job.local_world, now=True)
+    check_fault(
+        fault,
+        nodes=job.all_nodes,
+        world_size=job.nodes * job.local_world,
+        groups=job.config.fleet.numbers,
+        now=True,
+    )
     seed = random.SystemRandom().getrandbits(32)
     return asyncio.run(Injector(job, (fault,), seed).run())[-1]
 
@@ -217,7 +224,7 @@ def never_struck(job: JobSpec, injector_pid: int) -> list[str]:
         if event["kind"] == "fault_begin"
     }
     missed = []
-    for index, fault in enumerate(_schedule(job.config.faults)):
+    for index, fault in enumerate(job.config.faults.schedule):
         if fault.mtbf_s > 0 or f"{injector_pid}-{index}-0" in begun:
             continue
         when = f"step {fault.at_step}" if fault.at_step >= 0 else f"{fault.at_s:g} s"
@@ -225,21 +232,26 @@ def never_struck(job: JobSpec, injector_pid: int) -> list[str]:
     return missed
 
 
-def _schedule(faults: FaultsConfig) -> tuple[FaultConfig, ...]:
-    """Every fault, replayed ones last."""
+def with_replay(faults: FaultsConfig) -> FaultsConfig:
+    """The same with every fault in its schedule, replayed ones last; raises ConfigError."""
     replayed = replay_schedule(faults.replay) if faults.replay else ()
-    return (*faults.schedule, *replayed)
+    return replace(faults, schedule=(*faults.schedule, *replayed), replay="")
 
 
 def replay_schedule(path: str | os.PathLike[str]) -> tuple[FaultConfig, ...]:
     """The schedule that commits again what a ``faults.jsonl`` says was done, each at its step.
 
-    Raises :class:`ConfigError` when the file holds no fault.
+    ``path`` may also be the run directory of a job or of a fleet.  Raises :class:`ConfigError` when
+    no fault is written there.
     """
-    done: dict[str, dict[str, Any]] = {}
-    for event in read_events(path):
-        if event["kind"] in ("fault_begin", "fault_end"):
-            done[event["id"]] = {**done.get(event["id"], {}), **event}
+    files = [Path(path)]
+    if files[0].is_dir():
+        files = [Path(path, FAULTS_FILE), *sorted(Path(path).glob(f"group-*/{FAULTS_FILE}"))]
+    done: dict[tuple[Path, str], dict[str, Any]] = {}
+    for file in files:
+        for event in read_events(file):
+            if event["kind"] in ("fault_begin", "fault_end"):
+                done.setdefault((file, event["id"]), {}).update(event)
     if not done:
         raise ConfigError(
             f"faults.replay={path}: no fault is written there; was it a faults.jsonl?"
@@ -275,8 +287,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if job.front_pid:
             die_with_parent(job.front_pid)
             ignore_stop_signals()
-        faults = replace(job.config.faults, schedule=_schedule(job.config.faults))
-        check_schedule(faults, nodes=job.all_nodes, world_size=job.nodes * job.local_world)
+        faults, world_size = job.config.faults, job.nodes * job.local_world
+        check_schedule(
+            faults, nodes=job.all_nodes, world_size=world_size, groups=job.config.fleet.numbers
+        )
         asyncio.run(Injector(job, faults.schedule, faults.seed).run())
     except FtrainError as error:
         sys.stderr.write(f"ftrain: {error}\n")

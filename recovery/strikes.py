@@ -12,12 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ftrain.comms.errors import ConfigError
 from ftrain.comms.events import EventLog
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
 from ftrain.configs.schema import FaultConfig
 from ftrain.recovery.faults import OOM_ALLOWANCE_BYTES, PHASES, FaultKind, FaultSpec, Target, arm
-from ftrain.recovery.hold import hold_coordinator, let_go
+from ftrain.recovery.hold import PID_FILE, hold_coordinator, let_go
 from ftrain.recovery.sightings import Sighting, Sightings
 from ftrain.recovery.victims import MemoryTrap, Victim, seize_node
 
@@ -74,7 +75,7 @@ class Strike:
             outcome = await self._by_rank()
         elif self.spec.target is Target.RANK:
             outcome = await self._signal_rank()
-        elif self.spec.kind is FaultKind.COORDINATOR:
+        elif self.spec.target is Target.JOB:
             outcome = await self._coordinator()
         elif self.spec.kind is FaultKind.NODE:
             outcome = await self._node()
@@ -199,19 +200,37 @@ class Strike:
                 victim.close()
 
     async def _coordinator(self) -> str:
-        while (victim := _coordinator(self.tools.run_dir)) is None:
+        while True:
+            for directory, pid_file in self._coordinators():
+                if (victim := _coordinator(pid_file)) is not None:
+                    return await self._keep_down(victim, directory)
             self.tools.check_running()
             await asyncio.sleep(_POLL_S)
+
+    def _coordinators(self) -> list[tuple[Path, Path]]:
+        """The directory and pid file of each that may be meant: launches may share a fleet's."""
+        run_dir = self.tools.run_dir
+        if self.spec.kind is FaultKind.COORDINATOR:
+            return [(run_dir, run_dir / "state" / PID_FILE)]
+        launches = sorted(job.parent for job in run_dir.parent.glob("fleet*/job.json"))
+        if not launches:
+            raise ConfigError(
+                "fault fleet_coordinator: this group has joined another launch's coordinator: give"
+                " the fault to that launch"
+            )
+        return [(directory, directory / PID_FILE) for directory in launches]
+
+    async def _keep_down(self, victim: Victim, directory: Path) -> str:
         with victim:
             self._begin(victim.pid)
             try:
                 if self.fault.down_s > 0:
-                    hold_coordinator(self.tools.run_dir, self.fault.down_s)
+                    hold_coordinator(directory, self.fault.down_s)
                 outcome = await self._kill([victim])
                 await asyncio.sleep(self.fault.down_s)
                 return outcome
             finally:
-                let_go(self.tools.run_dir)
+                let_go(directory)
 
     # ---- common
 
@@ -244,6 +263,7 @@ class Strike:
         if seen is not None:
             self._see(seen)
         self._facts |= {
+            "group": -1 if self.spec.kind is FaultKind.FLEET_COORDINATOR else self.fault.group,
             "rank": rank,
             "reached": self.tools.sightings.reached,
             "elapsed_s": time.monotonic() - self.began_s,
@@ -288,10 +308,10 @@ def _alive(pid: int, starts: dict[int, int]) -> bool:
     return victim is not None
 
 
-def _coordinator(run_dir: Path) -> Victim | None:
+def _coordinator(pid_file: Path) -> Victim | None:
     """The coordinator, by the pid that it wrote down and its command line."""
     try:
-        pid = int((run_dir / "state" / "coordinator.pid").read_text())
+        pid = int(pid_file.read_text())
         victim = Victim(pid)
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (OSError, ValueError):

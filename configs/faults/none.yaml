@@ -1,17 +1,18 @@
 schedule: []  # any number of faults, each with the keys of the single fault below
 seed: 0
-replay: ""  # path of a faults.jsonl
+replay: ""  # path of a faults.jsonl, or of a run directory
 
 # One single fault, without writing a schedule: faults.kind=sigkill faults.at_step=50
 kind: ""  # sigkill sigstop segfault exit exception gil_hang oom skip_collective (in a rank),
-#           node smp worker_server agent (of a node), coordinator
+#           node smp worker_server agent (of a node), coordinator, fleet_coordinator
 at_step: -1  # at most one of at_step, at_s and mtbf_s; with none of them: at step 20
 at_s: -1.0
 mtbf_s: -1.0
 count_max: 1  # for mtbf_s
 rank: -1  # -1: random, from seed
 node: -1
+group: -1  # replica group, in a fleet
 phase: any  # any | forward_backward | optimizer | boundary | recovery
 delay_s: 0.0
 resume_s: -1.0  # sigstop: SIGCONT after this long; < 0 never
-down_s: 0.0  # coordinator: stays down this long
+down_s: 0.0  # a coordinator stays down this long

@@ -121,7 +121,8 @@ def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
 ) -> None:
     fleet, run = Fleet(tmp_path, 2, *PLAIN), tmp_path / "run"
     fleet.wait_for_step(0, 100)
-    assert main(["inject", str(run / "group-0"), "kind=node"]) == 0
+    assert main(["inject", str(run), "kind=node", "group=2"]) == 2
+    assert main(["inject", str(run), "kind=node", "group=0"]) == 0
     fleet.wait_for_step(1, fleet.rows(0)[-1]["step"] + 5)
     fleet.process.send_signal(signal.SIGTERM)  # its next node takes seconds to import torch
     shown = fleet.finish()
@@ -133,3 +134,13 @@ def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
     assert f"goes on from step {fleet.rows(1)[-1]['step'] + 1}," in told
     assert "from the beginning" not in told
     assert "node 0 was lost: SIGKILL" in told
+
+
+@SOAK
+def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
+    faults = ("faults=kill_rank", "faults.group=0", "launch.max_restarts=0")
+    fleet = Fleet(tmp_path, 2, *PLAIN, options=faults)
+    fleet.wait_for_step(1, 400)
+    fleet.process.send_signal(signal.SIGTERM)
+    assert "replica group 0 failed, the others did not" in fleet.finish()
+    assert fleet.process.returncode == 1, fleet.shown

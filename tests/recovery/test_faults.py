@@ -24,6 +24,7 @@ from ftrain.recovery.faults import (
     parse_fault,
     poll_fault,
 )
+from ftrain.recovery.fleet_faults import deal_faults
 
 
 @pytest.fixture
@@ -38,7 +39,8 @@ def page() -> Iterator[TelemetryPage]:
 
 @pytest.mark.parametrize("kind", CATALOGUE)
 def test_every_kind_of_fault_can_be_asked_for(kind: str) -> None:
-    assert check_fault(FaultConfig(kind=kind, at_step=3), nodes=2, world_size=4).name == kind
+    fault = FaultConfig(kind=kind, at_step=3)
+    assert check_fault(fault, nodes=2, world_size=4, groups=(0, 1)).name == kind
 
 
 @pytest.mark.parametrize(
@@ -52,6 +54,8 @@ def test_every_kind_of_fault_can_be_asked_for(kind: str) -> None:
         ("kind=node at_step=1 node=2", "node=2, but the job has nodes 0 to 1"),
         ("kind=exit at_step=1 node=1 rank=3", "set rank or node, not both"),
         ("kind=coordinator at_step=1 rank=1", "there is one coordinator"),
+        ("kind=fleet_coordinator at_step=1", "this job has no replica groups"),
+        ("kind=sigkill at_step=1 group=0", "this job has no replica groups"),
         ("kind=sigkill mtbf_s=1 count_max=0", "count_max must be 1 or more"),
         ("kind=sigkill at_step=1 resume_s=1", "resume_s belongs to sigstop"),
         ("kind=sigkill at_step=1 down_s=1", "down_s belongs to coordinator"),
@@ -137,3 +141,18 @@ def test_asking_costs_next_to_nothing(page: TelemetryPage) -> None:
 
     best_s = min(timeit.repeat(lambda: poll_fault(page, 1, Phase.STEP), number=2000, repeat=5))
     assert best_s / 2000 < 20e-6
+
+
+def test_a_fault_hits_one_group_of_a_fleet() -> None:
+    schedule = [parse_fault(["sigkill", "at_step=5"]), parse_fault(["smp", "at_s=1", "group=6"])]
+    dealt = [deal_faults(schedule, (4, 5, 6), seed) for seed in range(30)]
+    assert {tuple(fault.group for fault in one) for one in dealt} == {(4, 6), (5, 6), (6, 6)}
+    assert dealt == [deal_faults(schedule, (4, 5, 6), seed) for seed in range(30)]
+
+
+@pytest.mark.parametrize("count", [1, 2, 7, 1_000_000])
+def test_rate_and_number_of_faults_are_those_of_the_whole_fleet(count: int) -> None:
+    dealt = deal_faults([FaultConfig(kind="node", mtbf_s=40, count_max=count)], range(3), seed=0)
+    assert len({fault.group for fault in dealt}) == min(count, 3)
+    assert sum(fault.count_max for fault in dealt) == count
+    assert sum(1 / fault.mtbf_s for fault in dealt) == pytest.approx(1 / 40)

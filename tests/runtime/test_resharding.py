@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import pytest
 from forked_script import FORKED, imported
 from forked_script import run as run_script
+from s3_server import free_port
 
 JOB = Path(__file__).with_name("layouts_job.py")
 Result = dict[str, Any]
@@ -21,11 +21,6 @@ def warm() -> Iterator[None]:
     """The process that the ranks are forked from."""
     with imported():
         yield
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
 
 
 def run(
