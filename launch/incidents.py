@@ -35,13 +35,16 @@ class IncidentRecord:
     restart_s: float  # noticed -> every rank completed its first step
     noticed_ns: int  # CLOCK_MONOTONIC of the coordinator's host
     phases_s: dict[str, float]  # end of each phase, in seconds after the fault was noticed
+    healed_step: int = 0  # of a newer state that other replica groups gave it; 0: none did
 
     @property
     def line(self) -> str:
         """The incident in one plain line."""
         cause = self.cause.rstrip(".")
+        healed = self.healed_step
+        source = f"at the fleet's step {healed}" if healed else _source(self.restore)
         return (
-            f"step {self.step}: {cause}. Restarted {_source(self.restore)} in "
+            f"step {self.step}: {cause}. Restarted {source} in "
             f"{self.restart_s:.2f} s; {_count(self.steps_recomputed, 'step')} recomputed, "
             f"{_count(self.samples_lost, 'sample')} lost."
         )
@@ -79,6 +82,7 @@ def make_record(
         restart_s=end_s,
         noticed_ns=begin_ns,
         phases_s=phases_s,
+        healed_step=incident.healed_step,
     )
 
 

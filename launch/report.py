@@ -157,7 +157,8 @@ def _show_phases(incidents: list[Mapping[str, Any]]) -> None:
         ends = incident["phases_s"]
         cells = [f"{ends[phase]:.3f}" if phase in ends else "" for phase in _PHASES]
         recomputed = str(incident["steps_recomputed"])
-        table.add_row(str(incident["step"]), incident["restore"]["level"], *cells, recomputed)
+        source = "fleet" if incident.get("healed_step") else incident["restore"]["level"]
+        table.add_row(str(incident["step"]), source, *cells, recomputed)
     Console(width=None if sys.stdout.isatty() else 120).print(table)
 
 

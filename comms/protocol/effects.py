@@ -87,6 +87,7 @@ class Incident:
     phases: tuple[tuple[int, Phases], ...]  # by node
     formation: Formation  # that replaced it
     steps_recomputed: int
+    healed_step: int = 0  # of a newer state that other replica groups gave it; 0: none did
 
     @property
     def restore(self) -> RestorePlan:

@@ -139,7 +139,7 @@ def close_incident(
     restored = formation.restore.version
     # Other replica groups may have given it a newer state than it came back with.
     began = min((report.phases.began_step for report in reports), default=0)
-    given = max(0, began - (restored.step if restored is not None else 0))
+    healed = began > (restored.step if restored is not None else 0)
     return Incident(
         epoch=incident.epoch,
         step=incident.step,
@@ -148,5 +148,6 @@ def close_incident(
         nodes=incident.nodes,
         phases=tuple((r.node, r.phases) for r in reports),
         formation=formation,
-        steps_recomputed=max(0, incident.recomputed - given),
+        steps_recomputed=max(0, incident.step - began) if healed else incident.recomputed,
+        healed_step=began if healed else 0,
     )

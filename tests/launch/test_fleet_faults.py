@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,16 @@ def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) 
     again = {fault.kind: fault for fault in replay_schedule(tmp_path / "run")}
     assert sorted(again) == ["fleet_coordinator", "sigkill"]
     assert (again["sigkill"].group, again["sigkill"].at_step) == (kill["group"], kill["step"])
+
+
+@pytest.mark.soak
+def test_who_is_healed_twice_in_one_incident_has_recomputed_nothing(tmp_path: Path) -> None:
+    """It loses its memory, and dies again in its first step."""
+    faults = "faults.schedule=[{kind:node,at_step:20,group:1},{kind:exit,at_step:40,group:1}]"
+    fleet = Fleet(tmp_path, 2, "--small", "--steps", "400", "--pause", "0.02", options=(faults,))
+    line = r"Restarted at the fleet's step \d+ in [\d.]+ s; 0 steps recomputed"
+    assert re.search(line, fleet.finish()), fleet.shown
+    assert re.findall(r"steps recomputed +(\d+)", fleet.shown) == ["0"] * 2
 
 
 @pytest.mark.parametrize(
@@ -74,3 +85,4 @@ def test_all_groups_agree_after_every_kind_of_fault(tmp_path: Path) -> None:
     fleet.require_agreement(2000)
     assert {*fleet.averaged(range(3), 2000).values()} == {1}
     assert len({row["pid"] for row in fleet.rows(0)}) == 1
+    assert re.findall(r"steps recomputed +(\d+)", fleet.shown) == ["0"] * 3

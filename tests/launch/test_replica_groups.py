@@ -125,6 +125,7 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(
     report = capsys.readouterr().out
     for group in incidents:
         assert report.index(f"group-{group}: step ") < report.index(f"group {group} is back")
+    assert "Restarted at the fleet's step" in report
     assert sorted(fleet.rows(1)[-1]["members"]) == [0, 1, 2]
     assert "Traceback" not in shown
     taken = fleet.averaged(range(3), 70)
