@@ -140,6 +140,7 @@ class FleetConfig:
     groups_min: int = 1  # with fewer of them training waits
     coordinator: str = ""  # "host:port" of a fleet that runs already (--join), or a file with it
     group: int = -1  # number of this replica group in it; of several, that of the first
+    directory: str = ""  # of the launch that started this group, which sets it
     run_id: str = ""  # of the fleet; default: the script's name
     bind: str = "127.0.0.1"  # where its coordinator and ranks listen
     host: str = ""  # address under which others reach these; "": as bind

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ftrain.comms.environment import CONTEXT_VARIABLE, RankContext, encode_context
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace
+from ftrain.configs.schema import FaultsConfig
 from ftrain.launch.worker_messages import TELEMETRY_FD
 
 
@@ -77,7 +78,7 @@ def shared_environment(
         incarnation=place.incarnation,
         node=place.node,
         formation=formation,
-        config=job.config,
+        config=replace(job.config, faults=FaultsConfig()),  # a schedule may outgrow a variable
         run_dir=job.run_dir,
         smp_socket=smp_socket,
         telemetry_fd=TELEMETRY_FD,

@@ -16,7 +16,6 @@ import subprocess
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from textwrap import indent
@@ -113,6 +112,7 @@ def launch_fleet(request: LaunchRequest, config: FtrainConfig, script: Script) -
         config=fleet,
         store=config.store,
         store_password=etcd_password_from_environment(),
+        faults=deal_faults(config.faults, fleet.numbers),
     )
     if config.store.endpoints:
         etcd_options(job.store, job.run_id, job.store_password)  # says what is wrong with them
@@ -148,19 +148,6 @@ def _check_shared(config: FtrainConfig, secret: str | None) -> None:
             "store=etcd needs a secret: set FTRAIN_SECRET to the same value for every launch of"
             " the run"
         )
-
-
-def _faults_of(config: FtrainConfig, group: int) -> list[str]:
-    """Overrides that give a replica group its share of the deliberate faults."""
-    faults = config.faults
-    entries = [
-        "{" + ",".join(f"{key}:{value}" for key, value in asdict(fault).items()) + "}"
-        for fault in deal_faults(faults.schedule, config.fleet.numbers, faults.seed)
-        if fault.group == group
-    ]
-    if not entries:
-        return []
-    return [f"faults.schedule=[{','.join(entries)}]", f"faults.seed={faults.seed}"]
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[str]:
@@ -277,7 +264,7 @@ class FleetFront:
         arguments = [
             *own,
             *kept,
-            *_faults_of(self._config, number),
+            f"fleet.directory={self._job.directory}",
             f"launch.run_dir={self._directory(number)}",
             f"fleet.coordinator={leader or self._address}",
             f"fleet.group={number}",

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
 
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.configs.schema import FleetConfig, FtrainConfig, StoreConfig
+from ftrain.configs.schema import FaultsConfig, FleetConfig, FtrainConfig, StoreConfig
 from ftrain.launch.script import Script
 
 # To the coordinator when the launch is over: it ignores all others, which may come to everybody.
@@ -30,6 +30,12 @@ class FleetJob:
     began_s: float  # unix time
     store: StoreConfig = field(default_factory=StoreConfig)
     store_password: str = ""
+    faults: FaultsConfig = field(default_factory=FaultsConfig)  # each with its group
+
+    def faults_of(self, group: int) -> FaultsConfig:
+        """A replica group's share of the deliberate faults."""
+        share = tuple(fault for fault in self.faults.schedule if fault.group == group)
+        return replace(self.faults, schedule=share)
 
     @property
     def leader_file(self) -> Path:

@@ -24,7 +24,7 @@ _OWN_KEYS = frozenset(
     (
         *("launch.node_rank", "launch.rdzv_endpoint", "launch.bind", "launch.host"),
         *("launch.run_dir", "launch.log_dir", "launch.tee", "launch.redirects", "checkpoint.dir"),
-        *("fleet.coordinator", "fleet.bind", "fleet.host", "fleet.ways"),
+        *("fleet.coordinator", "fleet.directory", "fleet.bind", "fleet.host", "fleet.ways"),
         *("launch.preload", "launch.threads_per_rank", "launch.stop_grace_s"),
         # Only the coordinator's host copies, and the URI may hold secrets.
         *("checkpoint.remote", "checkpoint.remote_every_s", "checkpoint.remote_keep_last"),

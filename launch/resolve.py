@@ -166,7 +166,9 @@ def _with_single_fault(faults: dict[str, Any]) -> dict[str, Any]:
     single = {key: faults[key] for key in _FAULT_KEYS}
     rest = {key: faults[key] for key in _keys(FaultsConfig)}
     triggers = [key for key in _TRIGGERS if single[key] not in (-1, None)]
-    schedule = [_with_trigger(entry) for entry in _schedule(rest["schedule"])]
+    schedule = [
+        _with_trigger({"group": single["group"]} | entry) for entry in _schedule(rest["schedule"])
+    ]
     if single["kind"]:
         schedule.append(_with_trigger(single))
     elif triggers:

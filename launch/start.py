@@ -32,9 +32,15 @@ from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.process import available_memory_bytes
 from ftrain.comms.protocol.records import EXIT_FORCED
-from ftrain.configs.schema import EventsConfig, FleetConfig, FtrainConfig, LaunchConfig
+from ftrain.configs.schema import (
+    EventsConfig,
+    FaultsConfig,
+    FleetConfig,
+    FtrainConfig,
+    LaunchConfig,
+)
 from ftrain.launch.console import Console
-from ftrain.launch.fleet_job import fleet_run_id
+from ftrain.launch.fleet_job import fleet_run_id, read_fleet_job
 from ftrain.launch.options import LaunchRequest, parse_launch
 from ftrain.launch.own_process import in_own_process
 from ftrain.launch.remote_copies import copy_last, fetch_newest
@@ -70,7 +76,7 @@ def launch(tokens: Sequence[str]) -> int:
             " ftrain launch --help"
         )
     script = check_script(request.argv[0], module=request.module)
-    config = dataclasses.replace(config, faults=with_replay(config.faults))
+    config = dataclasses.replace(config, faults=_faults(config))
     settings = config.launch
     nodes = settings.local_nodes or settings.nnodes
     world_size = nodes * settings.nproc_per_node
@@ -78,7 +84,7 @@ def launch(tokens: Sequence[str]) -> int:
         config.faults,
         nodes=nodes + settings.spares,
         world_size=world_size,
-        groups=config.fleet.numbers,
+        fleet=config.fleet,
     )
     if config.fleet.groups:
         from ftrain.launch.fleet_front import launch_fleet
@@ -117,6 +123,14 @@ def launch(tokens: Sequence[str]) -> int:
             listener.close()
         if directory is not None:
             directory.close()
+
+
+def _faults(config: FtrainConfig) -> FaultsConfig:
+    """All deliberate faults of this launch."""
+    fleet = config.fleet
+    if fleet.directory:
+        return read_fleet_job(f"{fleet.directory}/job.json").faults_of(fleet.group)
+    return with_replay(config.faults, fleet.numbers)
 
 
 async def _run(

@@ -23,7 +23,7 @@ import msgspec
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.configs.schema import FaultConfig, FaultsConfig
+from ftrain.configs.schema import FaultConfig, FaultsConfig, FleetConfig
 from ftrain.recovery.node_file import NodeFile as NodeFile
 from ftrain.recovery.node_file import NodeRank as NodeRank
 from ftrain.recovery.node_file import read_node_file as read_node_file
@@ -31,6 +31,7 @@ from ftrain.recovery.node_file import read_node_files as read_node_files
 from ftrain.recovery.node_file import write_node_file as write_node_file
 
 OOM_ALLOWANCE_BYTES = 64 * 1024 * 1024  # what an OOM victim may still allocate before it dies
+_NO_FLEET = FleetConfig()
 _EXIT_CODE = 3
 _GIL_HANG_S = 24 * 3600
 _TOUCH_BYTES = 1024 * 1024
@@ -114,7 +115,7 @@ def check_fault(
     *,
     nodes: int,
     world_size: int,
-    groups: Sequence[int] = (),
+    fleet: FleetConfig = _NO_FLEET,
     now: bool = False,
 ) -> FaultSpec:
     """The fault's row of the catalogue; ``now`` says that it strikes at once if no time is set.
@@ -140,11 +141,7 @@ def check_fault(
         )
     if not -1 <= fault.node < nodes:
         raise ConfigError(f"{where}: node={fault.node}, but the job has nodes 0 to {nodes - 1}")
-    if not groups and (fault.group != -1 or spec.kind is FaultKind.FLEET_COORDINATOR):
-        raise ConfigError(f"{where}: this job has no replica groups; see --replica-groups")
-    if fault.group not in (-1, *groups):
-        here = ", ".join(map(str, groups))
-        raise ConfigError(f"{where}: group={fault.group} is not in this launch, which has {here}")
+    _check_in_fleet(fault, fleet)
     if spec.target is Target.RANK and fault.node >= 0 and fault.rank >= 0:
         raise ConfigError(f"{where}: set rank or node, not both, for a fault of one rank")
     if spec.target is Target.JOB and max(fault.rank, fault.node) >= 0:
@@ -160,12 +157,26 @@ def check_fault(
     return spec
 
 
+def _check_in_fleet(fault: FaultConfig, fleet: FleetConfig) -> None:
+    where = f"fault {fault.kind}"
+    of_fleet = CATALOGUE[fault.kind].kind is FaultKind.FLEET_COORDINATOR
+    if not fleet.numbers and (fault.group != -1 or of_fleet):
+        raise ConfigError(f"{where}: this job has no replica groups; see --replica-groups")
+    if of_fleet and not (fleet.groups or fleet.directory):
+        raise ConfigError(
+            f"{where}: it is in the launch that this one joins: give the fault to that"
+        )
+    if fault.group not in (-1, *fleet.numbers):
+        here = ", ".join(map(str, fleet.numbers))
+        raise ConfigError(f"{where}: group={fault.group} is not in this launch, which has {here}")
+
+
 def check_schedule(
-    faults: FaultsConfig, *, nodes: int, world_size: int, groups: Sequence[int] = ()
+    faults: FaultsConfig, *, nodes: int, world_size: int, fleet: FleetConfig = _NO_FLEET
 ) -> None:
     """Check every fault of the configuration; raises :class:`ConfigError` for the first bad one."""
     for fault in faults.schedule:
-        check_fault(fault, nodes=nodes, world_size=world_size, groups=groups)
+        check_fault(fault, nodes=nodes, world_size=world_size, fleet=fleet)
 
 
 def parse_fault(pairs: Sequence[str]) -> FaultConfig:

@@ -6,20 +6,18 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ftrain.configs.schema import FaultConfig
+from ftrain.configs.schema import FaultsConfig
 
 
-def deal_faults(
-    schedule: Sequence[FaultConfig], groups: Sequence[int], seed: int
-) -> list[FaultConfig]:
+def deal_faults(faults: FaultsConfig, groups: Sequence[int]) -> FaultsConfig:
     """The schedule with a group for every fault, drawn from ``groups`` where it names none.
 
     Poisson arrivals are split into as many thinner streams as there are groups, so that ``mtbf_s``
     and ``count_max`` stay those of the whole fleet.
     """
-    chance = random.Random(seed)
+    chance = random.Random(faults.seed)
     dealt = []
-    for fault in schedule:
+    for fault in faults.schedule:
         if fault.group >= 0:
             dealt.append(fault)
         elif fault.mtbf_s <= 0:
@@ -30,4 +28,4 @@ def deal_faults(
                 count = len(range(place, fault.count_max, len(hit)))
                 mtbf_s = fault.mtbf_s * fault.count_max / count
                 dealt.append(replace(fault, group=group, mtbf_s=mtbf_s, count_max=count))
-    return dealt
+    return replace(faults, schedule=tuple(dealt))

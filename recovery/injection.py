@@ -61,7 +61,13 @@ class Injector:
         self._began_s = time.monotonic()
         self._sightings = Sightings(job.run_dir, job.all_nodes)
         self._log = EventLog(Path(job.run_dir) / FAULTS_FILE, _LOG_BYTES_MAX)
-        self._tools = Tools(Path(job.run_dir), self._sightings, self._log, self._check_running)
+        self._tools = Tools(
+            Path(job.run_dir),
+            Path(job.config.fleet.directory),
+            self._sightings,
+            self._log,
+            self._check_running,
+        )
         if any(CATALOGUE[fault.kind].kind is FaultKind.OOM for fault in faults):
             check_memory_trap()
 
@@ -209,7 +215,7 @@ def inject_now(run_dir: str | os.PathLike[str], fault: FaultConfig) -> dict[str,
         fault,
         nodes=job.all_nodes,
         world_size=job.nodes * job.local_world,
-        groups=job.config.fleet.numbers,
+        fleet=job.config.fleet,
         now=True,
     )
     seed = random.SystemRandom().getrandbits(32)
@@ -232,9 +238,23 @@ def never_struck(job: JobSpec, injector_pid: int) -> list[str]:
     return missed
 
 
-def with_replay(faults: FaultsConfig) -> FaultsConfig:
-    """The same with every fault in its schedule, replayed ones last; raises ConfigError."""
-    replayed = replay_schedule(faults.replay) if faults.replay else ()
+def with_replay(faults: FaultsConfig, groups: Sequence[int]) -> FaultsConfig:
+    """The same with every fault in its schedule, replayed ones last; raises ConfigError.
+
+    A launch with replica ``groups`` replays what happened to these, one without any everything.
+    """
+    if not faults.replay:
+        return faults
+    replayed = [
+        fault if groups else replace(fault, group=-1)
+        for fault in replay_schedule(faults.replay)
+        if not groups or fault.group in (-1, *groups)
+    ]
+    if not replayed:
+        raise ConfigError(
+            f"faults.replay={faults.replay}: its faults hit no replica group that is in this"
+            " launch: leave it out here"
+        )
     return replace(faults, schedule=(*faults.schedule, *replayed), replay="")
 
 
@@ -288,9 +308,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             die_with_parent(job.front_pid)
             ignore_stop_signals()
         faults, world_size = job.config.faults, job.nodes * job.local_world
-        check_schedule(
-            faults, nodes=job.all_nodes, world_size=world_size, groups=job.config.fleet.numbers
-        )
+        check_schedule(faults, nodes=job.all_nodes, world_size=world_size, fleet=job.config.fleet)
         asyncio.run(Injector(job, faults.schedule, faults.seed).run())
     except FtrainError as error:
         sys.stderr.write(f"ftrain: {error}\n")

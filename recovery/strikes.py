@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -12,7 +13,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ftrain.comms.errors import ConfigError
 from ftrain.comms.events import EventLog
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
@@ -37,6 +37,7 @@ class Tools:
     """What every strike uses."""
 
     run_dir: Path
+    fleet_dir: Path  # of the launch that started this replica group, if it is one
     sightings: Sightings
     log: EventLog
     check_running: Callable[[], None]  # raises when the job is over
@@ -200,27 +201,14 @@ class Strike:
                 victim.close()
 
     async def _coordinator(self) -> str:
-        while True:
-            for directory, pid_file in self._coordinators():
-                if (victim := _coordinator(pid_file)) is not None:
-                    return await self._keep_down(victim, directory)
+        directory = self.tools.run_dir
+        pid_file, word = directory / "state" / PID_FILE, "coordinator"
+        if self.spec.kind is FaultKind.FLEET_COORDINATOR:
+            directory = self.tools.fleet_dir
+            pid_file, word = directory / PID_FILE, str(directory / "job.json")
+        while (victim := _coordinator(pid_file, word)) is None:
             self.tools.check_running()
             await asyncio.sleep(_POLL_S)
-
-    def _coordinators(self) -> list[tuple[Path, Path]]:
-        """The directory and pid file of each that may be meant: launches may share a fleet's."""
-        run_dir = self.tools.run_dir
-        if self.spec.kind is FaultKind.COORDINATOR:
-            return [(run_dir, run_dir / "state" / PID_FILE)]
-        launches = sorted(job.parent for job in run_dir.parent.glob("fleet*/job.json"))
-        if not launches:
-            raise ConfigError(
-                "fault fleet_coordinator: this group has joined another launch's coordinator: give"
-                " the fault to that launch"
-            )
-        return [(directory, directory / PID_FILE) for directory in launches]
-
-    async def _keep_down(self, victim: Victim, directory: Path) -> str:
         with victim:
             self._begin(victim.pid)
             try:
@@ -308,15 +296,15 @@ def _alive(pid: int, starts: dict[int, int]) -> bool:
     return victim is not None
 
 
-def _coordinator(pid_file: Path) -> Victim | None:
-    """The coordinator, by the pid that it wrote down and its command line."""
+def _coordinator(pid_file: Path, word: str) -> Victim | None:
+    """The coordinator, by the pid that it wrote down and a word of its command line."""
     try:
         pid = int(pid_file.read_text())
         victim = Victim(pid)
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (OSError, ValueError):
         return None
-    if b"coordinator" in command:
+    if os.fsencode(word) in command:
         return victim
     victim.close()
     return None

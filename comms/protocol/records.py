@@ -140,6 +140,7 @@ def close_incident(
     # Other replica groups may have given it a newer state than it came back with.
     began = min((report.phases.began_step for report in reports), default=0)
     healed = began > (restored.step if restored is not None else 0)
+    trained = any(report.phases.stepped_ns for report in reports)  # not who came back too late
     return Incident(
         epoch=incident.epoch,
         step=incident.step,
@@ -149,5 +150,5 @@ def close_incident(
         phases=tuple((r.node, r.phases) for r in reports),
         formation=formation,
         steps_recomputed=max(0, incident.step - began) if healed else incident.recomputed,
-        healed_step=began if healed else 0,
+        healed_step=began if healed and trained else 0,
     )

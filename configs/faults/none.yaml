@@ -11,7 +11,7 @@ mtbf_s: -1.0
 count_max: 1  # for mtbf_s
 rank: -1  # -1: random, from seed
 node: -1
-group: -1  # replica group, in a fleet
+group: -1  # replica group, in a fleet; also for faults of the schedule that name none
 phase: any  # any | forward_backward | optimizer | boundary | recovery
 delay_s: 0.0
 resume_s: -1.0  # sigstop: SIGCONT after this long; < 0 never

@@ -2,6 +2,7 @@ groups: 0
 groups_min: 1
 coordinator: ""
 group: -1
+directory: ""  # set by --replica-groups for the groups that it starts
 run_id: ""
 bind: 127.0.0.1
 host: ""

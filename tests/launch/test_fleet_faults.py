@@ -11,8 +11,9 @@ import pytest
 from test_replica_groups import SCRIPT, Fleet
 
 from ftrain.comms.events import read_events
+from ftrain.configs.schema import FaultsConfig
 from ftrain.launch.cli import main
-from ftrain.recovery.injection import replay_schedule
+from ftrain.recovery.injection import with_replay
 
 
 def struck(fleet: Fleet) -> list[dict[str, Any]]:
@@ -34,7 +35,9 @@ def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) 
     victim, other = fleet.rows(kill["group"]), fleet.rows(1 - kill["group"])
     assert [len({row["pid"] for row in rows}) for rows in (victim, other)] == [2, 1]
     assert other[kill["step"] + 3]["at_s"] > down["struck_ns"] / 1e9 + 2.4
-    again = {fault.kind: fault for fault in replay_schedule(tmp_path / "run")}
+    replay = FaultsConfig(replay=str(tmp_path / "run"))
+    assert {fault.group for fault in with_replay(replay, ()).schedule} == {-1}
+    again = {fault.kind: fault for fault in with_replay(replay, (0, 1)).schedule}
     assert sorted(again) == ["fleet_coordinator", "sigkill"]
     assert (again["sigkill"].group, again["sigkill"].at_step) == (kill["group"], kill["step"])
 
@@ -47,21 +50,27 @@ def test_who_is_healed_twice_in_one_incident_has_recomputed_nothing(tmp_path: Pa
     line = r"Restarted at the fleet's step \d+ in [\d.]+ s; 0 steps recomputed"
     assert re.search(line, fleet.finish()), fleet.shown
     assert re.findall(r"steps recomputed +(\d+)", fleet.shown) == ["0"] * 2
+    assert [event["fault"] for event in struck(fleet)] == ["node", "exit"]
+    assert (fleet.process.returncode, fleet.shown.count("Restarted")) == (0, 1), fleet.shown
 
 
 @pytest.mark.parametrize(
     ("wrong", "sentence"),
     [
-        ("faults.group=2", "group=2 is not in this launch, which has 0, 1"),
-        ("faults.rank=1", "the job has ranks 0 to 0"),
-        ("faults.replay=nowhere", "no fault is written there"),
+        (
+            "--replica-groups=2 faults=chaos faults.group=2",
+            "group=2 is not in this launch, which has 0, 1",
+        ),
+        ("--replica-groups=2 faults=kill_rank faults.rank=1", "the job has ranks 0 to 0"),
+        ("--join=localhost:1 fleet.group=3 faults.kind=fleet_coordinator", "that this one joins"),
+        ("--replica-groups=2 faults.replay=nowhere", "no fault is written there"),
     ],
 )
 def test_a_wrong_fault_is_refused_before_anything_starts(
     tmp_path: Path, wrong: str, sentence: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    launch = ["launch", "--replica-groups", "2", "--run-dir", str(tmp_path / "run")]
-    assert main([*launch, "faults=kill_rank", wrong, str(SCRIPT)]) == 2
+    launch = ["launch", "--run-dir", str(tmp_path / "run")]
+    assert main([*launch, *wrong.split(), str(SCRIPT)]) == 2
     assert sentence in capsys.readouterr().err
     assert not (tmp_path / "run").exists()
 

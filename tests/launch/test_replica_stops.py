@@ -15,6 +15,7 @@ import pytest
 from s3_server import free_port
 from test_replica_groups import SCRIPT, Fleet, joined
 
+from ftrain.comms.job import read_job
 from ftrain.launch.cli import main
 
 SOAK, SLOW = pytest.mark.soak, pytest.mark.slow
@@ -140,7 +141,11 @@ def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
 def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
     faults = ("faults=kill_rank", "faults.group=0", "launch.max_restarts=0")
     fleet = Fleet(tmp_path, 2, *PLAIN, options=faults)
-    fleet.wait_for_step(1, 400)
+    fleet.wait_for_step(1, 20)
+    front = Path(f"/proc/{read_job(tmp_path / 'run/group-0/job.json').front_pid}")
+    while front.exists():
+        fleet.wait_for_step(1, fleet.rows(1)[-1]["step"] + 1)
+    fleet.wait_for_step(1, fleet.rows(1)[-1]["step"] + 50)  # the fleet's launch has seen that
     fleet.process.send_signal(signal.SIGTERM)
     assert "replica group 0 failed, the others did not" in fleet.finish()
     assert fleet.process.returncode == 1, fleet.shown

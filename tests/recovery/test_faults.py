@@ -12,7 +12,7 @@ import pytest
 
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
-from ftrain.configs.schema import FaultConfig, FaultsConfig
+from ftrain.configs.schema import FaultConfig, FaultsConfig, FleetConfig
 from ftrain.recovery.faults import (
     CATALOGUE,
     FaultKind,
@@ -40,7 +40,7 @@ def page() -> Iterator[TelemetryPage]:
 @pytest.mark.parametrize("kind", CATALOGUE)
 def test_every_kind_of_fault_can_be_asked_for(kind: str) -> None:
     fault = FaultConfig(kind=kind, at_step=3)
-    assert check_fault(fault, nodes=2, world_size=4, groups=(0, 1)).name == kind
+    assert check_fault(fault, nodes=2, world_size=4, fleet=FleetConfig(groups=2)).name == kind
 
 
 @pytest.mark.parametrize(
@@ -144,15 +144,21 @@ def test_asking_costs_next_to_nothing(page: TelemetryPage) -> None:
 
 
 def test_a_fault_hits_one_group_of_a_fleet() -> None:
-    schedule = [parse_fault(["sigkill", "at_step=5"]), parse_fault(["smp", "at_s=1", "group=6"])]
-    dealt = [deal_faults(schedule, (4, 5, 6), seed) for seed in range(30)]
-    assert {tuple(fault.group for fault in one) for one in dealt} == {(4, 6), (5, 6), (6, 6)}
-    assert dealt == [deal_faults(schedule, (4, 5, 6), seed) for seed in range(30)]
+    schedule = parse_fault(["sigkill", "at_step=5"]), parse_fault(["smp", "at_s=1", "group=6"])
+    seeded = [FaultsConfig(schedule=schedule, seed=seed) for seed in range(30)]
+    dealt = [deal_faults(faults, (4, 5, 6)) for faults in seeded]
+    assert {tuple(fault.group for fault in one.schedule) for one in dealt} == {
+        (4, 6),
+        (5, 6),
+        (6, 6),
+    }
+    assert dealt == [deal_faults(faults, (4, 5, 6)) for faults in seeded]
 
 
 @pytest.mark.parametrize("count", [1, 2, 7, 1_000_000])
 def test_rate_and_number_of_faults_are_those_of_the_whole_fleet(count: int) -> None:
-    dealt = deal_faults([FaultConfig(kind="node", mtbf_s=40, count_max=count)], range(3), seed=0)
+    schedule = (FaultConfig(kind="node", mtbf_s=40, count_max=count),)
+    dealt = deal_faults(FaultsConfig(schedule=schedule), range(3)).schedule
     assert len({fault.group for fault in dealt}) == min(count, 3)
     assert sum(fault.count_max for fault in dealt) == count
     assert sum(1 / fault.mtbf_s for fault in dealt) == pytest.approx(1 / 40)
