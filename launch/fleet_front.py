@@ -254,6 +254,11 @@ class FleetFront:
             format_address(fleet.host, int(address.rpartition(":")[2])) if fleet.host else address
         )
 
+    @property
+    def _held(self) -> bool:
+        """Whether a deliberate fault keeps the coordinator down; a stop needs it."""
+        return is_held(Path(self._job.directory)) and not (self._stopping or self._over)
+
     def _directory(self, number: int) -> Path:
         return self._run_dir / f"group-{number}"
 
@@ -305,13 +310,10 @@ class FleetFront:
             coordinates = fd >= 0 and code != UsageError.exit_code
             if self._over or ((self._stopping or code >= 0) and not coordinates):
                 break
-            self._console.line(f"ftrain: {name}: {how}: it is started again", "warning")
+            when = " after the fault's down_s" if coordinates and self._held else ""
+            self._console.line(f"ftrain: {name}: {how}: it is started again{when}", "warning")
             await asyncio.sleep(_PAUSE_S * 2 ** min(restarts, _DOUBLED_MAX))
-            while (
-                fd >= 0
-                and is_held(Path(self._job.directory))
-                and not (self._stopping or self._over)
-            ):
+            while coordinates and self._held:
                 await asyncio.sleep(_HELD_S)
             if self._over or (self._stopping and fd < 0):
                 break

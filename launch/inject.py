@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -22,6 +23,8 @@ def inject(run_dir: str, words: Sequence[str]) -> int:
     if group_directories(path):
         path = _group(path, fault.group)
     read_run_record(path)
+    if (lasts_s := max(fault.down_s, fault.resume_s)) > 0:
+        print(f"ftrain: this fault lasts {lasts_s:g} s; Ctrl-C ends it sooner", file=sys.stderr)
     done = inject_now(path, fault)
     keys = [key for key in ("group", "rank", "node", "pid") if done.get(key, -1) >= 0]
     print(f"{done['fault']} ({', '.join(f'{key} {done[key]}' for key in keys)}): {done['outcome']}")
@@ -36,5 +39,5 @@ def _group(fleet: Path, number: int) -> Path:
     group = fleet / f"group-{number}" if number >= 0 else random.choice(running)
     if group not in running:
         numbers = ", ".join(one.name.removeprefix("group-") for one in running)
-        raise RunDirectoryError(f"group={number} does not run in {fleet}: say one of {numbers}")
+        raise RunDirectoryError(f"group={number} has no node in {fleet} now; these do: {numbers}")
     return group

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ftrain.comms.events import read_events
+from ftrain.comms.protocol.records import EXIT_SAVED
 from ftrain.launch.console import summary_text
 from ftrain.launch.run_directory import group_directories, read_run_record
 from ftrain.launch.status import read_status
@@ -101,7 +102,9 @@ def _group_row(group: Path, stories: Sequence[LaunchStory]) -> tuple[str, ...]:
     end, step = "running", "-"
     if (past := read_status(group).past) is not None:
         end = "none recorded" if past.exit_code is None else end_text(past.exit_code)
-        step = str(past.step)
+        saved = past.exit_code == EXIT_SAVED and past.durable_step >= 0
+        # A group may have been given steps that it never made itself.
+        step = str(past.durable_step if saved else max(past.step, past.durable_step))
     restarts_s = [seconds for story in stories for seconds in story.restarts_s]
     number = group.name.removeprefix("group-")
     return number, end, step, str(len(restarts_s)), f"{sum(restarts_s):.2f} s", str(len(stories))

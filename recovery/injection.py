@@ -274,7 +274,7 @@ def replay_schedule(path: str | os.PathLike[str]) -> tuple[FaultConfig, ...]:
                 done.setdefault((file, event["id"]), {}).update(event)
     if not done:
         raise ConfigError(
-            f"faults.replay={path}: no fault is written there; was it a faults.jsonl?"
+            f"faults.replay={path}: no fault is written there; name the old run's directory"
         )
     try:
         return tuple(_again(event) for event in done.values())

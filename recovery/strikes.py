@@ -72,17 +72,24 @@ class Strike:
 
     async def commit(self) -> dict[str, Any]:
         """Do it now; returns the ``fault_end`` event's own fields."""
-        if self.by_rank:
-            outcome = await self._by_rank()
-        elif self.spec.target is Target.RANK:
-            outcome = await self._signal_rank()
-        elif self.spec.target is Target.JOB:
-            outcome = await self._coordinator()
-        elif self.spec.kind is FaultKind.NODE:
-            outcome = await self._node()
-        else:
-            outcome = await self._node_process()
+        try:
+            outcome = await self._outcome()
+        except asyncio.CancelledError:
+            if "struck_ns" in self._facts:
+                self._write("fault_end", outcome="cut short")
+            raise
         return self._write("fault_end", outcome=outcome)
+
+    async def _outcome(self) -> str:
+        if self.by_rank:
+            return await self._by_rank()
+        if self.spec.target is Target.RANK:
+            return await self._signal_rank()
+        if self.spec.target is Target.JOB:
+            return await self._coordinator()
+        if self.spec.kind is FaultKind.NODE:
+            return await self._node()
+        return await self._node_process()
 
     # ---- ranks
 
@@ -94,8 +101,10 @@ class Strike:
             self._strike([victim], signal.SIGSTOP)
             if self.fault.resume_s < 0:
                 return "stopped"
-            await asyncio.sleep(self.fault.resume_s)
-            victim.send(signal.SIGCONT)
+            try:
+                await asyncio.sleep(self.fault.resume_s)
+            finally:
+                victim.send(signal.SIGCONT)
             return "ended while stopped" if victim.ended else "stopped and resumed"
 
     async def _by_rank(self) -> str:

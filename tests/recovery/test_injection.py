@@ -398,3 +398,23 @@ def test_node_file_is_read_back_and_rubbish_passed_over(tmp_path: Path) -> None:
 def test_replay_of_nothing_is_one_sentence(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no fault is written there"):
         replay_schedule(tmp_path / "faults.jsonl")
+
+
+def test_a_fault_that_is_cut_short_is_undone_and_written_down(tmp_path: Path) -> None:
+    job = FakeJob(tmp_path)
+    process = job.start_coordinator()
+    fault = FaultConfig(kind="coordinator", at_s=0.0, down_s=100)
+
+    async def cut_short() -> None:
+        injector = Injector(read_job(job.write_job(FaultsConfig())), (fault,), seed=0)
+        running = asyncio.create_task(injector.run())
+        await asyncio.to_thread(process.wait, 10)
+        running.cancel()
+        await asyncio.wait((running,))
+
+    try:
+        asyncio.run(cut_short())
+        assert not is_held(tmp_path)
+        assert job.events()[-1]["outcome"] == "cut short"
+    finally:
+        job.close()
