@@ -121,11 +121,18 @@ def last_version(
     known = max((v for v in (newest, committed.newest) if v is not None), default=None)
     if hard.giving_up and newest is not None and newest.step == 0:
         newest = known = None  # nothing was trained
+    if hard.formations == 1 and len(members) == nodes and all(map(_only_healed, members)):
+        reached = 0  # those steps are other replica groups' to save
     if newest is not None and (durable is None or newest > durable):
         return LastVersion(to_write=newest)
     if durable is not None and (durable >= known if known is not None else durable.step >= reached):
         return LastVersion(durable=durable)
     return LastVersion(nothing=known is None and reached == 0)
+
+
+def _only_healed(report: NodeReport) -> bool:
+    """Whether a node's ranks are beyond what they restored without having made a step."""
+    return report.step > report.kept_max and not report.phases.stepped_ns
 
 
 def newest_everywhere(

@@ -149,3 +149,21 @@ def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
     fleet.process.send_signal(signal.SIGTERM)
     assert "replica group 0 failed, the others did not" in fleet.finish()
     assert fleet.process.returncode == 1, fleet.shown
+
+
+@SLOW
+def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
+    fleet = Fleet(tmp_path, 1, *PLAIN)
+    fleet.wait_for_step(0, 5)
+    guest = joined(fleet, 7, *PLAIN, "--pause", "60")
+    fleet.wait_for_step(7, 5)
+    time.sleep(1.5)  # its agent has told of the step that it was given
+    guest.send_signal(signal.SIGTERM)
+    said, _ = guest.communicate(timeout=50)
+    fleet.process.send_signal(signal.SIGTERM)
+    fleet.finish()
+    assert (guest.returncode, fleet.process.returncode) == (75, 75), said
+    assert "with nothing to save" in said
