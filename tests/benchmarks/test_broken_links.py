@@ -1,45 +1,16 @@
-"""Members that all answer the coordinator, while some lose every packet to each other."""
+"""A link that drops every packet; in a process of its own, with the benchmarks' fork server."""
 
 from __future__ import annotations
 
-import time
-from contextlib import ExitStack
-from multiprocessing.connection import Connection
-from typing import Any
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
-import torch
-from fleets import RUN, SECRET, Worker, coordinated, networked, networks_work
-
-from ftrain.comms.collectives.meeting import RingSettings
-from ftrain.comms.errors import FleetLeftError
-from ftrain.comms.fleet.collectives import all_reduce
-from ftrain.comms.fleet.fleet import Fleet
-from ftrain.comms.fleet.settings import FleetSettings
+from test_fleet_benchmarks import BENCHMARKS
 
 SOAK, SLOW = pytest.mark.soak, pytest.mark.slow
-WAIT_S = 30.0
-
-
-def add_up(pipe: Connection, coordinator: str, member: int, host: str, connections: int) -> None:
-    """Whenever asked: a sum with one bit for each member that is in it, or why there is none."""
-    ring = RingSettings(share_memory=False, connections=connections)
-    fleet = Fleet(coordinator, RUN, SECRET, member, 1, bind=host, settings=FleetSettings(ring=ring))
-    fleet.wait_for_view(WAIT_S)
-    while pipe.recv():
-        bits = torch.tensor([1 << member])
-        try:
-            all_reduce(fleet, bits).wait()
-            pipe.send(int(bits))
-        except FleetLeftError as error:
-            pipe.send(str(error))
-
-
-def sums(members: list[Worker]) -> list[Any]:
-    for member in members:
-        member.pipe.send(True)
-    assert all(member.pipe.poll(WAIT_S) for member in members), "the fleet hangs"
-    return [member.pipe.recv() for member in members]
+JOB = Path(__file__).with_name("broken_link_job.py")
 
 
 @pytest.mark.parametrize(
@@ -51,22 +22,13 @@ def sums(members: list[Worker]) -> list[Any]:
         pytest.param(5, (0, 4), 4, marks=SOAK),
     ],
 )
-def test_the_later_one_goes(count: int, parted: tuple[int, int], connections: int) -> None:
-    if why := networks_work():
-        pytest.skip(f"no network namespaces here: {why}")
-    with ExitStack() as undo:
-        network = undo.enter_context(networked(count + 1))
-        leads = coordinated(network.hosts[count], network.names[count], members_expected=count)
-        address, members = undo.enter_context(leads).address, []
-        for number in range(count):
-            own = number, network.hosts[number], connections
-            members.append(Worker(add_up, address, *own, space=network.names[number]))
-            undo.callback(members[-1].kill)
-        everybody = (1 << count) - 1
-        assert sums(members) == [everybody] * count
-        network.part(*parted)
-        began_s = time.monotonic()
-        found = sums(members)
-        print(f"they went on after {time.monotonic() - began_s:.1f} s")
-        assert f"can't connect with replica group {parted[0]}" in found.pop(parted[1])
-        assert found == [everybody - (1 << parted[1])] * (count - 1)
+def test_the_later_one_goes(
+    count: int, parted: tuple[int, int], connections: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(BENCHMARKS), prepend=":")
+    command = [sys.executable, str(JOB), *map(str, (count, connections, *parted))]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    if "no network namespaces here" in done.stderr:
+        pytest.skip(done.stderr)
+    print(done.stdout)
+    assert done.returncode == 0, done.stderr
