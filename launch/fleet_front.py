@@ -49,14 +49,13 @@ from ftrain.launch.report import groups_text
 from ftrain.launch.script import Script
 from ftrain.launch.status import read_status
 from ftrain.recovery.fleet_faults import deal_faults
-from ftrain.recovery.hold import is_held
+from ftrain.recovery.hold import HOLD_POLL_S, is_held
 from ftrain.snapshot.memory import in_words
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
 _GROUP_BYTES = 256 * 1024 * 1024  # agent, snapshot manager, worker server
 _PAUSE_S = 0.2  # before what was killed is started again; doubled for what does not last
 _DOUBLED_MAX = 5
-_HELD_S = 0.05  # between two looks whether a deliberate fault keeps the coordinator down
 _RESTARTS_MAX = 20
 _QUICK_S = 3.0  # a process that ran for longer did work
 _END_S = 3.0  # for the coordinator to let another one take its place
@@ -314,7 +313,7 @@ class FleetFront:
             self._console.line(f"ftrain: {name}: {how}: it is started again{when}", "warning")
             await asyncio.sleep(_PAUSE_S * 2 ** min(restarts, _DOUBLED_MAX))
             while coordinates and self._held:
-                await asyncio.sleep(_HELD_S)
+                await asyncio.sleep(HOLD_POLL_S)
             if self._over or (self._stopping and fd < 0):
                 break
         return code if code >= 0 else EXIT_FAILED

@@ -32,7 +32,7 @@ from ftrain.launch.joining import find_mark, join_request
 from ftrain.launch.pulse import PERIOD_S, Pulse
 from ftrain.launch.restarts import Restarts
 from ftrain.launch.run_directory import RunDirectory
-from ftrain.recovery.hold import is_held
+from ftrain.recovery.hold import HOLD_POLL_S, is_held
 from ftrain.recovery.injection import never_struck
 
 USAGE = 2
@@ -42,7 +42,6 @@ _FINAL_CODES = (0, EXIT_SAVED, EXIT_FORCED)
 _GRACE_AFTER_END_S = 5.0  # for agents to end their ranks and themselves, once the job is over
 _KILL_S = 2.0
 _WORD_S = 0.3  # for the coordinator's word that the job is over, when an agent was faster
-_HOLD_POLL_S = 0.02
 _COORDINATOR_LEASES = 2  # of silence, until it is replaced: nobody needs its memory
 _AGENT_LEASES = 12  # ... an agent's node loses its memory with it
 _REFUSED_PAUSE_S = 1.0  # before what the system did not start is tried again
@@ -227,7 +226,7 @@ class Front:
     async def _restart_coordinator(self, pause_s: float) -> None:
         await asyncio.sleep(pause_s)
         while is_held(self._directory.path):
-            await asyncio.sleep(_HOLD_POLL_S)
+            await asyncio.sleep(HOLD_POLL_S)
         self._start("coordinator", self._start_coordinator)
 
     def _next_incarnation(self) -> int:

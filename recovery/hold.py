@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+HOLD_POLL_S = 0.02  # between two looks of a front
 PID_FILE = "coordinator.pid"
 _FILE = "hold-coordinator"
 
