@@ -142,20 +142,8 @@ class FleetLink:
         pause_s = _RECONNECT_S_MIN
         while not self.machine.over:
             try:
-                address = await self._find()
-                async with await connect(
-                    address, self._identity, self._secret, timeout_s=_CONNECT_S
-                ) as channel:
-                    self._channel, pause_s, self.trouble = channel, _RECONNECT_S_MIN, ""
-                    self.machine.connected()
-                    self._driver.pump()
-                    moving = self._loop.create_task(self._close_when_moved(address, channel))
-                    try:
-                        await self._listen(channel)
-                    finally:
-                        moving.cancel()
-                        with suppress(asyncio.CancelledError):
-                            await moving
+                await self._talk_until_moved(await self._find())
+                pause_s = _RECONNECT_S_MIN
             except AuthenticationError as error:
                 self._refused(error)
                 return
@@ -164,8 +152,29 @@ class FleetLink:
             finally:
                 if self._channel is not None:
                     self._channel, self._connected_s = None, time.monotonic()
+                    pause_s = _RECONNECT_S_MIN
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _RECONNECT_S_MAX)
+
+    async def _talk_until_moved(self, address: str) -> None:
+        """One that hangs, or whose host is gone, ends no connection and refuses none."""
+        talk = self._loop.create_task(self._talk(address))
+        try:
+            while not talk.done() and not await self._has_moved(address):
+                await asyncio.wait((talk,), timeout=_LOOK_S)
+        finally:
+            talk.cancel()
+            await asyncio.gather(talk, return_exceptions=True)
+        if not talk.cancelled():
+            talk.result()
+
+    async def _talk(self, address: str) -> None:
+        channel = await connect(address, self._identity, self._secret, timeout_s=_CONNECT_S)
+        async with channel:
+            self._channel, self.trouble = channel, ""
+            self.machine.connected()
+            self._driver.pump()
+            await self._listen(channel)
 
     async def _listen(self, channel: Channel) -> None:
         while True:
@@ -177,13 +186,11 @@ class FleetLink:
                 raise RemoteProtocolError("the coordinator said what it can't")
             self._driver.receive(message)
 
-    async def _close_when_moved(self, address: str, channel: Channel) -> None:
-        """One that hangs, or whose host is gone, ends no connection."""
-        while not channel.closed:
-            await asyncio.sleep(_LOOK_S)
-            with suppress(FtrainError):  # it is not known: this one is as good as any
-                if await self._find() != address:
-                    channel.close()
+    async def _has_moved(self, address: str) -> bool:
+        try:
+            return await self._find() != address
+        except FtrainError:  # it is not known: this one is as good as any
+            return False
 
     def _send(self, _: object, message: object) -> None:
         if self._channel is not None:

@@ -4,6 +4,7 @@ sums; the coordinator dies."""
 from __future__ import annotations
 
 import signal
+import socket
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -191,6 +192,23 @@ def test_peers_go_where_another_coordinator_leads(tmp_path: Path) -> None:
         for peer in peers:
             peer.end()
         for coordinator in filter(None, (first, later)):
+            coordinator.stop()
+
+
+def test_a_peer_does_not_wait_out_its_call_to_who_leads_no_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ftrain.comms.fleet.link._CONNECT_S", 600.0)
+    place, coordinator = tmp_path / "coordinator.json", Coordinator()
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        write_leader(place, Leader(f"127.0.0.1:{mute.getsockname()[1]}", 1))
+        fleet = Fleet(str(place), "run", SECRET, 0, 1)
+        try:
+            with mute.accept()[0]:
+                write_leader(place, Leader(coordinator.address, 2))
+                assert fleet.wait_for_view(20)
+        finally:
+            fleet.close()
             coordinator.stop()
 
 
