@@ -23,9 +23,7 @@ def inject(run_dir: str, words: Sequence[str]) -> int:
     if group_directories(path):
         path = _group(path, fault.group)
     read_run_record(path)
-    if (lasts_s := max(fault.down_s, fault.resume_s)) > 0:
-        print(f"ftrain: this fault lasts {lasts_s:g} s; Ctrl-C ends it sooner", file=sys.stderr)
-    done = inject_now(path, fault)
+    done = inject_now(path, fault, lambda text: print(f"ftrain: {text}", file=sys.stderr))
     keys = [key for key in ("group", "rank", "node", "pid") if done.get(key, -1) >= 0]
     print(f"{done['fault']} ({', '.join(f'{key} {done[key]}' for key in keys)}): {done['outcome']}")
     return 0

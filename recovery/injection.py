@@ -17,7 +17,7 @@ import os
 import random
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -203,12 +203,16 @@ class Injector:
             )
 
 
-def inject_now(run_dir: str | os.PathLike[str], fault: FaultConfig) -> dict[str, Any]:
+def inject_now(
+    run_dir: str | os.PathLike[str],
+    fault: FaultConfig,
+    note: Callable[[str], None] = lambda _: None,
+) -> dict[str, Any]:
     """Commit one fault on the job that runs in ``run_dir``; returns what was written of its end.
 
     At once, or at ``at_step``, ``at_s`` or in ``phase`` where the fault says so.  Raises
     :class:`ConfigError` for a fault that this job can't have, :class:`RunDirectoryError` when no
-    job runs there.
+    job runs there.  ``note`` is told beforehand of a fault that lasts.
     """
     job = read_job(Path(run_dir) / "job.json")
     check_fault(
@@ -218,6 +222,8 @@ def inject_now(run_dir: str | os.PathLike[str], fault: FaultConfig) -> dict[str,
         fleet=job.config.fleet,
         now=True,
     )
+    if (lasts_s := max(fault.down_s, fault.resume_s)) > 0:
+        note(f"this fault lasts {lasts_s:g} s; Ctrl-C ends it sooner")
     seed = random.SystemRandom().getrandbits(32)
     return asyncio.run(Injector(job, (fault,), seed).run())[-1]
 
