@@ -49,6 +49,12 @@ _MORE = (4, 4, 64)  # of each resource
 _MORE_WARMING, _WARM_S = (8, 8, 192), 300.0  # until a process has had its largest tensors
 _MODES = ("tcp", "hog", "storms", "kills")
 _RESOURCES = ("descriptors", "threads", "MiB")
+_TOLD = {
+    "join": "a member is started",
+    "kill": "a member is killed",
+    "leave": "a member is asked to leave",
+    "lead": "the coordinator is killed",
+}
 _OUTCOMES = 20_000  # that are remembered
 
 
@@ -77,12 +83,13 @@ class Churn:
         self.outcomes: dict[tuple[int, int], object] = {}
         self.wrong: list[str] = []
         self.faults: Counter[str] = Counter()
-        self.happened: deque[tuple[float, str]] = deque(maxlen=12)
+        self.happened: deque[tuple[float, str]] = deque(maxlen=200)
         self.ended = self.undone = 0
         self.lives = 0
         self.results: Counter[int] = Counter()  # of member 0, by tag
         self.struck: dict[int, tuple[str, float, int]] = {}  # still in results: how, when, view
         self.onward_s: dict[str, list[float]] = {"kill": [], "long": []}
+        self.slowest: list[str] = []  # what happened in the longest time after a kill
         self.used: dict[str, list[tuple[int, int, int]]] = {}
         self.later: list[tuple[float, Callable[[], None]]] = []
         self.last_s = time.monotonic()
@@ -136,7 +143,8 @@ class Churn:
         else:
             return
         self.faults[what] += 1
-        self.happened.append((now, what))
+        if what in _TOLD:
+            self.happened.append((now, _TOLD[what]))
         stormy = [member for member in awake if not member.may_go]
         if self.options.storms and stormy:
             draw.choice(stormy).pipe.send("storm")
@@ -145,6 +153,7 @@ class Churn:
         """The coordinator comes back."""
         self.coordinator.start()
         self.coordinated = True
+        self.happened.append((time.monotonic(), "the coordinator is back"))
 
     def stop(self, member: Member, seconds: float) -> None:
         """For a while."""
@@ -188,9 +197,15 @@ class Churn:
             if not worker.done:  # somebody else was lost while it came
                 self.faults["come in vain"] += 1
             elif not worker.may_go:
-                now, before = time.monotonic(), [*self.coordinator.news[-6:], *self.happened]
-                lines = "".join(f"\n  {s - now:.2f} s: {text}" for s, text in sorted(before))
-                self.wrong.append(f"member {worker.number} was evicted: {said[1]}{lines}")
+                story = self.story(time.monotonic() - _WORD_S)
+                self.wrong.append(
+                    "\n".join([f"member {worker.number} was evicted: {said[1]}", *story])
+                )
+
+    def story(self, since_s: float) -> list[str]:
+        """Faults and the coordinator's news since a moment, a line each."""
+        told = sorted([*self.coordinator.news, *self.happened])
+        return [f"{at_s - since_s:6.2f} s: {text}" for at_s, text in told if at_s >= since_s]
 
     def compare(self, member: Member, tag: int, number: int, outcome: Any, right: bool) -> None:
         """One operation's end."""
@@ -218,6 +233,8 @@ class Churn:
         for victim, (what, struck_s, last_view) in list(self.struck.items()):
             if tag == LARGE_TAG and victim not in members and view > last_view:
                 self.onward_s[what].append(self.last_s - struck_s)
+                if what == "kill" and self.onward_s[what][-1] == max(self.onward_s[what]):
+                    self.slowest = self.story(struck_s)
                 del self.struck[victim]
 
     def look_after(self, seconds: float) -> None:
@@ -318,6 +335,7 @@ def record_of(churn: Churn, took_s: float) -> Record:
             for what, each in churn.onward_s.items()
             if each
         },
+        "slowest": churn.slowest,
         "lives": churn.lives,
         "faults": dict(churn.faults),
         "resources": churn.usual(),
@@ -349,6 +367,8 @@ def show(record: Record) -> None:
         ),
         ["wrong", len(record["wrong"])],
     ]
+    if record["slowest"]:
+        print("in the longest time after a SIGKILL:", *record["slowest"], sep="\n")
     print_table(f"churn for {record['minutes']:g} minutes, {os.cpu_count()} cores", ("", ""), rows)
 
 
@@ -361,6 +381,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--no-results", action="store_true")
     options = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # nothing may outlive it
     cores = os.cpu_count() or 1
     with coordinated(members_expected=3) as coordinator:
         churn = Churn(coordinator, options)
