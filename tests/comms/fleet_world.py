@@ -27,7 +27,7 @@ LIMITS = Limits(
     halt_ticks=60,
     link_ticks=40,
     change_ticks=80,
-    recover_ticks=30,
+    find_ticks=14,
 )
 BUILD_TICKS = 30  # in which a ring has to be connected
 RECONNECT_TICKS = 2

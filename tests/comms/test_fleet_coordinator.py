@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -16,6 +17,7 @@ from ftrain.comms.fleet.protocol.messages import (
     Order,
     PeerStatus,
     Stage,
+    Stall,
     View,
 )
 from ftrain.comms.fleet.protocol.peers import Limits, Peers
@@ -177,3 +179,49 @@ def test_idle_newcomers_do_not_set_the_pace_for_members_that_work() -> None:
         peers.tick()
         gone.append(bool(peers.why_gone(Member(0, 1))))
     assert gone.index(True) >= 20 + 16
+
+
+@pytest.mark.parametrize(
+    ("word", "late_ticks", "waited_ticks"),
+    [
+        ({}, 0, 7 + 200),
+        ({"lost": (Lost(1, "its connection ended", 5),)}, 0, 7 + 20),
+        ({"stall": Stall.WAITS}, 0, 7 + 20),
+        ({"leaving": True}, 0, 7 + 20),
+        ({"incarnation": 2, "view": 0}, 0, 7 + 20),
+        ({"stall": Stall.STUCK}, 3, 7 + 20 + 4 * 3),
+    ],
+    ids=["sums go on", "ring broken", "others wait", "one leaves", "one comes", "busy cores"],
+)
+def test_a_new_coordinator_waits_for_the_unheard_as_for_the_silent(
+    word: dict[str, Any], late_ticks: int, waited_ticks: int
+) -> None:
+    members = Member(0, 1), Member(1, 1)
+    hard = FleetHard(5, View(5, members, (_place(0), _place(1))), seen=members)
+    limits = Limits(find_ticks=7, silence_ticks=20, patient_ticks=200)
+    machine = FleetCoordinator(hard=hard, limits=limits)
+    status = replace(PeerStatus(0, 1, 1, _place(0), view=5, number=5), **word)
+    machine.connected(0, status.incarnation)
+    machine.receive(status)
+    pings = [0] * (late_ticks + 1)
+    for tick in range(waited_ticks + 1):
+        pings.append(max([pings[-1], *(told.ping for _, told in machine.ready().messages)]))
+        assert machine.hard == hard, f"given up after {tick} ticks"
+        machine.receive(replace(status, sequence=tick + 2, pong=pings[-1 - late_ticks]))
+        machine.tick()
+    assert machine.hard.number > 5
+
+
+@pytest.mark.parametrize("halting", [False, True])
+def test_nobody_is_given_up_for_a_delay_that_all_have(halting: bool) -> None:
+    places = tuple(_place(peer) for peer in range(3))
+    members = tuple(Member(number, 1) for number in range(3))
+    hard = FleetHard(5, View(5, members, places), seen=members, halting=halting)
+    machine = FleetCoordinator(hard=hard)
+    for peer, later_ticks in enumerate((500, 8, 8)):
+        for _ in range(later_ticks):
+            machine.tick()
+        assert machine.hard == hard
+        machine.connected(peer, 1)
+        machine.receive(PeerStatus(peer, 1, 1, places[peer], view=5, number=5, stall=Stall.WAITS))
+    assert Order.LEAVE not in {told.order for _, told in machine.ready().messages}

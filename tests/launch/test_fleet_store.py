@@ -16,9 +16,11 @@ import pytest
 from etcd_server import EtcdCluster, EtcdNode
 from s3_server import free_port
 from secured_etcd import PASSWORD, USER, secured_etcd
-from test_replica_groups import Fleet
+from test_replica_groups import Fleet, joined
 
+from ftrain.comms.fleet.whereabouts import read_leader
 from ftrain.launch.status import read_status
+from ftrain.recovery.hold import hold_coordinator, let_go
 
 
 class GroupedFleet(Fleet):
@@ -30,7 +32,7 @@ class GroupedFleet(Fleet):
 STEPS = ("--small", "--steps", "1000000", "--pause", "0.02")
 AWAY = "none can begin, come back or leave for now"
 DOWN_S = 30.0
-RETURN_S_MAX = 2.0  # from etcd's return to the end of a change that waited for it
+RETURN_S_MAX = 2.0  # from the return of etcd or the coordinator to the end of a change that was due
 
 
 @pytest.fixture
@@ -110,6 +112,44 @@ def test_a_coordinator_that_dies_is_replaced_at_once(
     assert fleet.process.returncode == 75, shown
     assert (len(pids(fleet, 0)), len(pids(fleet, 1))) == (2, 1)
     assert "Traceback" not in shown
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("how", ["killed", "stopped"])
+def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    """No next life of it tells the new coordinator that the last one is over."""
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
+    fleet, directory = Fleet(tmp_path, 2, *STEPS), tmp_path / "run" / "fleet"
+    fleet.wait_for_step(1, 10)
+    guest = joined(fleet, 7, *STEPS)
+    rank = fleet.wait_for_step(7, 10)["pid"]
+    before = read_leader(directory / "coordinator.json")
+    hold_coordinator(directory, 2 * DOWN_S)
+    kill(coordinator(fleet))
+    time.sleep(DOWN_S - 3)
+    assert fleet.rows(7)[-1]["at_s"] > time.monotonic() - 1, "training stood still"
+    if how == "killed":
+        guest.kill()
+    else:  # with the agent, which would start it again
+        agent = (
+            read_status(tmp_path / "ftrain-runs" / fleet.script.stem / "group-7").nodes[0].agent_pid
+        )
+        for pid in (guest.pid, agent, rank):
+            os.kill(pid, signal.SIGSTOP)
+    time.sleep(3)
+    let_go(directory)
+    while read_leader(directory / "coordinator.json") == before:
+        time.sleep(0.01)
+    onward_s = step_after(fleet, 0, time.monotonic(), members=2)
+    print(f"{how}: the others went on {onward_s:.2f} s after a coordinator led again")
+    guest.kill()
+    guest.communicate()
+    fleet.process.send_signal(signal.SIGINT)
+    fleet.finish()
+    assert len(pids(fleet, 0, 1)) == 2
+    assert onward_s < RETURN_S_MAX
 
 
 @pytest.mark.soak

@@ -218,7 +218,8 @@ class FleetCoordinator:
 
     def _recovering(self) -> None:
         view = self._hard.view
-        self._peers.ask()
+        broken = self._hard.halting or self._complaints(view)
+        self._peers.ask(patiently=not broken and self._peers.at_ease(view.number))
         if len(self._peers.of(view.members)) < len(self._present(view.members)) * self._width:
             return
         if why := self._failure(view):

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from ftrain.comms.fleet.protocol.messages import Farewell, Member, PeerStatus
+from ftrain.comms.fleet.protocol.messages import Farewell, Member, PeerStatus, Stall
 
 _DELAYS = 16  # answers that are remembered
 _TIMES_SLOWER = 4  # than three of four answers a peer may be, beyond its silence
@@ -22,7 +22,7 @@ class Limits:
     halt_ticks: int = 100  # with a peer that answers, but whose ring does not stop
     link_ticks: int = 20  # with operations that stand still though all answer
     change_ticks: int = 100  # with a change for which nothing is left but to be done
-    recover_ticks: int = 40  # of a new coordinator, with peers that it has not heard of
+    find_ticks: int = 18  # for peers to find a new coordinator, before their silence counts
 
 
 @dataclass(slots=True)
@@ -44,6 +44,7 @@ class Peers:
         self._limits = limits
         self._records: dict[int, _Record] = {}
         self._age_ticks = 0
+        self._findable_ticks = 0  # for which peers could have come
         self._asking = False
         self._asked_ticks = 0  # since the newest ping
         self._silence_ticks = limits.silence_ticks
@@ -56,6 +57,9 @@ class Peers:
         """One unit of logical time has passed."""
         self._age_ticks += 1
         self._asked_ticks += 1
+        # What kept the first one away for long has kept the others away as well.
+        if self._records or self._findable_ticks < self._limits.find_ticks // 2:
+            self._findable_ticks += 1
         # Where nobody answers, it may be this coordinator that is not heard: who answers later than
         # others is silent.
         pongs = [status.pong for status in self.statuses()]
@@ -131,20 +135,32 @@ class Peers:
     def _why(self, peer: int, incarnation: int) -> str:
         limits, record = self._limits, self._records.get(peer)
         if record is None or record.incarnation < incarnation:
-            return "it was not heard of" if self._age_ticks > limits.recover_ticks else ""
+            return "" if self._is_new() else "it was not heard of"
         if record.incarnation > incarnation:
             return "it has begun anew"
         if record.ended or not self._asking:
             return record.ended
-        young = self._age_ticks <= limits.recover_ticks and record.status is None
+        young = record.status is None and self._is_new()
         patience = 0 if peer in self._accused else limits.reconnect_ticks + 1
         if not record.linked and record.down_ticks >= patience and not young:
             return "its connection ended"
+        return "it does not answer" if record.silent_ticks > self._silent_ticks_max() else ""
+
+    def _is_new(self) -> bool:
+        """Whether peers that live may not have been heard by this coordinator yet."""
+        return self._findable_ticks <= self._limits.find_ticks + self._silent_ticks_max()
+
+    def _silent_ticks_max(self) -> int:
         delays_ticks = sorted(self._delays_ticks)
         slow_ticks = delays_ticks[3 * (len(delays_ticks) - 1) // 4]  # cores or lines are busy
-        if record.silent_ticks > self._silence_ticks + _TIMES_SLOWER * slow_ticks:
-            return "it does not answer"
-        return ""
+        return self._silence_ticks + _TIMES_SLOWER * slow_ticks
+
+    def at_ease(self, view: int) -> bool:
+        """Whether all that were heard of work in this view, and wait for nothing."""
+        return all(
+            status.view == view and status.stall is Stall.NO and not status.leaving
+            for status in self.statuses()
+        )
 
     def why_ended(self, peer: int, incarnation: int) -> str:
         """Why an incarnation is gone for good; empty: it is not."""
