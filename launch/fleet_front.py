@@ -47,7 +47,7 @@ from ftrain.launch.own_process import in_own_process
 from ftrain.launch.pulse import PERIOD_S, Pulse
 from ftrain.launch.report import groups_text
 from ftrain.launch.script import Script
-from ftrain.launch.status import read_status
+from ftrain.launch.status import left_behind_text, read_status
 from ftrain.recovery.fleet_faults import deal_faults
 from ftrain.recovery.hold import HOLD_POLL_S, is_held
 from ftrain.snapshot.memory import in_words
@@ -203,6 +203,10 @@ class FleetFront:
             others = f"; others join with --join {self._address}"
         counted = f"{fleet.groups} replica group{'s' * (fleet.groups > 1)}"
         self._console.line(f"ftrain: {counted} in {self._run_dir}{others}")
+        if not self._job.store.endpoints and fleet.groups_min <= fleet.groups:  # it begins alone
+            launched = [self._directory(number) for number in fleet.numbers]
+            if text := left_behind_text(self._run_dir, launched):
+                self._console.line(f"ftrain: {text}", "warning")
         groups = asyncio.gather(*map(self._group, fleet.numbers))
         try:
             await asyncio.wait((coordinator, groups), return_when=asyncio.FIRST_COMPLETED)

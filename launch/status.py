@@ -11,7 +11,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
@@ -120,9 +120,25 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
         if len(pasts) == len(found) > 1 and any(past.exit_code != 0 for past in pasts):
             step = max(0, *(past.durable_step for past in pasts))
             print(f"the same command goes on from step {step}, the newest that any of them has")
+            have = [n for n, past in zip(found, pasts, strict=True) if past.durable_step == step]
+            if 0 < len(have) < len(found):
+                print(f"(if it launches {' or '.join(have)})")
             if any(past.exit_code is None for past in pasts):
                 print("(a group with no end recorded may still run on another host)")
     return 0 if any(status.running for status in found.values()) else 1
+
+
+def left_behind_text(run_dir: Path, launched: Collection[Path]) -> str:
+    """A warning if a fleet's newest durable step is in none of the ``launched`` groups'
+    directories; else empty."""
+    others = [path for path in group_directories(run_dir) if path not in launched]
+    step, path = max(((_newest_durable(path)[0], path) for path in others), default=(0, run_dir))
+    if step <= 0 or any(_newest_durable(own)[0] >= step for own in launched):
+        return ""
+    return (
+        f"{path} has saved step {step}, further than any group of this launch, which trains without"
+        " it: to go on from there, stop and launch that group too (fleet.group, --replica-groups)"
+    )
 
 
 def _node(file: NodeFile) -> NodeStatus:

@@ -167,3 +167,20 @@ def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
     fleet.finish()
     assert (guest.returncode, fleet.process.returncode) == (75, 75), said
     assert "with nothing to save" in said
+
+
+@SLOW
+def test_who_leaves_out_the_group_that_came_furthest_is_warned(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def shown(group: int, step: int) -> str:
+        fleet = Fleet(tmp_path, 1, *PLAIN, options=(f"fleet.group={group}",))
+        fleet.wait_for_step(group, step)
+        fleet.process.send_signal(signal.SIGTERM)
+        return fleet.finish()
+
+    assert "has saved step" not in shown(0, 150)
+    assert "group-0 has saved step 1" in shown(5, 1)
+    main(["status", str(tmp_path / "run")])
+    assert "(if it launches group-0)" in capsys.readouterr().out
+    assert "has saved step" not in shown(0, 200)
