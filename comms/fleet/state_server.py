@@ -77,6 +77,6 @@ class StateServer:
             channel.send(StateAnswer(True, snapshot.revision))
             for block in ask.blocks:
                 data = snapshot.read(block)
-                channel.send_data(data)
-                with self._lock:
+                with self._lock:  # first: once it has arrived, the round may be over at any time
                     self._sent_bytes += data.nbytes
+                channel.send_data(data)
