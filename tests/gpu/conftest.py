@@ -1,0 +1,53 @@
+"""The GPU tier: every test in this folder is marked ``gpu``, and is skipped without CUDA."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+EMULATED = "EMULATED_GPU_BUILD" in os.environ
+HELPER_FOLDERS = ("launch", "checkpoint", "runtime")
+
+
+def _has_cuda():
+    if not EMULATED and not any(map(os.path.exists, ("/dev/nvidiactl", "/dev/dxg"))):
+        return False
+    import torch
+
+    return torch.cuda.device_count() > 0
+
+
+class _SkippedModule(pytest.File):
+    """Stands in for a test module without importing it."""
+
+    def collect(self):
+        yield _SkippedTests.from_parent(self, name="all")
+
+
+class _SkippedTests(pytest.Item):
+    def runtest(self):
+        pytest.skip("needs CUDA: run .ci/gpu")
+
+
+def pytest_pycollect_makemodule(module_path, parent):
+    if not _has_cuda():
+        return _SkippedModule.from_parent(parent, path=module_path)
+    folders = (str(HERE.parent / name) for name in HELPER_FOLDERS)
+    sys.path.extend(folder for folder in folders if folder not in sys.path)
+    return None
+
+
+def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.gpu)
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("emulated_only") and not EMULATED:
+        pytest.skip("needs a control that only the emulator has")
+    if needed := item.get_closest_marker("gpus"):
+        import torch
+
+        if torch.cuda.device_count() < needed.args[0]:
+            pytest.skip(f"needs {needed.args[0]} GPUs")
