@@ -21,8 +21,8 @@ import states
 import torch
 import xxhash
 
+from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.pinned import PageLock
 from ftrain.comms.protocol.messages import VersionId
 
 PART_BYTES = 16 * 1024 * 1024

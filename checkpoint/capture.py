@@ -35,12 +35,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-import torch
-
 from ftrain.checkpoint.chunk_copier import ChunkCopier, FrozenChunks, FrozenTensorChangedError
 from ftrain.checkpoint.copying import CopyProgram
+from ftrain.checkpoint.device import StreamEvents, in_cuda_graph, use_in_thread
 from ftrain.checkpoint.frozen_tensors import FrozenTensors, OpenBlock
-from ftrain.checkpoint.gpu_streams import Marks, in_cuda_graph
 from ftrain.checkpoint.header import SMALL_BYTES_MAX, ImageIdentity
 from ftrain.checkpoint.image import ImageWriter, resume_writer
 from ftrain.checkpoint.image_plan import ImagePlan
@@ -92,7 +90,7 @@ class _Job:
     program: CopyProgram
     writer: ImageWriter
     buffer: memoryview
-    ready: Marks | None  # the GPUs have made the version; None: it is in the host's memory
+    ready: StreamEvents | None  # the GPUs have made the version; None: it is in the host's memory
     eager: bool  # all of it is copied before the script goes on
     has_block: bool  # the frozen tensors are in a frozen block
     stage: _Stage = _Stage.COPYING
@@ -145,14 +143,14 @@ class CaptureEngine:
         self._planned_for: tuple[StateTensor, ...] = ()
         self._program: CopyProgram | None = None
         self._filling = False  # the thread is inside a job, given up or not
-        self._boundary: Marks | None = None  # the newest copies launched by the training thread
+        self._boundary: StreamEvents | None = None  # after the training thread's newest copies
         self._changing = threading.Lock()  # who has slots reserved or granted; taken before _lock
         self._expected: tuple[StateTensor, ...] | None = None  # room is to be made for them
         self._frozen: FrozenChunks | None = None
         self._block = FrozenTensors(open_block, on_note)
         self._slot_bytes = 0  # that the plan needs
         self._copier = ChunkCopier()
-        self._launched: Marks | None = None  # the newest copies from GPUs, with the last of them
+        self._launched: StreamEvents | None = None  # after the newest copies from GPUs
         self._checks: SpotChecks | None = None
         self._fetched: tuple[_Job, Fetched] | None = None  # of which version
         self._closing = False
@@ -364,9 +362,9 @@ class CaptureEngine:
         try:
             copying = self._copier.copy_eagerly(writer, program, expect_frozen, self._slots.enter)
         except BaseException:  # whatever it was: nothing is copied to a slot that is free again
-            Marks(program.gpus).synchronize()
+            StreamEvents(program.gpus).synchronize()
             raise
-        ready = self._boundary = Marks(program.gpus) if program.gpus else None
+        ready = self._boundary = StreamEvents(program.gpus) if program.gpus else None
         if not copying:
             writer.declare()
         return _Job(version, tensors, program, writer, buffer, ready, eager, block_bytes > 0)
@@ -424,9 +422,9 @@ class CaptureEngine:
             self._boundary.synchronize()
         self._slots.reserve(image_bytes)
 
-    def _fill_from_gpus(self, job: _Job, ready: Marks) -> None:
+    def _fill_from_gpus(self, job: _Job, ready: StreamEvents) -> None:
         """Launch all copies from the GPUs, and hash each chunk as it arrives."""
-        torch.cuda.set_device(job.program.gpus[0])  # every thread begins with the first one
+        use_in_thread(job.program.gpus[0])
         self._slots.enter()
         streams = self._copier.streams_on(job.program.gpus)
         began = time.monotonic_ns()

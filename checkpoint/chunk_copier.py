@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 import torch
 
 from ftrain.checkpoint.copying import CopyProgram
+from ftrain.checkpoint.device import StreamEvents
 from ftrain.checkpoint.digest import NO_DIGEST, digest_of
-from ftrain.checkpoint.gpu_streams import GpuStreams, Marks, streams_on
+from ftrain.checkpoint.gpu_streams import GpuStreams, streams_on
 from ftrain.checkpoint.image import ImageWriter
 from ftrain.checkpoint.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import Changes, StateTensor
@@ -109,7 +110,7 @@ class ChunkCopier:
         self,
         writer: ImageWriter,
         tensors: Sequence[StateTensor],
-        ready: Marks | None,
+        ready: StreamEvents | None,
         gpus: Sequence[torch.device],
     ) -> None:
         """Fill the chunks that a dead rank left unfinished from this rank's equal ``tensors``."""
@@ -121,11 +122,15 @@ class ChunkCopier:
         with self.streams_on(gpus).behind(ready):
             for chunk in writer.missing_chunks():
                 self.copy(writer, chunk, program)
-                Marks(program.gpus).synchronize()
+                StreamEvents(program.gpus).synchronize()
                 self._hash(writer, chunk)
 
     def hash_landed(
-        self, streams: GpuStreams, landed: Sequence[Marks], writer: ImageWriter, began_ns: int
+        self,
+        streams: GpuStreams,
+        landed: Sequence[StreamEvents],
+        writer: ImageWriter,
+        began_ns: int,
     ) -> None:
         """Hash each chunk as it arrives from the GPUs; the copies were launched at ``began_ns``."""
         landed_ns = time.monotonic_ns()

@@ -5,7 +5,7 @@ time that the training thread can't have.  So what is copied from where is worke
 is made, and a capture is one call per piece.
 
 What lies on a GPU is copied in the calling thread's current stream there: into page-locked memory
-(see pinned.py) behind the caller's back, into other memory before the call returns.
+(see device.py) behind the caller's back, into other memory before the call returns.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable
 
 import torch
 
+from ftrain.checkpoint.device import gpus_of
 from ftrain.checkpoint.image import ImageWriter
 from ftrain.checkpoint.image_plan import ImagePlan, Piece
 from ftrain.checkpoint.tensors import Changes, StateTensor
@@ -40,8 +41,7 @@ class CopyProgram:
 
     def __init__(self, plan: ImagePlan, tensors: Iterable[StateTensor]) -> None:
         self._tensors = {tensor.name: tensor for tensor in tensors}
-        found = {tensor.tensor.device for tensor in self._tensors.values()}
-        self.gpus = tuple(sorted((d for d in found if d.type == "cuda"), key=str))
+        self.gpus = gpus_of(tensor.tensor for tensor in self._tensors.values())
         self._moves: dict[tuple[int, Changes], list[_Move]] = {}
         self._others: dict[tuple[int, Changes], list[Piece]] = {}
         self._from_gpus: dict[tuple[int, Changes], list[tuple[int, torch.Tensor]]] = {}

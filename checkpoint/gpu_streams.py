@@ -15,6 +15,8 @@ from queue import SimpleQueue
 
 import torch
 
+from ftrain._compat import moved_names
+from ftrain.checkpoint.device import StreamEvents, new_stream, on_stream, use_in_thread
 from ftrain.checkpoint.image import ImageWriter
 from ftrain.comms.process import let_others_run_on
 
@@ -22,41 +24,12 @@ _MARKED_BYTES = 64 * 1024 * 1024  # copied between two events, about a milliseco
 _HASHERS = 4  # threads; one hashes slower than a GPU copies
 
 
-def in_cuda_graph() -> bool:
-    """Whether what is launched now is not run but recorded."""
-    in_use: bool = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    return in_use and torch.cuda.is_current_stream_capturing()
-
-
-class Marks:
-    """A point in the current stream of each of some GPUs."""
-
-    __slots__ = ("_events",)
-
-    def __init__(self, gpus: Sequence[torch.device]) -> None:
-        self._events: list[tuple[torch.device, torch.cuda.Event]] = []
-        for gpu in gpus:
-            event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
-            event.record(torch.cuda.current_stream(gpu))
-            self._events.append((gpu, event))
-
-    def synchronize(self) -> None:
-        """Return when the GPUs have passed it."""
-        for _, event in self._events:
-            event.synchronize()
-
-    def hold_back(self) -> None:
-        """What is launched from now on in the current streams runs behind it."""
-        for gpu, event in self._events:
-            torch.cuda.current_stream(gpu).wait_event(event)
-
-
 class GpuStreams:
     """A stream on each of some GPUs, and threads that hash what was copied there."""
 
     def __init__(self, gpus: Sequence[torch.device]) -> None:
         self.gpus = tuple(gpus)
-        self._streams = [torch.cuda.Stream(gpu) for gpu in gpus]  # type: ignore[no-untyped-call]
+        self._streams = [new_stream(gpu) for gpu in gpus]
         self._works: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         for number in range(_HASHERS):
             # Not a pool of the library: those take no work any more when a script has ended, and
@@ -65,18 +38,20 @@ class GpuStreams:
             threading.Thread(target=self._hash, name=name, daemon=True).start()
 
     @contextmanager
-    def behind(self, ready: Marks) -> Iterator[None]:
+    def behind(self, ready: StreamEvents) -> Iterator[None]:
         """The calling thread's current streams are these, and wait for ``ready``."""
         with ExitStack() as stack:
             for stream in self._streams:
-                stack.enter_context(torch.cuda.stream(stream))
+                stack.enter_context(on_stream(stream))
             ready.hold_back()
             yield
 
-    def launch(self, ready: Marks, writer: ImageWriter, copy: Callable[[int], None]) -> list[Marks]:
+    def launch(
+        self, ready: StreamEvents, writer: ImageWriter, copy: Callable[[int], None]
+    ) -> list[StreamEvents]:
         """Launch the copies of all chunks (``copy`` does so for one); returns for each chunk when
         it has landed.  What ``copy`` copies by itself is there on return."""
-        landed: list[Marks] = []
+        landed: list[StreamEvents] = []
         launched = 0
         with self.behind(ready):
             for chunk in range(writer.chunks):
@@ -84,11 +59,11 @@ class GpuStreams:
                 start, stop = writer.chunk_range(chunk)
                 launched += stop - start
                 if launched >= _MARKED_BYTES or chunk == writer.chunks - 1:
-                    landed += [Marks(self.gpus)] * (chunk + 1 - len(landed))
+                    landed += [StreamEvents(self.gpus)] * (chunk + 1 - len(landed))
                     launched = 0
         return landed
 
-    def finish(self, landed: Sequence[Marks], finish_chunk: Callable[[int], None]) -> None:
+    def finish(self, landed: Sequence[StreamEvents], finish_chunk: Callable[[int], None]) -> None:
         """Call ``finish_chunk`` for each chunk that has landed, several at a time; raises what one
         of them raised, when all have ended."""
         remaining = iter(range(len(landed)))
@@ -126,7 +101,7 @@ class GpuStreams:
 
     def _hash(self) -> None:
         let_others_run_on()
-        torch.cuda.set_device(self.gpus[0])  # every thread begins with the first of the machine
+        use_in_thread(self.gpus[0])
         while (work := self._works.get()) is not None:
             work()
 
@@ -138,3 +113,6 @@ def streams_on(gpus: Sequence[torch.device], before: GpuStreams | None) -> GpuSt
     if before is not None:
         before.close()
     return GpuStreams(gpus)
+
+
+__getattr__ = moved_names(__name__)

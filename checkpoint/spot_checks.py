@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 
 from ftrain.checkpoint.copying import bytes_of
-from ftrain.checkpoint.gpu_streams import Marks
+from ftrain.checkpoint.device import StreamEvents, pinned_bytes
 from ftrain.checkpoint.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import Changes, StateTensor
 
@@ -60,7 +60,7 @@ class Fetched:
         self._stretch = stretch
         part = bytes_of(stretch.tensor.tensor)[stretch.start : stretch.start + stretch.nbytes]
         home[: stretch.nbytes].copy_(part, non_blocking=True)
-        self._arrived = Marks([part.device])
+        self._arrived = StreamEvents([part.device])
 
     def equals(self, image: memoryview) -> bool:
         """Whether the image has them; waits until they are here."""
@@ -102,7 +102,7 @@ class SpotChecks:
     def fetch(self, stretch: Stretch) -> Fetched:
         """Have the GPU send it before anything that is launched later."""
         if not len(self._home):
-            self._home = torch.empty(_COMPARED_BYTES, dtype=torch.uint8, pin_memory=True)
+            self._home = pinned_bytes(_COMPARED_BYTES)
         return Fetched(stretch, self._home)
 
 

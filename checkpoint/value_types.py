@@ -114,10 +114,9 @@ def _torch_generator(parts: Any) -> Any:
 
 def has_device(kind: str) -> bool:
     """Whether this process has an accelerator of that type."""
-    import torch
+    from ftrain.checkpoint.device import has_accelerator  # which imports torch
 
-    found = torch.accelerator.is_available() and torch.accelerator.current_accelerator()
-    return isinstance(found, torch.device) and found.type == kind
+    return has_accelerator(kind)
 
 
 def _zone(key: str) -> ZoneInfo:

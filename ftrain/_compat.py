@@ -17,6 +17,8 @@ from typing import Any
 MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.durable": ("checkpoint.versions", "checkpoint.listing"),
     "checkpoint.frozen": ("checkpoint.chunk_copier",),
+    "checkpoint.gpu_streams": ("checkpoint.device",),
+    "checkpoint.pinned": ("checkpoint.device",),
     "comms.fleet.absence": ("comms.fleet.link",),
     "comms.fleet.backups": ("comms.fleet.operations",),
     "comms.fleet.farewells": ("comms.fleet.fleet",),
@@ -101,6 +103,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "recovery.sightings": ("recovery.injection.job_view",),
     "recovery.strikes": ("recovery.injection.actions",),
     "recovery.victims": ("recovery.injection.targets",),
+    "runtime.group": ("runtime.process_group",),
     "runtime.scaler": ("runtime.lifecycle",),
 }
 
@@ -113,6 +116,7 @@ RENAMED: dict[str, str] = {
     "FleetFront": "FleetSupervisor",
     "Front": "JobSupervisor",
     "ManagerLink": "SnapshotManagerClient",
+    "Marks": "StreamEvents",
     "News": "Notifier",
     "Patience": "ForkServerTimeout",
     "Progress": "StallDetector",

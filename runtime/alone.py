@@ -15,10 +15,8 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-import torch
-import torch.distributed as dist
-
 from ftrain.checkpoint.capture import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.durable import DurableStore
 from ftrain.checkpoint.header import ImageIdentity
 from ftrain.checkpoint.lazy_files import LazyFiles
@@ -26,7 +24,6 @@ from ftrain.checkpoint.live_parts import live_parts
 from ftrain.checkpoint.lock import hold_versions
 from ftrain.checkpoint.manifest import DurableVersion
 from ftrain.checkpoint.pace import Pace
-from ftrain.checkpoint.pinned import PageLock
 from ftrain.checkpoint.publisher import Publisher
 from ftrain.checkpoint.retention import Retention
 from ftrain.checkpoint.slots import FinishRequest
@@ -47,6 +44,7 @@ from ftrain.configs.schema import CheckpointConfig
 from ftrain.runtime.file_restore import FileRestoration
 from ftrain.runtime.group import GroupView
 from ftrain.runtime.imported import IMPORTED
+from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.restore import file_readers, restore
 
 if TYPE_CHECKING:
@@ -134,39 +132,6 @@ class LocalSlots:
 
     def finished(self, version: VersionId, rank: int, held: Held | None) -> None:
         """Nobody ever asks anything."""
-
-
-class Agreement:
-    """What the ranks of the group say together; each call is a collective of the default group."""
-
-    @property
-    def lone(self) -> bool:
-        """Whether there is nobody to agree with."""
-        return not dist.is_initialized() or dist.get_world_size() == 1
-
-    def share(self, numbers: list[int]) -> list[int]:
-        """Rank 0's numbers, on every rank."""
-        if self.lone:
-            return numbers
-        tensor = self._tensor(numbers)
-        dist.broadcast(tensor, 0)
-        return [int(number) for number in tensor.tolist()]
-
-    def most(self, numbers: list[int]) -> list[int]:
-        """The highest of all ranks' numbers, place by place."""
-        if self.lone:
-            return numbers
-        tensor = self._tensor(numbers)
-        dist.all_reduce(tensor, dist.ReduceOp.MAX)
-        return [int(number) for number in tensor.tolist()]
-
-    def everyone(self, well: bool) -> bool:
-        """Whether all ranks said True."""
-        return self.most([int(not well)]) == [0]
-
-    def _tensor(self, numbers: list[int]) -> torch.Tensor:
-        device = "cuda" if dist.get_backend() == "nccl" else "cpu"
-        return torch.tensor(numbers, dtype=torch.int64, device=device)
 
 
 class Looks:

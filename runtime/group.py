@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.protocol.rank_sets import key_of as key_of
 from ftrain.checkpoint.protocol.rank_sets import ranks_of as ranks_of
@@ -170,12 +171,4 @@ def moment_holding(
     return Holding(own or holding.key, place)
 
 
-def peer_failed(error: BaseException) -> bool:
-    """Whether an exception only says that another rank went away."""
-    if isinstance(error, torch.distributed.DistError):
-        return True
-    text = str(error)
-    return isinstance(error, RuntimeError) and any(
-        mark in text
-        for mark in ("Connection closed by peer", "Connection reset by peer", "gloo", "NCCL")
-    )
+__getattr__ = moved_names(__name__)

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from ftrain.checkpoint.capture import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.header import ImageIdentity
 from ftrain.checkpoint.lazy_files import LazyFiles
 from ftrain.checkpoint.manifest import stated_version
-from ftrain.checkpoint.pinned import PageLock
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.environment import RankContext, RankEnvironment
 from ftrain.comms.errors import (

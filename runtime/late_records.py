@@ -20,14 +20,14 @@ from typing import Any
 import msgspec
 import torch
 
-from ftrain.checkpoint.gpu_streams import Marks
+from ftrain.checkpoint.device import StreamEvents, gpus_of, use_in_thread
 from ftrain.comms.background import FileQueue
 from ftrain.comms.wire import BAD_INPUT
 
 FLUSH_TIMEOUT_S = 10.0  # a hung GPU must not block the exit
 _TAIL_BYTES = 1 << 20
 
-_Work = tuple[dict[str, Any], dict[str, torch.Tensor], Marks]
+_Work = tuple[dict[str, Any], dict[str, torch.Tensor], StreamEvents]
 
 
 class LateRecords:
@@ -56,7 +56,7 @@ class LateRecords:
         """Write ``record`` with the values that the tensors have at this point of their streams."""
         self.wait()
         copies = {name: t.detach().to("cpu", non_blocking=True) for name, t in on_gpu.items()}
-        copied = Marks(list({tensor.device for tensor in on_gpu.values()}))
+        copied = StreamEvents(gpus_of(on_gpu.values()))
         record = msgspec.to_builtins(record, enc_hook=str)  # the script may reuse its lists
         stamp = {"wall_s": time.time(), "monotonic_ns": time.monotonic_ns(), "kind": "step"}
         line = msgspec.json.encode(stamp | record | stamp) + b"\n"
@@ -95,6 +95,8 @@ class LateRecords:
         while (work := self._work.get()) is not None:
             record, copies, copied = work
             try:
+                for gpu in copied.gpus:
+                    use_in_thread(gpu)
                 copied.synchronize()
                 self._write(copies | record)
             except Exception:  # a CUDA error, which the training thread gets too

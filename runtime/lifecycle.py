@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.gpu_streams import in_cuda_graph
+from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankEnvironment, verify_plan
 from ftrain.comms.errors import RunEndedError
 from ftrain.comms.protocol.phases import Phase

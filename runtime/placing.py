@@ -147,7 +147,8 @@ class Target:
         memory = memory_at(plain.ctypes.data, plain.nbytes)
         host = torch.frombuffer(memory, dtype=self.live.dtype).reshape(copy.shape)
         with torch.no_grad():
-            self.live.as_strided(copy.shape, copy.target_strides, copy.target).copy_(host)
+            start = self.live.storage_offset() + copy.target  # as_strided counts from the storage
+            self.live.as_strided(copy.shape, copy.target_strides, start).copy_(host)
 
     def _strided(self, source: memoryview, first: int, copy: Copy) -> np.ndarray:
         return np.ndarray(

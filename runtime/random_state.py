@@ -11,6 +11,7 @@ import numpy as np
 import torch
 import xxhash
 
+from ftrain.checkpoint import device
 from ftrain.checkpoint.codec import encode_tree
 from ftrain.comms.errors import StateError
 
@@ -28,8 +29,8 @@ def random_state() -> dict[str, Any]:
         "numpy": _numpy.read(),
         "torch": torch.get_rng_state(),
     }
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        state["cuda"] = torch.cuda.get_rng_state_all()
+    if device.cuda_in_use():
+        state["cuda"], state["gpu"] = device.gpu_rng_states(), device.rank_gpu().index
     return state
 
 
@@ -46,11 +47,8 @@ def newcomer_random_state(state: dict[str, Any], rank: int) -> dict[str, Any]:
         "numpy": _newcomer_numpy(state["numpy"], mix(seed, 1)),
         "torch": torch.Generator().manual_seed(mix(seed, 3)).get_state(),
     }
-    if "cuda" in state and torch.cuda.is_available():
-        derived["cuda"] = [
-            torch.Generator(f"cuda:{device}").manual_seed(mix(seed, 4, device)).get_state()
-            for device in range(torch.cuda.device_count())
-        ]
+    if "cuda" in state and (count := device.gpu_count()):
+        derived["cuda"] = device.seeded_gpu_rng_states(mix(seed, 4, gpu) for gpu in range(count))
     return derived
 
 
@@ -64,9 +62,8 @@ def set_random_state(state: dict[str, Any]) -> None:
     random.setstate((version, tuple(int(word) for word in words), gauss))
     np.random.set_state(state["numpy"])
     torch.set_rng_state(state["torch"])
-    if "cuda" in state and torch.cuda.is_available():
-        # Saved where more devices were visible, it has those of devices that are not here.
-        torch.cuda.set_rng_state_all(state["cuda"][: torch.cuda.device_count()])
+    if "cuda" in state:
+        device.set_gpu_rng_states(state["cuda"], state.get("gpu"))
 
 
 def seed_everything(seed: int) -> None:

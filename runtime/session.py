@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from ftrain.checkpoint.capture import CaptureStatistics
+from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.phases import Phase
@@ -22,11 +23,11 @@ from ftrain.runtime.data import open_data
 from ftrain.runtime.deepspeed.state import optimizer_types, state_type
 from ftrain.runtime.epochs import EpochLoop
 from ftrain.runtime.failures import recorded
-from ftrain.runtime.group import peer_failed
 from ftrain.runtime.integrations.accelerate import open_prepared, scaler_of, unwrapped
 from ftrain.runtime.lifecycle import Stage, StepLifecycle, note, unsaved
 from ftrain.runtime.loss_watch import LossWatch
 from ftrain.runtime.pipeline.stage import STAGE, find_stage
+from ftrain.runtime.process_group import peer_failed
 from ftrain.runtime.replicas.batch import Batch
 from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
@@ -120,6 +121,7 @@ class Session:
         rank, world_size = environment.rank, environment.world_size
         models = named(model, "model", torch.nn.Module)
         models |= {name: m for name, m in objects.items() if isinstance(m, torch.nn.Module)}
+        use_devices_of(_named_tensors(models))
         used = features_of(
             models.values(), environment, has_data=data is not None, has_replicas=bool(replicas)
         )
@@ -451,6 +453,12 @@ def checkpoint_directory(environment: RankEnvironment) -> str:
     """Where the run's checkpoints are."""
     directory = environment.config.checkpoint.dir or f"{environment.run_dir}/checkpoints"
     return os.path.realpath(directory)
+
+
+def _named_tensors(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
+    for name, model in models.items():
+        yield from model.named_parameters(name)
+        yield from model.named_buffers(name)
 
 
 def _refuse_second_session(environment: RankEnvironment) -> None:

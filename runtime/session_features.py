@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 import torch
-import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime import torch_interfaces as private
 from ftrain.runtime.ddp import modules_of
 from ftrain.runtime.deepspeed.support import engines_in
 from ftrain.runtime.group import is_dtensor
+from ftrain.runtime.process_group import backends
 
 
 def features_of(
@@ -43,5 +43,5 @@ def features_of(
         yield private.BACKWARD_FRAME
         if detection.diagnosis:
             yield private.DIAGNOSIS
-            if dist.is_initialized() and "nccl" in dist.get_backend_config():
+            if "nccl" in backends().values():
                 yield private.NCCL_PROGRESS

@@ -25,7 +25,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from ftrain.checkpoint.gpu_streams import in_cuda_graph
+from ftrain.checkpoint.device import StreamEvents, in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
@@ -155,7 +155,7 @@ class WeightHistory:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._fd = -1
-        self._copying: deque[tuple[int, torch.Tensor, Any]] = deque()  # step, sample, CUDA event
+        self._copying: deque[tuple[int, torch.Tensor, StreamEvents]] = deque()  # step, sample
 
     def find(self, optimizer: Optimizer) -> int:
         """The first step that had the present weights; 0 if there is none."""
@@ -170,8 +170,7 @@ class WeightHistory:
             sample = _sample(optimizer)
             if sample.is_cuda:
                 copy = sample.to("cpu", non_blocking=True)
-                stream: Any = torch.cuda.current_stream(sample.device)
-                self._copying.append((step, copy, stream.record_event()))
+                self._copying.append((step, copy, StreamEvents([sample.device])))
             else:
                 self._write(step, sample)
             while self._copying and self._copying[0][2].query():

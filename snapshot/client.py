@@ -80,7 +80,7 @@ class OpenedImage:
 
 
 class Lock(Protocol):
-    """What holds a slot's pages in place; see :class:`~ftrain.checkpoint.pinned.PageLock`."""
+    """What holds a slot's pages in place; see :class:`~ftrain.checkpoint.device.PageLock`."""
 
     def release(self) -> None: ...
 

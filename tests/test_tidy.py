@@ -57,6 +57,7 @@ UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|\bNotImplementedError\b")
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
+    ("device_calls", "launch/worker/import_checks.py"): "must work without importing torch",
     (
         "unpickling",
         "runtime/interop/dcp_directory.py",
@@ -174,6 +175,21 @@ def environment_reads(source: Source) -> Complaints:
             for alias in node.names:
                 if alias.name in names:
                     yield node.lineno, f"imports os.{alias.name}: ask comms/environment.py"
+
+
+def device_calls(source: Source) -> Complaints:
+    """Only checkpoint/device.py calls CUDA, and only runtime/process_group.py detects backends."""
+    if not source.is_package_code:
+        return
+    homes = {
+        "checkpoint/device.py": ("torch.cuda", "torch.accelerator", "torch.random.fork_rng"),
+        "runtime/process_group.py": (".get_backend", ".get_backend_config", "._get_backend"),
+    }
+    used = [(n.lineno, ast.unparse(n)) for n in source.nodes if isinstance(n, ast.Attribute)]
+    for line, name in (*used, *source.imports()):
+        for home, names in homes.items():
+            if source.path != home and any(f"{one}." in f"{name}." for one in names):
+                yield line, f"uses {name}: ask {home}"
 
 
 def function_length(source: Source) -> Complaints:
@@ -298,6 +314,7 @@ RULES: tuple[Callable[[Source], Complaints], ...] = (
     import_direction,
     protocol_purity,
     environment_reads,
+    device_calls,
     function_length,
     launch_roles,
     released_paths,
@@ -352,6 +369,9 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (environment_reads, "launch/x.py", "import os\nvalue = os.environ['X']"),
     (environment_reads, "comms/x.py", "import os\nvalue = os.getenv('X')"),
     (environment_reads, "comms/x.py", "from os import environ"),
+    (device_calls, "runtime/x.py", "import torch\ntorch.cuda.synchronize()"),
+    (device_calls, "runtime/x.py", "from torch.cuda import Event"),
+    (device_calls, "runtime/x.py", "name = dist.get_backend()"),
     (function_length, "comms/x.py", "def f():\n" + "    pass\n" * 70),
     (function_length, "tests/x.py", "class A:\n  async def f(self):\n" + "    pass\n" * 70),
     (launch_roles, "launch/coordinator/x.py", "from ftrain.launch.agent.reaper import Reaper"),

@@ -98,7 +98,7 @@ def _run_guarded(program: Program, error_file: str) -> int:
 
 def _cause(error: BaseException) -> BaseException:
     """The error that decides how the job continues, which a wrapper such as Hydra may hide."""
-    group = sys.modules.get("ftrain.runtime.group")
+    group = sys.modules.get("ftrain.runtime.process_group")
     for one in causes(error):
         if isinstance(one, (*_MISTAKES, SuspectError)) or (group and group.peer_failed(one)):
             return one

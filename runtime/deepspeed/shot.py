@@ -17,10 +17,10 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.copying import CopyProgram
-from ftrain.checkpoint.gpu_streams import GpuStreams, Marks, streams_on
+from ftrain.checkpoint.device import PageLock, StreamEvents, use_in_thread
+from ftrain.checkpoint.gpu_streams import GpuStreams, streams_on
 from ftrain.checkpoint.header import ImageIdentity
 from ftrain.checkpoint.image import ImageReader, ImageWriter
-from ftrain.checkpoint.pinned import PageLock
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.deepspeed.tree import Folder, Leaf
@@ -51,10 +51,10 @@ class Room:
             raise
         return memoryview(self._map)
 
-    def lock_pages(self) -> None:
+    def lock_pages(self, gpus: Sequence[torch.device] | None = None) -> None:
         """Let GPUs copy to it at full speed."""
         if self._lock is None and self._map is not None:
-            self._lock = PageLock(memoryview(self._map))
+            self._lock = PageLock(memoryview(self._map), gpus)
 
     def streams(self, gpus: Sequence[torch.device]) -> GpuStreams:
         """For copies from these to it."""
@@ -124,9 +124,9 @@ class Shot:
             self._writer.prepare(small)
             self._copy(Changes.ANYTIME)
             self._writer.declare()
-            self._ready = Marks(self._program.gpus)
+            self._ready = StreamEvents(self._program.gpus)
         except BaseException:  # whatever it was: the room is free again, and nobody copies to it
-            Marks(self._program.gpus).synchronize()
+            StreamEvents(self._program.gpus).synchronize()
             self.release()
             raise
 
@@ -169,8 +169,8 @@ class Shot:
                 copy(chunk)
                 self._writer.finish_chunk(chunk)
             return
-        torch.cuda.set_device(program.gpus[0])  # every thread begins with the first of the machine
-        self._room.lock_pages()
+        use_in_thread(program.gpus[0])
+        self._room.lock_pages(program.gpus)
         streams = self._room.streams(program.gpus)
         try:
             landed = streams.launch(self._ready, self._writer, copy)
@@ -183,7 +183,7 @@ class Shot:
         assert self._program is not None
         if self._program.has((kind,)):
             if self._program.has_on_gpu((kind,)):
-                self._room.lock_pages()
+                self._room.lock_pages(self._program.gpus)
             for chunk in range(self._writer.chunks):
                 self._program.copy(self._writer, chunk, (kind,))
 

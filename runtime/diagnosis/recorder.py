@@ -20,6 +20,7 @@ import torch.distributed as dist
 import xxhash
 
 from ftrain.comms.rank_tables import COLLECTIVES_KEPT, OPERATIONS, RankTables, Status
+from ftrain.runtime.process_group import backend_for
 
 _SEND, _RECV = OPERATIONS.index("send"), OPERATIONS.index("recv")
 
@@ -217,7 +218,7 @@ class CollectiveRecorder:
 
 def _describe(pg: Any, device: torch.device) -> _Group | None:
     try:
-        backend = pg._get_backend(device)
+        backend = backend_for(pg, device)
         group = _Group(pg.group_name, dist.get_process_group_ranks(pg), type(backend).__name__)
     except (RuntimeError, KeyError, ValueError):  # meta tensors, or a group that torch doesn't know
         return None

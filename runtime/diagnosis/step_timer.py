@@ -9,9 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-import torch
-
-from ftrain.checkpoint.gpu_streams import in_cuda_graph
+from ftrain.checkpoint.device import timing_event
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.comms.protocol.phases import Phase
 
@@ -70,7 +68,7 @@ class StepTimer:
         if self._waits == 1:
             self._switch()
             if on_gpu and self._base != _OTHER:
-                self._gpu_start = _cuda_event()
+                self._gpu_start = timing_event()
 
     def end_wait(self) -> None:
         """The end of the wait that began last."""
@@ -78,7 +76,7 @@ class StepTimer:
         if self._waits == 0:
             self._switch()
             start, self._gpu_start = self._gpu_start, None
-            if start is not None and (end := _cuda_event()) is not None:
+            if start is not None and (end := timing_event()) is not None:
                 self._gpu_waits.append((start, end))
 
     def end_step(self, step: int, batch_size: int, snapshot_wait_ns: int) -> None:
@@ -126,13 +124,3 @@ class StepTimer:
             except OSError:  # the thread that opened it has ended
                 self.close()
         return self._cpu_wait_ns - before
-
-
-def _cuda_event() -> Any:
-    """An event at the current position of the current stream; None while a graph is captured."""
-    if in_cuda_graph():
-        return None
-    cuda: Any = torch.cuda
-    event = cuda.Event(enable_timing=True)
-    event.record()
-    return event

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from ftrain.checkpoint.device import fork_rng
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
@@ -167,7 +168,6 @@ class Pipeline(ModelPart):
             if init_fn is None:
                 raise SessionError("the model is on the meta device: pass Pipeline(init_fn=...)")
             target = torch.device(device or "cpu")
-            cuda = target.type == "cuda"
             self.module.to_empty(device=target)
             for name in dict(self.module.named_parameters(remove_duplicate=False)):
                 owner, _, leaf = name.rpartition(".")  # to_empty() unties parameters
@@ -176,7 +176,7 @@ class Pipeline(ModelPart):
             # Ranks that are seeded alike would otherwise begin with identical stages.
             seed = int(torch.randint(2**62, ()))
             for unit in self.partition.units_of(self.stage):
-                with torch.no_grad(), torch.random.fork_rng([target] if cuda else []):
+                with torch.no_grad(), fork_rng(target):
                     torch.manual_seed(seed + self.partition.units.index(unit))
                     self.module.get_submodule(unit).apply(init_fn)
         elif device is not None:

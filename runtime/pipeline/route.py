@@ -9,6 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from ftrain.checkpoint.device import fork_rng
+
 SCHEDULES = {"gpipe": "ScheduleGPipe", "1f1b": "Schedule1F1B"}
 LossFunction = Callable[[Any, Tensor], Tensor]
 
@@ -32,7 +34,7 @@ class StageModule(nn.Module):
             self.probing = False
             saved = self.state_dict().keys()  # the other buffers are caches
             buffers = {name: one.clone() for name, one in self.named_buffers() if name in saved}
-            with torch.random.fork_rng([x.device] if x.is_cuda else []):
+            with fork_rng(x.device):
                 return torch.func.functional_call(self, buffers, (x,), kwargs)
         x = self.first(x)
         for block in self.blocks:

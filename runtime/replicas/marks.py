@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import torch
 
+from ftrain.checkpoint.device import Stream, StreamEvents, current_stream
+
 
 class Marks:
     """For each bucket, one event in every stream that has made gradients of it.
@@ -13,20 +15,16 @@ class Marks:
     """
 
     def __init__(self) -> None:
-        self._events: dict[tuple[int, torch.cuda.Stream], torch.cuda.Event] = {}
+        self._events: dict[tuple[int, Stream], StreamEvents] = {}
 
     def set(self, bucket: int, parameter: torch.Tensor) -> None:
         """The present stream will have made its gradient when it comes here."""
         if parameter.is_cuda:
-            stream = torch.cuda.current_stream(parameter.device)
-            event = self._events.get((bucket, stream))
-            if event is None:
-                event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-                self._events[bucket, stream] = event
-            event.record(stream)
+            gpu = parameter.device
+            self._events[bucket, current_stream(gpu)] = StreamEvents([gpu])
 
     def wait(self, bucket: int) -> None:
         """Have the present stream of each GPU wait for what was marked of a bucket."""
-        for (number, stream), event in list(self._events.items()):
+        for (number, _), events in list(self._events.items()):
             if number == bucket:
-                event.wait(torch.cuda.current_stream(stream.device))
+                events.hold_back()

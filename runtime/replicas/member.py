@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain.checkpoint.gpu_streams import in_cuda_graph
+from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
 from ftrain.comms.collectives.work import Work

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 
 import torch
 
+from ftrain.checkpoint.device import StreamEvents
+
 
 def host_buffer(count: int, dtype: torch.dtype, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     """Zeroed host memory for staging ``tensors``; pinned if one of them is on a GPU."""
@@ -23,5 +25,4 @@ def copy_all(copies: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         devices = {tensor.device for tensor in (target, source) if tensor.is_cuda}
         target.copy_(source, non_blocking=bool(devices))
         gpus |= devices
-    for gpu in gpus:
-        torch.cuda.current_stream(gpu).synchronize()
+    StreamEvents(gpus).synchronize()

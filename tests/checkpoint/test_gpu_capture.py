@@ -14,9 +14,9 @@ from capture_samples import Finish, Memory, capturing, contents, identity, share
 
 from ftrain.checkpoint.capture import CaptureEngine
 from ftrain.checkpoint.copying import bytes_of
+from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.header import ImageState
 from ftrain.checkpoint.image import ImageReader
-from ftrain.checkpoint.pinned import PageLock
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.protocol.messages import Share, VersionId
 

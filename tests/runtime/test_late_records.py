@@ -15,6 +15,8 @@ from ftrain.runtime.loss_watch import LossWatch
 
 
 class Device:
+    gpus = ()
+
     def __init__(self):
         self.done = threading.Semaphore(0)
         self.error = None
@@ -35,7 +37,7 @@ def on_device(value):
 @pytest.fixture
 def device(monkeypatch):
     device = Device()
-    monkeypatch.setattr(late_records, "Marks", lambda gpus: device)
+    monkeypatch.setattr(late_records, "StreamEvents", lambda gpus: device)
     monkeypatch.setattr(records, "is_on_gpu", lambda v: getattr(v, "dtype", 0) is torch.float64)
     return device
 

@@ -25,9 +25,9 @@ from ftrain.comms.errors import FleetLeftError, PeerLostError, RunEndedError, Se
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.alone import Agreement
 from ftrain.runtime.group import key_of, local_part
 from ftrain.runtime.moments import kept_by
+from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.replicas.batch import BatchPolicy
 from ftrain.runtime.replicas.connection import FleetConnection, FleetPlace
 from ftrain.runtime.replicas.diloco.exchange import Exchanger, in_background

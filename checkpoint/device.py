@@ -1,0 +1,253 @@
+"""All of ftrain's CUDA calls: the rank's GPU, streams, events, pinned memory, RNG state, graphs.
+
+Nothing here initializes CUDA in a process that has not used it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, suppress
+from typing import Any, TypeAlias
+
+import torch
+
+from ftrain.comms.errors import SessionError
+
+Stream: TypeAlias = torch.cuda.Stream
+Event: TypeAlias = torch.cuda.Event
+
+_SUPPORTED = ("cpu", "cuda", "meta")
+_REGISTER_PORTABLE = 1  # cudaHostRegisterPortable: pinned for every GPU
+_CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
+
+_cuda: Any = torch.cuda  # much of it has no type annotations
+_model_gpu: torch.device | None = None
+
+
+# ---- which devices
+
+
+def cuda_in_use() -> bool:
+    """Whether this process has initialized CUDA."""
+    return bool(_cuda.is_initialized())
+
+
+def has_accelerator(kind: str) -> bool:
+    """Whether this process can use devices of this type."""
+    found = torch.accelerator.current_accelerator(check_available=True)
+    return found is not None and found.type == kind
+
+
+def gpus_of(tensors: Iterable[torch.Tensor]) -> tuple[torch.device, ...]:
+    """The GPUs that hold these tensors, in the order of their indices."""
+    return tuple(sorted({t.device for t in tensors if t.is_cuda}, key=lambda gpu: gpu.index))
+
+
+def use_devices_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
+    """Take the rank's GPU from its models' named tensors: a script need not call ``set_device``.
+
+    Raises:
+        SessionError: the script uses an accelerator whose state can't be saved.
+    """
+    global _model_gpu
+    first = None
+    for name, tensor in tensors:
+        if tensor.device.type not in _SUPPORTED:
+            raise SessionError(_unsupported(f"{name} is on {tensor.device}", tensor.device.type))
+        if first is None and tensor.is_cuda:
+            first = tensor.device
+    other = torch.accelerator.current_accelerator()
+    if other is not None and other.type not in _SUPPORTED:  # the weights may be offloaded
+        is_initialized = getattr(getattr(torch, other.type, None), "is_initialized", bool)
+        if is_initialized():
+            raise SessionError(_unsupported(f"the script uses torch.{other.type}", other.type))
+    _model_gpu = first
+
+
+def _unsupported(what: str, kind: str) -> str:
+    return (
+        f"{what}, and ftrain can't save the random number generators of {kind} devices or order "
+        "its copies after their kernels: train on cpu or cuda, or launch the script without a "
+        "Session to have it restarted from its own checkpoints"
+    )
+
+
+def rank_gpu() -> torch.device:
+    """The GPU of the rank's models, or else the current one.  Initializes CUDA."""
+    return _model_gpu or torch.device("cuda", _cuda.current_device())
+
+
+def use_in_thread(gpu: torch.device) -> None:
+    """Prepare one of ftrain's own threads for CUDA calls.
+
+    A new thread's device is GPU 0, on which it would create a context.  And while the script
+    captures a graph in ``torch.cuda.graph``'s default mode, a thread that waits for an event or
+    allocates memory invalidates that capture, unless the thread is in relaxed mode.
+    """
+    _cuda.set_device(gpu)
+    with suppress(OSError, AttributeError):  # ROCm has no such library
+        exchange = ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+        exchange(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
+
+
+def in_cuda_graph() -> bool:
+    """Whether the current stream's work is being captured into a CUDA graph instead of run."""
+    return cuda_in_use() and bool(_cuda.is_current_stream_capturing())
+
+
+# ---- streams and events
+
+
+def new_stream(gpu: torch.device) -> Stream:
+    """A stream that runs beside the script's."""
+    stream: Stream = _cuda.Stream(gpu)
+    return stream
+
+
+def current_stream(gpu: torch.device) -> Stream:
+    """The calling thread's stream on ``gpu``."""
+    return torch.cuda.current_stream(gpu)
+
+
+def on_stream(stream: Stream) -> AbstractContextManager[object]:
+    """A context in which ``stream`` is the current one."""
+    return torch.cuda.stream(stream)
+
+
+def timing_event(gpu: torch.device | None = None) -> Event | None:
+    """An event for ``elapsed_time`` in the current stream; None while a graph is captured."""
+    if in_cuda_graph():
+        return None
+    event: Event = _cuda.Event(enable_timing=True)
+    event.record(current_stream(gpu or rank_gpu()))
+    return event
+
+
+class StreamEvents:
+    """An event in the current stream of each of some GPUs, after all that is enqueued there."""
+
+    __slots__ = ("_events", "gpus")
+
+    def __init__(self, gpus: Iterable[torch.device]) -> None:
+        self.gpus = tuple(gpus)
+        # blocking: a waiting thread sleeps instead of taking a core from the script
+        self._events = [_cuda.Event(blocking=True) for _ in self.gpus]
+        for gpu, event in zip(self.gpus, self._events, strict=True):
+            event.record(current_stream(gpu))
+
+    def query(self) -> bool:
+        """Whether the GPUs have reached the events."""
+        return all(event.query() for event in self._events)
+
+    def synchronize(self) -> None:
+        """Block the calling thread until they have."""
+        for event in self._events:
+            event.synchronize()
+
+    def hold_back(self) -> None:
+        """Make the current streams wait for the events, without blocking the calling thread."""
+        for gpu, event in zip(self.gpus, self._events, strict=True):
+            current_stream(gpu).wait_event(event)
+
+
+# ---- pinned memory
+
+
+def pinned_bytes(nbytes: int) -> torch.Tensor:
+    """Uninitialized host memory that GPUs copy to and from asynchronously."""
+    return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+
+
+class PageLock:
+    """Pins ``view``, a whole writable mapping, until :meth:`release` or garbage collection.
+
+    A GPU copies to pinned memory asynchronously.  Other memory goes through a buffer of the driver
+    while the calling thread waits: measured on an H200, at 1 to 13 GB/s instead of 55.  If the
+    driver refuses, copies are slower and still correct.
+
+    Args:
+        view: the memory, which stays mapped while it is pinned.
+        gpus: those that will copy to it; with none, nothing is pinned.  None: the rank's, if the
+            process uses CUDA.
+    """
+
+    def __init__(self, view: memoryview, gpus: Sequence[torch.device] | None = None) -> None:
+        self._unpin: Callable[[], object] | None = None
+        if gpus is None:
+            gpus = [rank_gpu()] if cuda_in_use() else []
+        if not view.nbytes or not gpus:
+            return
+        address = ctypes.addressof(ctypes.c_char.from_buffer(view))
+        if _call_runtime(gpus[0], "cudaHostRegister", address, view.nbytes, _REGISTER_PORTABLE):
+            # Holds the view: a new mapping at a still pinned address would miss the GPU's copies.
+            self._unpin = unpin = weakref.finalize(self, _unpin, gpus[0], address, view)
+            unpin.atexit = False
+
+    def release(self) -> None:
+        """Unpin it; no copy may be in progress."""
+        if self._unpin is not None:
+            self._unpin()
+
+
+def _unpin(gpu: torch.device, address: int, view: memoryview) -> None:
+    _call_runtime(gpu, "cudaHostUnregister", address)
+
+
+def _call_runtime(gpu: torch.device, function: str, *arguments: int) -> bool:
+    """Whether the call succeeded.  It runs in a new thread, because CUDA remembers an error for
+    the calling thread and would raise it at that thread's next kernel."""
+    results: list[int] = []
+
+    def run() -> None:
+        with suppress(RuntimeError):  # the GPU has failed, which the training thread reports
+            use_in_thread(gpu)
+            results.append(int(getattr(_cuda.cudart(), function)(*arguments)))
+
+    thread = threading.Thread(target=run, name="ftrain-pin", daemon=True)
+    thread.start()
+    thread.join()
+    return results == [0]
+
+
+# ---- random number generators
+
+
+def gpu_count() -> int:
+    """How many GPUs this process can use."""
+    return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
+def gpu_rng_states() -> list[torch.Tensor]:
+    """The state of each GPU's default generator.  Reading it does not wait for the GPU."""
+    return torch.cuda.get_rng_state_all()
+
+
+def seeded_gpu_rng_states(seeds: Iterable[int]) -> list[torch.Tensor]:
+    """The states of new generators, one for each GPU in order."""
+    return [
+        torch.Generator(f"cuda:{index}").manual_seed(seed).get_state()
+        for index, seed in enumerate(seeds)
+    ]
+
+
+def set_gpu_rng_states(states: Sequence[torch.Tensor], saved_gpu: int | None) -> None:
+    """Load :func:`gpu_rng_states` of a rank that trained on GPU ``saved_gpu``; None: unknown.
+
+    With another number of ranks per node the rank's GPU has another index, and its state follows.
+    """
+    count = gpu_count()
+    by_index = dict(enumerate(states))
+    if count and saved_gpu is not None and (own := rank_gpu().index) != saved_gpu:
+        by_index[saved_gpu] = by_index.get(own, states[saved_gpu])
+        by_index[own] = states[saved_gpu]
+    for index, state in by_index.items():
+        if index < count:
+            torch.cuda.set_rng_state(state, index)
+
+
+def fork_rng(device: torch.device) -> AbstractContextManager[object]:
+    """A context that restores the CPU's and this device's RNG state when it ends."""
+    return torch.random.fork_rng([device] if device.type == "cuda" else [])

@@ -1,0 +1,92 @@
+"""What ftrain needs of torch.distributed: backends, agreement between ranks, a peer's failure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ftrain.checkpoint.device import StreamEvents, rank_gpu
+
+
+def backends(group: dist.ProcessGroup | None = None) -> dict[str, str]:
+    """A group's backend by device type, such as ``{"cuda": "nccl"}``; empty without a group.
+
+    ``dist.get_backend()`` won't do: it is "undefined" if the script has named none.
+    """
+    if not dist.is_initialized():
+        return {}
+    pairs = (pair.partition(":") for pair in dist.get_backend_config(group).split(","))
+    return {device_type: name for device_type, _, name in pairs}
+
+
+def backend_for(group: dist.ProcessGroup, device: torch.device) -> Any:
+    """The backend object that runs a group's collectives on ``device``.  Raises RuntimeError."""
+    return group._get_backend(device)
+
+
+def collective_device() -> torch.device:
+    """Where the tensors of ftrain's own collectives in the default group belong."""
+    found = backends()
+    return rank_gpu() if "cuda" in found and "cpu" not in found else torch.device("cpu")
+
+
+class Agreement:
+    """Small decisions of all ranks; each call is a collective of the default group."""
+
+    @property
+    def lone(self) -> bool:
+        """Whether there is no other rank."""
+        return not dist.is_initialized() or dist.get_world_size() == 1
+
+    @property
+    def waits_for_gpu(self) -> bool:
+        """Whether a result arrives only after the kernels that are enqueued on the GPU."""
+        return not self.lone and collective_device().type == "cuda"
+
+    def share(self, numbers: list[int]) -> list[int]:
+        """Rank 0's numbers, on every rank."""
+        return self._start(numbers, lambda tensor: dist.broadcast(tensor, 0))()
+
+    def most(self, numbers: list[int]) -> list[int]:
+        """The elementwise maximum of all ranks' numbers."""
+        return self.start_most(numbers)()
+
+    def start_most(self, numbers: list[int]) -> Callable[[], list[int]]:
+        """:meth:`most` without waiting for a GPU; the returned function waits for the result."""
+        return self._start(numbers, lambda tensor: dist.all_reduce(tensor, dist.ReduceOp.MAX))
+
+    def everyone(self, well: bool) -> bool:
+        """Whether all ranks passed True."""
+        return self.most([int(not well)]) == [0]
+
+    def _start(
+        self, numbers: list[int], collective: Callable[[torch.Tensor], object]
+    ) -> Callable[[], list[int]]:
+        if self.lone:
+            return lambda: numbers
+        device = collective_device()
+        tensor = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+        tensor = tensor.to(device, non_blocking=True)
+        collective(tensor)
+        result = tensor.to("cpu", non_blocking=True)
+        arrived = StreamEvents([device] if tensor.is_cuda else [])
+
+        def wait() -> list[int]:
+            arrived.synchronize()
+            return [int(number) for number in result.tolist()]
+
+        return wait
+
+
+def peer_failed(error: BaseException) -> bool:
+    """Whether an exception only says that another rank went away."""
+    if isinstance(error, torch.distributed.DistError):
+        return True
+    text = str(error)
+    return isinstance(error, RuntimeError) and any(
+        mark in text
+        for mark in ("Connection closed by peer", "Connection reset by peer", "gloo", "NCCL")
+    )
