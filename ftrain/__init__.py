@@ -56,7 +56,7 @@ __all__ = [
     "attach",
     "replica_group",
 ]
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 sys.meta_path.append(MovedModules())
 

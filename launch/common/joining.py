@@ -104,6 +104,11 @@ def join_request(job: JobSpec) -> JoinRequest:
 def difference(joining: JoinRequest, ours: JoinRequest) -> str:
     """What differs between the hosts, as one message for the one that joins; empty: nothing."""
     theirs, wanted = dict(joining.facts), dict(ours.facts)
+    if theirs.get("ftrain") != wanted["ftrain"]:  # which explains keys that only one side has
+        return (
+            f"node {joining.node} runs ftrain {theirs.get('ftrain')}, but the host of the"
+            f" coordinator runs {wanted['ftrain']}: install the same version on every host"
+        )
     said = [
         f"{name} is {theirs.get(name, 'not known')} here and {wanted.get(name, 'not known')} there"
         for name in dict.fromkeys((*theirs, *wanted))

@@ -1,12 +1,14 @@
 """Stores the runs of stored_job.py with whichever ftrain is on the path.
 
-    PYTHONPATH=CHECKOUT_OF_A_RELEASE python tests/compat/store_run.py NEW_FOLDER [KIND ...]
+    PYTHONPATH=CHECKOUT_OF_A_RELEASE python tests/compat/store_run.py NEW_FOLDER KIND...
 
-released_run/ was made this way from commit b39c49d (release 0.1.0). Never regenerate it with newer
-code: a new release gets a new folder. Checkpoint files are copied byte for byte. In the other
-files, the working directory, the host name and the job's secret are replaced.
+Each folder of releases/ was made this way from the commit that names it. Never regenerate one with
+newer code: a new release gets a new folder. Checkpoint files are copied byte for byte. In the other
+files, the working directory, the host's name and boot id, and the job's secret are replaced. Large
+files are then gzipped.
 """
 
+import gzip
 import json
 import os
 import shutil
@@ -18,12 +20,30 @@ import time
 from pathlib import Path
 
 JOB = Path(__file__).with_name("stored_job.py")
-LAUNCH = ("-m", "ftrain.launch.cli", "launch", "--nproc-per-node", "2", "--run-dir", "run")
+RELEASES = Path(__file__).with_name("releases")
+FTRAIN = ("-m", "ftrain.launch.cli")
+LAUNCH_OPTIONS = {
+    "session": "--nproc-per-node 2",
+    # On two nodes, so that each writes half of the replicated state.
+    "frozen": "--local-nodes 2 --nproc-per-node 1",
+    # Stopped while the average of one fragment is pending. Quantisation would amplify the
+    # rounding differences between CPUs.
+    "diloco": "--replica-groups 2 diloco=streaming diloco.inner_steps=18 diloco.fragments=2"
+    " diloco.overlap_steps=7 diloco.bits=32 fleet.groups_min=2 fleet.silence_s=30",
+}
 KILL = ("faults=kill_rank", "faults.at_step=5", "faults.rank=1")
 STOP_STEP = "20"
 WORKING_DIRECTORY = "WORKING_DIRECTORY"
 HOST = "example-host"
 ONE_CPU_RANK = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "DS_ACCELERATOR": "cpu"}
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")  # how a fleet tells hosts apart
+PLAIN_BYTES_MAX = 60_000
+
+
+def launch_command(kind, *overrides):
+    options = LAUNCH_OPTIONS[kind].split()
+    command = [sys.executable, *FTRAIN, "launch", "--run-dir", "run", *options, *overrides]
+    return [*command, JOB.name, kind]
 
 
 def replace_in_files(folder, replacements):
@@ -35,38 +55,66 @@ def replace_in_files(folder, replacements):
             path.write_bytes(content)
 
 
-def store_session(folder):
-    command = [sys.executable, *LAUNCH, *KILL, JOB.name, "session", STOP_STEP]
-    with subprocess.Popen(command, cwd=folder) as launch:
+def store_undisturbed(kind, folder):
+    with tempfile.TemporaryDirectory() as name:
+        shutil.copy(JOB, name)
+        subprocess.run(launch_command(kind), cwd=name, check=True)
+        shutil.copy(Path(name, "final-0.json"), folder / "undisturbed.json")
+
+
+def store_launch(kind, folder):
+    command = launch_command(kind, *(() if kind == "diloco" else KILL))
+    with subprocess.Popen([*command, STOP_STEP], cwd=folder) as launch:
         while not (folder / "stop-me").exists():
             assert launch.poll() is None
             time.sleep(0.01)
         launch.terminate()
         assert launch.wait() == 75
     (folder / "stop-me").unlink()
-    secret = json.loads((folder / "run" / "job.json").read_text())["secret"]
+    secrets = {json.loads(path.read_text())["secret"] for path in folder.rglob("job.json")}
+    secrets.add(BOOT_ID.read_text().strip())
     replacements = {
         str(folder): WORKING_DIRECTORY,
         sys.executable: "python",
         json.dumps(socket.gethostname()): json.dumps(HOST),
-        secret: "0" * len(secret),
     }
-    replace_in_files(folder, replacements)
+    replace_in_files(folder, replacements | {secret: "0" * len(secret) for secret in secrets})
+
+
+def store_log(run, folder):
+    """A run's event log alone, with the report of it."""
+    folder.mkdir()
+    for name in ("events.jsonl", "run.json"):
+        shutil.copy(run / name, folder)
+    report = subprocess.check_output([sys.executable, *FTRAIN, "report", "."], cwd=folder)
+    (folder / "report.txt").write_bytes(report)
+
+
+def compress_large_files(folder):
+    for path in list(folder.rglob("*")):
+        if path.is_file() and path.stat().st_size > PLAIN_BYTES_MAX:
+            Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes(), mtime=0))
+            path.unlink()
 
 
 def main(target, kinds):
-    for kind in kinds or ("session", "dcp", "deepspeed", "zero_session"):
+    for kind in kinds:
         with tempfile.TemporaryDirectory() as name:
             folder = Path(name).resolve()
             shutil.copy(JOB, folder)
-            if kind == "session":
-                store_session(folder)
+            if kind in LAUNCH_OPTIONS:
+                store_launch(kind, folder)
             else:
                 command = [sys.executable, JOB.name, kind, STOP_STEP]
                 subprocess.run(command, cwd=folder, env=os.environ | ONE_CPU_RANK, check=True)
+            if kind == "diloco":
+                store_undisturbed(kind, folder)
+            compress_large_files(folder)
             # DeepSpeed puts a copy of its own zero_to_fp32.py beside the tags.
             ignored = shutil.ignore_patterns("*.py", "__pycache__", "restored-*")
             shutil.copytree(folder, target / kind, ignore=ignored)
+        if kind == "frozen":
+            store_log(target / kind / "run", target / "log")
 
 
 if __name__ == "__main__":

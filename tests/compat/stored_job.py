@@ -1,12 +1,13 @@
-"""The training scripts behind released_run/: ``stored_job.py KIND [STOP_STEP]``.
+"""The training scripts behind the stored runs in releases/: ``stored_job.py KIND [STOP_STEP]``.
 
-They use only the API of release 0.1.0. Each resumes from the working directory if it can, and
-records its tensors there as JSON, right after restoring and when it ends.
+Each uses only the API of the oldest release that stored it. It resumes from the working directory
+if it can, and records its tensors there as JSON, right after restoring and when it ends.
 """
 
 import json
 import sys
 import time
+import zlib
 from pathlib import Path
 
 import torch
@@ -33,10 +34,15 @@ def build():
     return model, optimizer, torch.optim.lr_scheduler.StepLR(optimizer, step_size=13, gamma=0.5)
 
 
-def loader(rank):
+def frozen_table():
+    """1 MiB, the least for which snapshots share a frozen block."""
+    return values(512, 512, 7)
+
+
+def loader(rank, ranks=RANKS):
     samples = STEPS_PER_EPOCH * BATCH_SIZE * RANKS
     data = TensorDataset(values(samples, 4, 5), values(samples, 1, 11))
-    return DataLoader(data, BATCH_SIZE, sampler=DistributedSampler(data, RANKS, rank, seed=3))
+    return DataLoader(data, BATCH_SIZE, sampler=DistributedSampler(data, ranks, rank, seed=3))
 
 
 def global_batches():
@@ -60,24 +66,28 @@ def train_step(model, optimizer, scheduler, batch):
 
 def describe(model, optimizer, scheduler):
     states = [optimizer.state.get(p, {}) for p in optimizer.param_groups[0]["params"]]
-    return {
+    frozen = [zlib.crc32(p.numpy()) for p in model.parameters() if not p.requires_grad]
+    return ({"frozen_crc32": frozen} if frozen else {}) | {
         "step": scheduler.last_epoch,
         "lr": optimizer.param_groups[0]["lr"],
-        "weights": [p.tolist() for p in model.parameters()],
+        "weights": [p.tolist() for p in model.parameters() if p.requires_grad],
         "optimizer": [{key: value.tolist() for key, value in one.items()} for one in states],
     }
 
 
-def record(name, *parts):
-    rank = dist.get_rank() if dist.is_initialized() else 0
+def record(name, *parts, rank=None):
+    if rank is None:
+        rank = dist.get_rank() if dist.is_initialized() else 0
     Path(f"{name}-{rank}.json").write_text(json.dumps(describe(*parts)) + "\n")
 
 
-def with_session(stop_step):
+def with_session(stop_step, table=None):
     import ftrain
 
     dist.init_process_group("gloo")
     model, optimizer, scheduler = build()
+    if table is not None:
+        model.table = torch.nn.Parameter(table, requires_grad=False)
     model = torch.nn.parallel.DistributedDataParallel(model)
     data = loader(dist.get_rank())
     session = ftrain.Session(
@@ -92,6 +102,35 @@ def with_session(stop_step):
         if stop_step < STEPS:
             time.sleep(0.3)  # leaves time for the injected kill and for the stop signal
     dist.destroy_process_group()
+
+
+def with_frozen(stop_step):
+    # A resumed run starts with zeros, so its table can only come from the checkpoint.
+    with_session(stop_step, frozen_table() * (stop_step < STEPS))
+
+
+def with_diloco(stop_step):
+    import ftrain
+
+    model, optimizer, scheduler = parts = build()
+    session = ftrain.Session(
+        model=model,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        data=loader(0, ranks=1),
+        total_steps=STEPS,
+        replicas="diloco",
+    )
+    group = ftrain.replica_group()
+    record("restored", *parts, rank=group)
+    for step, batch in session.steps():
+        session.log(loss=train_step(*parts, batch))
+        record("final", *parts, rank=group)
+        if step >= stop_step:
+            Path("stop-me").touch()
+        if stop_step < STEPS:
+            time.sleep(0.3)  # leaves time for the stop signal
+    record("final", *parts, rank=group)  # after the final sync
 
 
 def with_dcp(stop_step):

@@ -1,4 +1,4 @@
-"""The exit codes of ``ftrain launch`` in release 0.1.0, which job schedulers act on."""
+"""The exit codes of ``ftrain launch`` in every release, which job schedulers act on."""
 
 import signal
 import subprocess

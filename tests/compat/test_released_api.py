@@ -1,23 +1,29 @@
-"""Programs and command lines written for the release keep working."""
+"""Programs and command lines written for a release keep working."""
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import importlib
 import json
 import pkgutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import surface
+from store_run import RELEASES
 
-from ftrain.comms import errors
-from ftrain.launch.cli import main
+import ftrain
+from ftrain.comms import errors, wire
+from ftrain.configs.schema import FtrainConfig, LaunchConfig
+from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.resolve import resolve
+from ftrain.recovery.faults import CATALOGUE, parse_fault
 
-RELEASED = json.loads(Path(__file__).with_name("released_surface.json").read_text())
+SURFACES = {
+    p.parent.name: json.loads(p.read_text()) for p in sorted(RELEASES.glob("*/surface.json"))
+}
 RUNNABLE = (
     "launch.cli",
     "launch.agent",
@@ -30,11 +36,32 @@ RUNNABLE = (
 )
 
 
+def each_release(section):
+    """Run a test with that section of each release's surface; the oldest lacks some sections."""
+    found = {name: one[section] for name, one in SURFACES.items() if section in one}
+    assert found, section
+    return pytest.mark.parametrize("released", found.values(), ids=found)
+
+
+def in_any_release(section):
+    return sorted({key for one in SURFACES.values() for key in one[section]})
+
+
+def includes(today, released):
+    """Whether the JSON value ``today`` equals ``released``, apart from added keys."""
+    if isinstance(released, dict):
+        return all(key in today and includes(today[key], old) for key, old in released.items())
+    if isinstance(released, list):
+        return len(today) == len(released) and all(map(includes, today, released))
+    return today == released
+
+
+@each_release("modules")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # DeepSpeed's own imports
-def test_every_class_and_function_imports_from_its_released_path():
+def test_every_class_and_function_imports_from_its_released_path(released):
     missing = [
         f"{module}:{name}"
-        for module, names in RELEASED["modules"].items()
+        for module, names in released.items()
         for imported in [importlib.import_module(f"ftrain.{module}")]
         for name in names.split()
         if not hasattr(imported, name)
@@ -42,9 +69,18 @@ def test_every_class_and_function_imports_from_its_released_path():
     assert not missing
 
 
-def test_documented_calls_take_the_released_arguments():
-    for name, released in RELEASED["signatures"].items():
-        old = released.split()
+@each_release("exports")
+def test_packages_export_the_released_names(released):
+    for module, names in released.items():
+        imported = importlib.import_module(module)
+        assert not [name for name in names.split() if not hasattr(imported, name)], module
+        assert set(names.split()) <= set(getattr(imported, "__all__", names.split())), module
+
+
+@each_release("signatures")
+def test_documented_calls_take_the_released_arguments(released):
+    for name, parameters in released.items():
+        old = parameters.split()
         new = surface.parameters(pkgutil.resolve_name(f"ftrain.{name}")).split()
         positional = [p.rstrip("=") for p in old if p[0] not in ".*"]
         assert [p.rstrip("=") for p in new[: len(positional)]] == positional, name
@@ -58,28 +94,58 @@ def test_modules_run_under_their_released_names(module):
     assert "usage:" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
-@pytest.mark.parametrize("command", RELEASED["flags"])
+@pytest.mark.parametrize("command", in_any_release("flags"))
 def test_flags(command):
-    assert set(RELEASED["flags"][command].split()) <= set(surface.flags(command))
+    released = {f for one in SURFACES.values() for f in one["flags"].get(command, "").split()}
+    assert released <= set(surface.flags(command))
 
 
-def test_config_keys_keep_their_defaults_and_can_be_set():
-    released = RELEASED["config"]
+@each_release("config")
+def test_config_keys_keep_their_defaults_and_can_be_set(released):
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
     for config in (resolve([]), resolve(overrides)):
         today = surface.flatten(config)
         assert {key: today[key] for key in released} == released
 
 
-@pytest.mark.parametrize("choice", RELEASED["choices"])
-def test_config_group_choices(choice):
-    fleet = ["--replica-groups", "2", "--run-id", "x"] if choice == "store=etcd" else []
-    assert main(["launch", "--cfg", "job", *fleet, choice]) == 0
+@pytest.mark.parametrize("choice", in_any_release("choices"))
+def test_config_group_choices_set_the_released_values(choice):
+    today = surface.chosen(choice)
+    for one in SURFACES.values():
+        assert includes(today, one.get("chosen", {}).get(choice, {}))
 
 
-def test_errors_keep_their_exit_codes_and_base_classes():
-    for name, released in RELEASED["errors"].items():
-        code, *bases = released.split()
+@each_release("faults")
+def test_fault_kinds_keep_their_targets(released):
+    assert {kind: CATALOGUE[parse_fault([kind]).kind].target.value for kind in released} == released
+
+
+@each_release("fault_keys")
+def test_fault_keys_keep_their_defaults(released):
+    assert includes(surface.flatten(parse_fault(["sigkill"])), released | {"kind": "sigkill"})
+
+
+@each_release("events")
+def test_events_keep_their_fields_and_types(released):
+    today = surface.events()
+    for kind, fields in released.items():
+        assert set(fields.split()) <= set(today[kind].split()), kind
+
+
+@each_release("join_request")
+def test_a_host_of_a_release_is_told_that_its_version_differs(released):
+    request = wire.decode(bytes.fromhex(released))
+    hosts = HostRegistry(surface.job_with(FtrainConfig(launch=LaunchConfig(nnodes=2))))
+    assert asyncio.run(hosts.admit(request, channel=None)) == (
+        f"node 1 runs ftrain 0.1.0, but the host of the coordinator runs {ftrain.__version__}:"
+        " install the same version on every host"
+    )
+
+
+@each_release("errors")
+def test_errors_keep_their_exit_codes_and_base_classes(released):
+    for name, description in released.items():
+        code, *bases = description.split()
         kind = getattr(errors, name)
         assert kind.exit_code == int(code), name
         for base in bases:

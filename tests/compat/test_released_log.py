@@ -1,7 +1,9 @@
-"""An event log that the release wrote, with the report that the release printed for it."""
+"""An event log that each release wrote, with the report that the release printed for it."""
 
 import re
-from pathlib import Path
+
+import pytest
+from store_run import RELEASES
 
 from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.protocol.messages import VersionId
@@ -10,11 +12,13 @@ from ftrain.launch.report import show_report, tell
 from ftrain.launch.saved import read_saved
 from ftrain.launch.state import withdrawn_in
 
-RUN = Path(__file__).with_name("released_log")
-LOG = RUN / "events.jsonl"
+each_log = pytest.mark.parametrize(
+    "run", sorted(RELEASES.glob("*/log")), ids=lambda run: run.parent.name
+)
 
 
-def test_typed_events_write_the_fields_that_the_release_wrote(tmp_path):
+@each_log
+def test_typed_events_write_the_fields_that_the_release_wrote(run, tmp_path):
     def check(old, new):
         if isinstance(old, list):
             for pair in zip(old, new, strict=True):
@@ -26,27 +30,30 @@ def test_typed_events_write_the_fields_that_the_release_wrote(tmp_path):
         for name in old.keys() - {"wall_s", "monotonic_ns"}:
             check(old[name], new[name])
 
-    log = EventLog(tmp_path / "events.jsonl", 1 << 20)
-    for event in read_log(LOG):
+    released, rewritten = run / "events.jsonl", tmp_path / "events.jsonl"
+    log = EventLog(rewritten, 1 << 20)
+    for event in read_log(released):
         assert not isinstance(event, UnknownEvent)
         write_event(log, event)
     log.close()
-    for old, new in zip(read_events(LOG), read_events(tmp_path / "events.jsonl"), strict=True):
+    for old, new in zip(read_events(released), read_events(rewritten), strict=True):
         check(old, new)
 
 
-def test_the_report_has_the_figures_that_the_release_printed(capsys):
+@each_log
+def test_the_report_has_the_figures_that_the_release_printed(run, capsys):
     def figures(text):
         return re.findall(r"\d+(?:\.\d+)?", re.sub(r"\d{4}-\d\d-\d\d [\d:]+", "", text))
 
-    assert show_report(str(RUN)) == 0
-    assert figures(capsys.readouterr().out) == figures((RUN / "report.txt").read_text())
+    assert show_report(str(run)) == 0
+    assert figures(capsys.readouterr().out) == figures((run / "report.txt").read_text())
 
 
 def test_the_released_readers_still_take_dicts():
-    (story,), dropped = tell(read_events(LOG))
+    log = RELEASES / "b39c49d/log/events.jsonl"
+    (story,), dropped = tell(read_events(log))
     assert (story.published, story.exit_code, dropped) == (["4", "30"], 0, 0)
     assert story.incidents[0]["restore"]["level"] == "memory"
-    saved = read_saved(read_events(LOG))
+    saved = read_saved(read_events(log))
     assert (saved.durable_step, saved.copied_step) == (30, 30)
-    assert withdrawn_in(LOG) == {VersionId(1, 20)}
+    assert withdrawn_in(log) == {VersionId(1, 20)}

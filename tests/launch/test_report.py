@@ -21,7 +21,7 @@ from ftrain.launch.reporting.export import charts, parquet, trace
 from ftrain.launch.reporting.history import RunHistory
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASED = ROOT / "tests/compat/released_run/session/run"
+RELEASED = ROOT / "tests/compat/releases/b39c49d/session/run"
 MARKUP = '</script><img src=x onerror=alert(1)><a href="x">é</a>&lt;{{7*7}}%{x}'
 SCRIPT = f"""
 import os, time, torch, ftrain
