@@ -136,8 +136,8 @@ def _launch_job(
     etcd = None
     if settings.nnodes > 1 and not settings.local_nodes:
         if config.store.endpoints:
-            config = _with_own_address(config, notes)
-        secret, place, etcd = _meet_other_hosts(request, config, run_dir, notes, stack)
+            config = with_own_address(config, notes)
+        secret, place, etcd = meet_other_hosts(request, config, run_dir, notes, stack)
         config = _with_launch(config, node_rank=place.node_rank, run_id=place.run_id)
     else:
         notes += ["store=etcd is not used on one host"] if config.store.endpoints else []
@@ -223,7 +223,7 @@ def _find_script(request: LaunchRequest, config: FtrainConfig) -> tuple[LaunchRe
     ), script
 
 
-def _meet_other_hosts(
+def meet_other_hosts(
     request: LaunchRequest, config: FtrainConfig, run_dir: Path, notes: list[str], stack: ExitStack
 ) -> tuple[str, HostPlace, EtcdRendezvous | None]:
     """The secret as hex, this host's place in a job of several hosts, and its way into etcd."""
@@ -263,7 +263,7 @@ def _meet_other_hosts(
     return secret, place, etcd
 
 
-def _with_own_address(config: FtrainConfig, notes: list[str]) -> FtrainConfig:
+def with_own_address(config: FtrainConfig, notes: list[str]) -> FtrainConfig:
     """With etcd, this host's address is by default the one from which it reaches etcd."""
     settings, host = config.launch, config.launch.host
     if settings.rdzv_endpoint:
