@@ -35,6 +35,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+import torch
+
 from ftrain.checkpoint.chunk_copier import ChunkCopier, FrozenChunks, FrozenTensorChangedError
 from ftrain.checkpoint.copying import CopyProgram
 from ftrain.checkpoint.device import StreamEvents, in_cuda_graph, use_in_thread
@@ -42,6 +44,7 @@ from ftrain.checkpoint.frozen_tensors import FrozenTensors, OpenBlock
 from ftrain.checkpoint.header import SMALL_BYTES_MAX, ImageIdentity
 from ftrain.checkpoint.image import ImageWriter, resume_writer
 from ftrain.checkpoint.image_plan import ImagePlan
+from ftrain.checkpoint.late_tree import LateTree, SmallState
 from ftrain.checkpoint.slots import FinishRequest, Slots
 from ftrain.checkpoint.spot_checks import Fetched, SpotChecks
 from ftrain.checkpoint.tensors import StateTensor, plan_image
@@ -93,6 +96,7 @@ class _Job:
     ready: StreamEvents | None  # the GPUs have made the version; None: it is in the host's memory
     eager: bool  # all of it is copied before the script goes on
     has_block: bool  # the frozen tensors are in a frozen block
+    late: LateTree | None  # the small state, if it is not in the image yet
     stage: _Stage = _Stage.COPYING
 
     @property
@@ -142,6 +146,7 @@ class CaptureEngine:
         self._plan: ImagePlan | None = None
         self._planned_for: tuple[StateTensor, ...] = ()
         self._program: CopyProgram | None = None
+        self._gpu: torch.device | None = None  # that the capturing thread uses
         self._filling = False  # the thread is inside a job, given up or not
         self._boundary: StreamEvents | None = None  # after the training thread's newest copies
         self._changing = threading.Lock()  # who has slots reserved or granted; taken before _lock
@@ -165,7 +170,7 @@ class CaptureEngine:
         self,
         version: VersionId,
         tensors: tuple[StateTensor, ...],
-        small: bytes,
+        small: SmallState,
         collectives: int = -1,
         *,
         wait_s: float | None = None,
@@ -273,6 +278,8 @@ class CaptureEngine:
                 job = self._job
                 self._filling = job is not None
             try:
+                if self._gpu is not None:
+                    use_in_thread(self._gpu)
                 self._capture_next(job, fetched)
                 self._make_room()
                 request = self._poll()
@@ -341,7 +348,7 @@ class CaptureEngine:
         self,
         version: VersionId,
         tensors: tuple[StateTensor, ...],
-        small: bytes,
+        small: SmallState,
         collectives: int,
         wait_s: float | None = None,
     ) -> _Job | None:
@@ -354,10 +361,12 @@ class CaptureEngine:
             return None
         identity, block_bytes = self._identity_of(version, self._rank), self._block.block_bytes
         writer = ImageWriter(buffer, plan, identity, collectives, block_bytes=block_bytes)
-        writer.prepare(small)
+        late = small if isinstance(small, LateTree) else None
+        writer.prepare(bytes(small) if late is None else b"")
         program = self._program
         assert program is not None
         assert self._frozen is not None
+        self._gpu = next(iter(program.gpus or (late.gpus if late else ())), self._gpu)
         expect_frozen = self._block.expect if block_bytes else self._frozen.expect
         try:
             copying = self._copier.copy_eagerly(writer, program, expect_frozen, self._slots.enter)
@@ -365,9 +374,9 @@ class CaptureEngine:
             StreamEvents(program.gpus).synchronize()
             raise
         ready = self._boundary = StreamEvents(program.gpus) if program.gpus else None
-        if not copying:
+        if not copying and late is None:
             writer.declare()
-        return _Job(version, tensors, program, writer, buffer, ready, eager, block_bytes > 0)
+        return _Job(version, tensors, program, writer, buffer, ready, eager, block_bytes > 0, late)
 
     def _capture(self, job: _Job) -> None:
         writer = job.writer
@@ -381,6 +390,8 @@ class CaptureEngine:
                 if self._job is not job:
                     return  # the barrier gave up on it
                 self._copier.fill(writer, chunk, job.program)
+            if not self._declare(job):
+                return
             if job.has_block:
                 self._block.finish(writer)
         with self._lock:
@@ -397,7 +408,7 @@ class CaptureEngine:
         self._slots.sealed(job.version, writer.held())
 
     def _plan_for(
-        self, tensors: tuple[StateTensor, ...], small: bytes, *, verify: bool
+        self, tensors: tuple[StateTensor, ...], small: SmallState, *, verify: bool
     ) -> ImagePlan:
         """The plan for this snapshot, with its slots reserved and its frozen block filled."""
         plan = self._plan
@@ -424,7 +435,6 @@ class CaptureEngine:
 
     def _fill_from_gpus(self, job: _Job, ready: StreamEvents) -> None:
         """Launch all copies from the GPUs, and hash each chunk as it arrives."""
-        use_in_thread(job.program.gpus[0])
         self._slots.enter()
         streams = self._copier.streams_on(job.program.gpus)
         began = time.monotonic_ns()
@@ -438,19 +448,31 @@ class CaptureEngine:
                 self._launched = landed[-1] if landed else ready
                 job.stage = _Stage.LAUNCHED
                 self._lock.notify_all()
-            if not job.writer.declared:
-                ready.synchronize()  # what was copied at the boundary is there
-                with self._lock:
-                    if self._job is not job:
-                        return
-                    job.writer.declare()
-                self._slots.begun(job.version)
+            if not self._declare(job):
+                return
             self._copier.hash_landed(streams, landed, job.writer, began)
             if job.has_block:
                 with streams.behind(ready):
                     self._block.finish(job.writer)
         finally:
             streams.synchronize()  # after this the slot may be used for another version
+
+    def _declare(self, job: _Job) -> bool:
+        """Wait for what GPUs copy at the boundary, after which another rank can finish the image.
+        False if the snapshot was given up."""
+        if job.writer.declared:
+            return True
+        if job.ready is not None:
+            job.ready.synchronize()
+        small = None if job.late is None else bytes(job.late)
+        with self._lock:
+            if self._job is not job:
+                return False
+            if small is not None:
+                job.writer.put_small(small)
+            job.writer.declare()
+        self._slots.begun(job.version)
+        return True
 
     def _poll(self) -> FinishRequest | None:
         try:

@@ -18,6 +18,7 @@ import struct
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum
 from math import prod
@@ -28,11 +29,14 @@ from msgspec.msgpack import Ext
 
 from ftrain.checkpoint import value_types
 from ftrain.checkpoint.header import SMALL_BYTES_MAX
+from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.errors import CorruptionError, StateError
 
 if TYPE_CHECKING:
     import numpy as np
     import torch
+
+    from ftrain.checkpoint.late_tree import LateTree
 
 DEPTH_MAX = 64
 _MAGIC = b"FTTREE1\0"
@@ -92,6 +96,7 @@ _SPARSE_PARTS = {
     "sparse_bsc": _COLUMNS,
 }
 _Check = Callable[[Any], str] | None
+_late: ContextVar[LateTree | None] = ContextVar("late", default=None)  # takes the GPU tensors
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +109,13 @@ class Named:
     value: Any
     name: str
     check: _Check = None
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """Stands for ``tensor.item()``, which would wait for a GPU; it is decoded as that number."""
+
+    tensor: torch.Tensor
 
 
 class _RefusedError(Exception):
@@ -125,14 +137,33 @@ def encode_tree(tree: object, name: str = "state") -> bytes:
     Raises:
         StateError: something else is in it, or it is deeper or larger than allowed.
     """
-    encoded = _MAGIC + msgspec.msgpack.encode(_encode_named(Named(tree, name), 0))
-    if len(encoded) > SMALL_BYTES_MAX:
+    encoded = pack(structure_of(tree, name))
+    check_size(tree, name, len(encoded))
+    return encoded
+
+
+def structure_of(tree: object, name: str, late: LateTree | None = None) -> object:
+    """A copy of ``tree`` that :func:`pack` takes; with ``late``, without waiting for a GPU."""
+    token = _late.set(late)
+    try:
+        return _encode_named(Named(tree, name), 0)
+    finally:
+        _late.reset(token)
+
+
+def pack(structure: object, read: Callable[[Any], object] | None = None) -> bytes:
+    """The encoded tree; ``read`` replaces the placeholders of a :class:`LateTree`."""
+    return _MAGIC + msgspec.msgpack.encode(structure, enc_hook=read)
+
+
+def check_size(tree: object, name: str, nbytes: int) -> None:
+    """Raise StateError if a tree that is encoded in ``nbytes`` is too large."""
+    if nbytes > SMALL_BYTES_MAX:
         raise StateError(
-            f"{name} takes {len(encoded)} bytes, at most {SMALL_BYTES_MAX} can be saved this way; "
+            f"{name} takes {nbytes} bytes, at most {SMALL_BYTES_MAX} can be saved this way; "
             f"its largest part is {_largest(tree, name)}: keep less there, or register large "
             "tensors as parameters of a module"
         )
-    return encoded
 
 
 def decode_tree(
@@ -218,6 +249,9 @@ def _encode(value: Any, depth: int, check: _Check) -> object:
         return _encode_dict(tag, value, depth + 1, check)
     if kind is Named:
         return _encode_named(value, depth)
+    if kind is Item:
+        late, tensor = _late.get(), value.tensor
+        return late.fetch_number(tensor) if late is not None and tensor.is_cuda else tensor.item()
     if check is not None and (reason := check(value)):
         raise _RefusedError(reason)
     return _encode_object(value, depth + 1, check)
@@ -340,7 +374,8 @@ def is_plain(tensor: torch.Tensor) -> bool:
     return tensor.layout is torch.strided and not odd
 
 
-def _encode_tensor(tensor: torch.Tensor) -> list[object]:
+def _encode_tensor(tensor: torch.Tensor, *, unfilled: bool = False) -> list[object]:
+    """``unfilled``: a GPU is still copying to it, so it is referred to and not read."""
     import torch
 
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer):
@@ -353,7 +388,7 @@ def _encode_tensor(tensor: torch.Tensor) -> list[object]:
             "is a nested, quantized, MKL-DNN or meta tensor, which can't be saved: keep a dense one"
         )
     if not tensor.is_cpu:
-        return [_Tag.ON_DEVICE.value, tensor.device.type, _encode_tensor(tensor.detach().cpu())]
+        return [_Tag.ON_DEVICE.value, tensor.device.type, _encode_from_device(tensor)]
     if tensor.layout is not torch.strided:
         layout = str(tensor.layout).removeprefix("torch.")
         parts = [_encode_dense(getattr(tensor.detach(), part)()) for part in _SPARSE_PARTS[layout]]
@@ -363,21 +398,33 @@ def _encode_tensor(tensor: torch.Tensor) -> list[object]:
         order = sorted(range(tensor.dim()), key=lambda dim: -tensor.stride()[dim])
         if (permuted := tensor.permute(order)).is_contiguous():
             back = [order.index(dim) for dim in range(len(order))]
-            return [_Tag.PERMUTED.value, back, _encode_dense(permuted)]
-    return _encode_dense(tensor)
+            return [_Tag.PERMUTED.value, back, _encode_dense(permuted, unfilled=unfilled)]
+    return _encode_dense(tensor, unfilled=unfilled)
 
 
-def _encode_dense(tensor: torch.Tensor) -> list[object]:
+def _encode_from_device(tensor: torch.Tensor) -> list[object]:
+    late = _late.get()
+    if late is None or not tensor.is_cuda or not is_plain(tensor):
+        return _encode_tensor(tensor.detach().cpu())
+    _check_dense(tensor)
+    return _encode_tensor(late.fetch(tensor), unfilled=bool(tensor.nbytes))
+
+
+def _check_dense(tensor: torch.Tensor) -> None:
     if tensor.nbytes > SMALL_BYTES_MAX:
         raise _RefusedError(
             f"takes {tensor.nbytes} bytes, at most {SMALL_BYTES_MAX} can be saved this way: keep "
             "less there, or register large tensors as parameters of a module"
         )
-    plain = tensor.resolve_conj().resolve_neg().contiguous()
-    if plain.nbytes and not plain.untyped_storage().nbytes():
+    if tensor.nbytes and not tensor.untyped_storage().nbytes():
         raise _RefusedError("is a tensor whose storage was freed, which can't be saved")
+
+
+def _encode_dense(tensor: torch.Tensor, *, unfilled: bool = False) -> list[object]:
+    _check_dense(tensor)
+    plain = tensor.resolve_conj().resolve_neg().contiguous()
     # By address: after Tensor.numpy() its storage could never be resized again.
-    data = ctypes.string_at(plain.data_ptr(), plain.nbytes)
+    data = (memory_at if unfilled else ctypes.string_at)(plain.data_ptr(), plain.nbytes)
     return [_Tag.TENSOR.value, list(plain.shape), str(plain.dtype).removeprefix("torch."), data]
 
 

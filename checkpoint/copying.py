@@ -44,7 +44,7 @@ class CopyProgram:
         self.gpus = gpus_of(tensor.tensor for tensor in self._tensors.values())
         self._moves: dict[tuple[int, Changes], list[_Move]] = {}
         self._others: dict[tuple[int, Changes], list[Piece]] = {}
-        self._from_gpus: dict[tuple[int, Changes], list[tuple[int, torch.Tensor]]] = {}
+        self._from_gpus: dict[tuple[int, Changes], list[tuple[Piece, torch.Tensor | None]]] = {}
         for chunk in range(plan.layout.chunks):
             for piece in plan.pieces(chunk):
                 self._add(chunk, piece)
@@ -64,9 +64,11 @@ class CopyProgram:
         data = writer.data
         base = ctypes.addressof(ctypes.c_char.from_buffer(data))
         for kind in kinds:
-            for offset, part in self._from_gpus.get((chunk, kind), ()):
-                target = torch.frombuffer(data, dtype=torch.uint8, count=len(part), offset=offset)
-                target.copy_(part, non_blocking=True)
+            for piece, part in self._from_gpus.get((chunk, kind), ()):
+                target = torch.frombuffer(
+                    data, dtype=torch.uint8, count=piece.nbytes, offset=piece.offset
+                )
+                target.copy_(self._bytes(piece) if part is None else part, non_blocking=True)
             for move, offset, source, nbytes in self._moves.get((chunk, kind), ()):
                 move(base + offset, source, nbytes)
             for piece in self._others.get((chunk, kind), ()):
@@ -76,12 +78,12 @@ class CopyProgram:
         found = self._tensors[piece.segment.name]
         place = chunk, found.changes
         tensor = found.tensor
-        if not tensor.is_contiguous() or tensor.device.type not in ("cpu", "cuda"):
-            self._others.setdefault(place, []).append(piece)
+        if tensor.is_cuda:  # one that is not contiguous is rearranged on the GPU for each copy
+            part = self._bytes(piece) if tensor.is_contiguous() else None
+            self._from_gpus.setdefault(place, []).append((piece, part))
             return
-        if tensor.is_cuda:
-            part = bytes_of(tensor)[piece.start : piece.start + piece.nbytes]
-            self._from_gpus.setdefault(place, []).append((piece.offset, part))
+        if not tensor.is_contiguous() or not tensor.is_cpu:
+            self._others.setdefault(place, []).append(piece)
             return
         move = _memmove_held if piece.nbytes < _SMALL_COPY_BYTES else _memmove_free
         source = tensor.data_ptr() + piece.start
@@ -89,11 +91,14 @@ class CopyProgram:
 
     def _copy_piece(self, piece: Piece, base: int) -> None:
         """A piece of a tensor that does not lie in memory as in the image."""
-        tensor = self._tensors[piece.segment.name].tensor
-        part = bytes_of(tensor)[piece.start : piece.start + piece.nbytes].cpu()
+        part = self._bytes(piece).cpu()
         _memmove_free(base + piece.offset, part.data_ptr(), piece.nbytes)
+
+    def _bytes(self, piece: Piece) -> torch.Tensor:
+        tensor = self._tensors[piece.segment.name].tensor
+        return bytes_of(tensor)[piece.start : piece.start + piece.nbytes]
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     """A tensor's elements as they follow each other in an image; in place, if it is contiguous."""
-    return tensor.detach().reshape(-1).view(torch.uint8)
+    return tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)

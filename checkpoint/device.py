@@ -6,6 +6,7 @@ Nothing here initializes CUDA in a process that has not used it.
 from __future__ import annotations
 
 import ctypes
+import functools
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -88,9 +89,27 @@ def use_in_thread(gpu: torch.device) -> None:
     allocates memory invalidates that capture, unless the thread is in relaxed mode.
     """
     _cuda.set_device(gpu)
-    with suppress(OSError, AttributeError):  # ROCm has no such library
-        exchange = ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+    if (exchange := _capture_mode_function()) is not None:
         exchange(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
+
+
+@functools.cache
+def _capture_mode_function() -> Any:
+    with suppress(OSError, AttributeError):  # ROCm has no such library
+        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+    return None
+
+
+def thread_initializer(gpus: Iterable[torch.device]) -> Callable[[], None]:
+    """A function that makes a helper thread work in the streams that are current here and now."""
+    streams = [current_stream(gpu) for gpu in gpus]
+
+    def initialize() -> None:
+        for stream in streams:
+            use_in_thread(stream.device)
+            torch.cuda.set_stream(stream)
+
+    return initialize
 
 
 def in_cuda_graph() -> bool:

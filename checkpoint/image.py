@@ -105,17 +105,17 @@ class ImageWriter:
         Raises:
             StateError: ``small`` is larger than planned; nothing was written.
         """
-        small_view = memoryview(small).cast("B")
         layout, view = self._layout, self._view
-        if len(small_view) > layout.small_bytes_max:
-            raise StateError(
-                f"the small state of rank {self.identity.rank} has {len(small_view)} bytes, "
-                f"{layout.small_bytes_max} were planned: plan a larger image"
-            )
+        self._check_small(small)
         self.abandon()
         index_end = layout.index_offset + layout.index_bytes
         view[layout.index_offset : index_end] = self.plan.index
         view[index_end : layout.small_offset] = bytes(layout.small_offset - index_end)
+        self.put_small(small)
+
+    def put_small(self, small: Buffer) -> None:
+        """Replace the small state between :meth:`prepare` and :meth:`declare`; raises as that."""
+        layout, view, small_view = self._layout, self._view, self._check_small(small)
         small_end = layout.small_offset + len(small_view)
         view[layout.small_offset : small_end] = small_view
         view[small_end : layout.data_offset] = bytes(layout.data_offset - small_end)
@@ -129,6 +129,15 @@ class ImageWriter:
             index_digest=digest_of(self.plan.index),
             small_digest=digest_of(small_view),
         )
+
+    def _check_small(self, small: Buffer) -> memoryview:
+        small_view = memoryview(small).cast("B")
+        if len(small_view) > self._layout.small_bytes_max:
+            raise StateError(
+                f"the small state of rank {self.identity.rank} has {len(small_view)} bytes, "
+                f"{self._layout.small_bytes_max} were planned: plan a larger image"
+            )
+        return small_view
 
     def declare(self) -> None:
         """Say whose image this is: from now on another process can finish it.

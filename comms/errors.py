@@ -19,6 +19,7 @@
      │   └─ FleetLeftError            this process belongs to the fleet no more
      ├─ StateError (ValueError)    2   training state can't be captured or does not fit
      │   └─ RestoreError           1   one version can't be put back, another one may be
+     ├─ RestoreCheckError          1   a live tensor does not hold what a restore wrote to it
      ├─ SuspectError (ArithmeticError) 1 the loss went bad soon after a restore
      ├─ CorruptionError (ValueError) 1 bytes do not match their digest
      │   └─ IncompleteError        1   a checkpoint's files do not hold all of the state
@@ -129,6 +130,10 @@ class RestoreError(StateError):
     """A version can't be put back because bytes of it are damaged or gone; an older one may be."""
 
     exit_code = 1
+
+
+class RestoreCheckError(FtrainError):
+    """A live tensor does not hold what a restore wrote to it.  The saved state is not at fault."""
 
 
 class SuspectError(FtrainError, ArithmeticError):

@@ -15,10 +15,13 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from ftrain.checkpoint.capture import CaptureEngine, CaptureStatistics
-from ftrain.checkpoint.device import PageLock
+from ftrain.checkpoint.device import PageLock, gpus_of
 from ftrain.checkpoint.durable import DurableStore
 from ftrain.checkpoint.header import ImageIdentity
+from ftrain.checkpoint.late_tree import SmallState
 from ftrain.checkpoint.lazy_files import LazyFiles
 from ftrain.checkpoint.live_parts import live_parts
 from ftrain.checkpoint.lock import hold_versions
@@ -67,6 +70,7 @@ class LocalSlots:
         self.denied = ""
         self.image: memoryview | None = None
         self.held: Held | None = None
+        self.gpus: Sequence[torch.device] | None = None  # that copy to it; see PageLock
         self._map: mmap.mmap | None = None
         self._lock: PageLock | None = None
 
@@ -100,7 +104,7 @@ class LocalSlots:
     def enter(self) -> None:
         """Have GPUs copy to it at full speed; else its pages are taken when they are written to."""
         if self._map is not None and self._lock is None:
-            self._lock = PageLock(memoryview(self._map))
+            self._lock = PageLock(memoryview(self._map), self.gpus)
 
     def close(self) -> None:
         """Nothing is copied to it any more."""
@@ -198,6 +202,7 @@ class AloneKeeper:
         self._publisher = Publisher(self._store, self._run_id, retention, on_warning=note)
         self._agreement = Agreement()
         self._looks = Looks(self._config.durable_every_s / 4)
+        self._answer: Callable[[], list[int]] | None = None  # of the ranks, on its way from a GPU
         self._slots = LocalSlots()
         self._engine: CaptureEngine | None = None
         self._save_asked = False
@@ -324,7 +329,7 @@ class AloneKeeper:
         self,
         step: int,
         tensors: tuple[StateTensor, ...],
-        small: bytes,
+        small: SmallState,
         collectives: int,
         *,
         last: bool,
@@ -391,20 +396,19 @@ class AloneKeeper:
     # ---- details
 
     def _due(self, step: int) -> bool:
-        """Whether the version at this boundary is to be written; equal on all ranks."""
-        if not self._agreement.lone and not self._looks.due(step):
-            return False
-        now_s = time.monotonic()
-        first = self._environment.rank == 0
-        timed = first and not self._config.durable_every_steps
-        late = timed and now_s - self._saved_at > self._config.durable_every_s
-        stop, save, steps = self._agreement.most(
-            [
-                int(self.stop_asked),
-                int(self._save_asked or late),
-                self._looks.proposal(step, now_s) if first else 0,
-            ]
-        )
+        """Whether the version at this boundary is to be written; equal on all ranks.
+
+        Under NCCL the ranks' answer is read one step later, so that the GPU's queue stays full.
+        """
+        answer, self._answer = self._answer, None
+        if answer is None:
+            if not self._agreement.lone and not self._looks.due(step):
+                return False
+            answer = self._ask(step)
+            if self._agreement.waits_for_gpu:
+                self._answer = answer
+                return False
+        stop, save, steps = answer()
         self._looks.agree(step, steps)
         if stop:
             self._stopped_step = step
@@ -412,11 +416,24 @@ class AloneKeeper:
             self._save_asked = False
         return bool(stop or save)
 
+    def _ask(self, step: int) -> Callable[[], list[int]]:
+        now_s = time.monotonic()
+        first = self._environment.rank == 0
+        timed = first and not self._config.durable_every_steps
+        late = timed and now_s - self._saved_at > self._config.durable_every_s
+        return self._agreement.start_most(
+            [
+                int(self.stop_asked),
+                int(self._save_asked or late),
+                self._looks.proposal(step, now_s) if first else 0,
+            ]
+        )
+
     def _write(
         self,
         step: int,
         tensors: tuple[StateTensor, ...],
-        small: bytes,
+        small: SmallState,
         collectives: int,
         last: bool,
     ) -> None:
@@ -436,7 +453,11 @@ class AloneKeeper:
         self._saved_at = time.monotonic()
 
     def _write_file(
-        self, version: VersionId, tensors: tuple[StateTensor, ...], small: bytes, collectives: int
+        self,
+        version: VersionId,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
     ) -> bool:
         """Write this rank's file from a copy of its state, or without memory for one, piecewise."""
         environment, config = self._environment, self._environment.config.snapshot
@@ -447,7 +468,7 @@ class AloneKeeper:
             self._close_engine()
             identity = self._identity(version, environment.rank)
             parts = live_parts(plan, tensors)
-            self._store.write_tensors(self._fence, identity, plan, parts, small)
+            self._store.write_tensors(self._fence, identity, plan, parts, bytes(small))
             return True
         engine = self._engine = self._engine or CaptureEngine(
             self._slots,
@@ -458,6 +479,7 @@ class AloneKeeper:
             compare=False,
             on_note=self._note,
         )
+        self._slots.gpus = gpus_of(one.tensor for one in tensors)
         self._slots.held = None  # that of the version before
         engine.start(version, tensors, small, collectives)
         engine.barrier(float("inf"))

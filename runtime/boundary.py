@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ftrain.checkpoint.codec import Named, decode_tree, encode_tree
+from ftrain.checkpoint.codec import Named, decode_tree
+from ftrain.checkpoint.late_tree import LateTree, SmallState
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.runtime.comm_hooks import HookStates
 from ftrain.runtime.data import DataPosition
@@ -36,14 +37,14 @@ class RunState:
         # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
         self.random: dict[str, Any] | None = None
         self.epoch_random: dict[str, Any] | None = None  # when epochs() yielded the current epoch
-        self.described: tuple[tuple[StateTensor, ...], bytes] | None = None  # until it changes
+        self.described: tuple[tuple[StateTensor, ...], SmallState] | None = None  # until it changes
 
     @property
     def finished(self) -> bool:
         """Whether ``total_steps`` are done."""
         return self.total_steps is not None and self.step >= self.total_steps
 
-    def describe(self, fleet: Mapping[str, Any]) -> tuple[tuple[StateTensor, ...], bytes]:
+    def describe(self, fleet: Mapping[str, Any]) -> tuple[tuple[StateTensor, ...], SmallState]:
         """The live tensors, and everything else encoded; ``fleet`` is the strategy's state."""
         layout = self.training.layout()
         small = {
@@ -59,7 +60,7 @@ class RunState:
             "session.state": Named(self.user, "session.state", self._check),
             "epoch_random": self.epoch_random,
         }
-        self.described = layout.tensors, encode_tree(small)
+        self.described = layout.tensors, LateTree.encode(small)
         return self.described
 
     def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
@@ -136,7 +137,7 @@ class Boundary:
 
     step: int
     tensors: tuple[StateTensor, ...]
-    small: bytes
+    small: SmallState
     collectives: int
     writes: tuple[int, ...] | None  # to tensors that no optimizer owns; None: not counted
 
@@ -145,7 +146,7 @@ class Boundary:
         cls,
         step: int,
         tensors: tuple[StateTensor, ...],
-        small: bytes,
+        small: SmallState,
         collectives: int,
         counted: bool,
     ) -> Boundary:

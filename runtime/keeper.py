@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from ftrain.checkpoint.capture import CaptureEngine, CaptureStatistics
-from ftrain.checkpoint.device import PageLock
+from ftrain.checkpoint.device import PageLock, gpus_of
 from ftrain.checkpoint.header import ImageIdentity
+from ftrain.checkpoint.late_tree import SmallState
 from ftrain.checkpoint.lazy_files import LazyFiles
 from ftrain.checkpoint.manifest import stated_version
 from ftrain.checkpoint.tensors import StateTensor
@@ -55,7 +56,7 @@ class Keeper(Protocol):
         self,
         step: int,
         tensors: tuple[StateTensor, ...],
-        small: bytes,
+        small: SmallState,
         collectives: int,
         *,
         last: bool,
@@ -116,7 +117,7 @@ class SnapshotKeeper:
                 world_size=environment.world_size,
                 epoch=context.epoch,
                 node=context.node,
-                lock_pages=PageLock,
+                lock_pages=self._pin,
             )
         except StateError as error:  # this rank's time is over: no mistake of the script
             raise PeerLostError(str(error)) from None
@@ -184,7 +185,8 @@ class SnapshotKeeper:
                     self._rank, neighbour=self._rank - rebuild.stage + rebuild.sources[0]
                 )
         verify = "always" if self._config.verify_restore else "off"
-        restoration = Restoration(near, sources, verify=verify)
+        readers = file_readers(len(self._group.local_ranks))
+        restoration = Restoration(near, sources, verify=verify, readers=readers)
         try:
             small = restore(state, restoration, self._rank, self._topology, lost)
         except (CorruptionError, RestoreError) as error:
@@ -201,6 +203,10 @@ class SnapshotKeeper:
             self._client.repaired(version, damage, used)
         return small
 
+    def _pin(self, slot: memoryview) -> PageLock:
+        """Only for state on a GPU: offloaded state gains nothing from it."""
+        return PageLock(slot, gpus_of(one.tensor for one in self._newest))
+
     def _show_progress(self) -> None:
         """The snapshot manager works for this rank, which the watchdog must not take for idle."""
         with closing(TelemetryPage(self._context.telemetry_fd)) as page:
@@ -216,7 +222,7 @@ class SnapshotKeeper:
         self,
         step: int,
         tensors: tuple[StateTensor, ...],
-        small: bytes,
+        small: SmallState,
         collectives: int,
         *,
         last: bool,

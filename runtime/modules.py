@@ -12,6 +12,7 @@ import torch
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.group import is_dtensor, local_part
 from ftrain.runtime.overrides import load_module, module_entries, module_overrides
+from ftrain.runtime.readback import check_equal
 
 _WRAPPERS = ("module.", "_orig_mod.", "_fsdp_wrapped_module.")
 
@@ -122,6 +123,7 @@ class Modules:
         """
         named = list(self._model.named_modules())
         mine = dict(buffers_of(named))
+        copied: list[tuple[str, torch.Tensor, torch.Tensor]] = []
         for path in sorted(mine.keys() | buffers.keys()):
             live, saved = mine.get(path), buffers.get(path)
             same_start = initial_shapes is not None and (
@@ -140,6 +142,10 @@ class Modules:
                     )
             elif _can_copy(live, saved) or not _replace_buffer(named, path, saved):
                 live.copy_(saved)
+                copied.append((f"{name}/{path}", live, saved))
+        for path, live, saved in copied:
+            if live.layout is torch.strided and live.dtype is saved.dtype and not live.is_meta:
+                check_equal(path, live, saved)
         special = {_plain_path(path): module for path, module in named if _has_extra_state(module)}
         if set(special) != set(extra):
             odd = sorted(set(special) ^ set(extra))[0]

@@ -9,6 +9,8 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.boxes import Box, Copy, copies, disjoint, hull
+from ftrain.checkpoint.device import pinned_bytes
+from ftrain.checkpoint.digest import digest_of
 from ftrain.checkpoint.dtypes import item_bytes
 from ftrain.checkpoint.image_plan import Piece
 from ftrain.checkpoint.scatter import Home, memory_at
@@ -18,6 +20,19 @@ Span = tuple[int, int]
 """First byte of a shard, and the one behind the last."""
 
 _NUMPY = {1: np.uint8, 2: np.uint16, 4: np.uint32, 8: np.uint64, 16: np.complex128}
+
+
+class Staging:
+    """One thread's pinned memory for blocking copies to and from GPUs, at the link's full speed."""
+
+    def __init__(self) -> None:
+        self._bytes = torch.empty(0, dtype=torch.uint8, device="cpu")
+
+    def like(self, tensor: torch.Tensor) -> torch.Tensor:
+        """A contiguous host tensor of that shape and type, valid until the next call."""
+        if len(self._bytes) < tensor.nbytes:
+            self._bytes = pinned_bytes(tensor.nbytes)
+        return self._bytes[: tensor.nbytes].view(tensor.dtype).view(tensor.shape)
 
 
 @dataclass(slots=True)
@@ -32,6 +47,8 @@ class Target:
     item: int
     gaps: dict[Box, list[Span]] = field(default_factory=dict)
     broken: dict[Box, list[Span]] = field(default_factory=dict)  # found damaged somewhere
+    written: list[tuple[Copy, bytes]] = field(default_factory=list)  # digests, for readback.py
+    overlaps: bool = False  # another target's memory, so a file is not read straight into it
     live: torch.Tensor = field(init=False)  # contiguous; the tensor itself wherever that is
     box: Box = field(init=False)  # the part of the global tensor that is wanted
     memory: memoryview | None = field(init=False)  # of ``live``; None: on a device
@@ -41,7 +58,7 @@ class Target:
         self.live = self.tensor.tensor.contiguous()
         self.box = self.tensor.box
         nbytes = self.live.numel() * self.item
-        self.memory = None if self.live.is_cuda else memory_at(self.live.data_ptr(), nbytes)
+        self.memory = memory_at(self.live.data_ptr(), nbytes) if self.live.is_cpu else None
 
     @staticmethod
     def of(tensor: StateTensor) -> Target:
@@ -108,47 +125,47 @@ class Target:
     def home(self, copy: Copy, first: int) -> Home | None:
         """Where the bytes of a copy belong, if they can lie there as they lie in the shard; byte
         ``first`` of the shard is the first one of the chunk."""
-        if self.memory is None or copy.source_strides != (1,) or copy.target_strides != (1,):
+        if self.memory is None or self.overlaps:
+            return None
+        if copy.source_strides != (1,) or copy.target_strides != (1,):
             return None
         start = copy.target * self.item
         memory = self.memory[start : start + copy.shape[0] * self.item]
         return Home(copy.source * self.item - first, memory)
 
-    def put(self, source: memoryview, first: int, copy: Copy) -> None:
+    def put(
+        self, source: memoryview, first: int, copy: Copy, staging: Staging | None = None
+    ) -> None:
         """Copy from a chunk, whose first byte is byte ``first`` of the shard, what has no home."""
-        if self.memory is None:
-            self._put_on_device(source, first, copy)
+        values = self._strided(source, first, copy)
+        if self.memory is not None:
+            strides = tuple(stride * self.item for stride in copy.target_strides)
+            offset = copy.target * self.item
+            np.ndarray(copy.shape, values.dtype, self.memory, offset, strides)[...] = values
+            return
+        start = self.live.storage_offset() + copy.target  # as_strided counts from the storage
+        region = self.live.detach().as_strided(copy.shape, copy.target_strides, start)
+        host = (staging or Staging()).like(region)
+        np.ndarray(copy.shape, values.dtype, memory_at(host.data_ptr(), host.nbytes))[...] = values
+        region.copy_(host)
+
+    def expect(self, copy: Copy, source: memoryview, first: int, home: Home | None) -> None:
+        """Note what the target of a copy has to hold in the end; arguments as for :meth:`put`.
+
+        ``home``: the bytes are not in ``source``, but were read straight there and verified there.
+        """
+        if home is not None:
+            self.written.append((copy, digest_of(home.memory)))
         else:
-            self._put_strided(self.memory, source, first, copy)
+            values = np.ascontiguousarray(self._strided(source, first, copy))
+            self.written.append((copy, digest_of(values.data)))
 
     def finish(self) -> None:
         """Nothing more comes."""
         if self.live.data_ptr() != self.tensor.tensor.data_ptr():
             with torch.no_grad():
                 self.tensor.tensor.copy_(self.live)
-
-    def _put_strided(self, memory: memoryview, source: memoryview, first: int, copy: Copy) -> None:
-        target = np.ndarray(
-            copy.shape,
-            _NUMPY[self.item],
-            memory,
-            copy.target * self.item,
-            tuple(stride * self.item for stride in copy.target_strides),
-        )
-        target[...] = self._strided(source, first, copy)
-
-    def _put_on_device(self, source: memoryview, first: int, copy: Copy) -> None:
-        if copy.source_strides == (1,):  # pageable memory is copied once, by the driver
-            start = copy.source * self.item - first
-            plain = np.frombuffer(source, np.uint8, copy.shape[0] * self.item, start)
-        else:
-            plain = np.ascontiguousarray(self._strided(source, first, copy)).view(np.uint8)
-        # By address, because torch warns of memory that it must not write to.
-        memory = memory_at(plain.ctypes.data, plain.nbytes)
-        host = torch.frombuffer(memory, dtype=self.live.dtype).reshape(copy.shape)
-        with torch.no_grad():
-            start = self.live.storage_offset() + copy.target  # as_strided counts from the storage
-            self.live.as_strided(copy.shape, copy.target_strides, start).copy_(host)
+            self.live, self.memory = self.tensor.tensor, None
 
     def _strided(self, source: memoryview, first: int, copy: Copy) -> np.ndarray:
         return np.ndarray(
@@ -158,6 +175,19 @@ class Target:
             copy.source * self.item - first,
             tuple(stride * self.item for stride in copy.source_strides),
         )
+
+
+def targets_of(tensors: Iterable[StateTensor]) -> list[Target]:
+    """An empty target for each tensor."""
+    targets = [Target.of(tensor) for tensor in tensors]
+    furthest, end = None, 0
+    for target in sorted((t for t in targets if t.memory), key=lambda t: t.live.data_ptr()):
+        start = target.live.data_ptr()
+        if furthest is not None and start < end:
+            target.overlaps = furthest.overlaps = True
+        if start + target.live.nbytes > end:
+            furthest, end = target, start + target.live.nbytes
+    return targets
 
 
 def _common(spans: Iterable[Span], with_: Span) -> list[Span]:

@@ -15,6 +15,7 @@ import torch
 from ftrain.comms.background import BRIEF_S, FileQueue
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.events import EventLog
+from ftrain.runtime.group import is_dtensor, local_part
 from ftrain.runtime.late_records import LateRecords, recover_pending
 
 _EXIT_TIMEOUT_S = 120.0  # for records that a stalled file system has not taken yet
@@ -67,7 +68,7 @@ class StepRecords:
             "step_s": step_s,
             "batch": batch,
         }
-        logged = {name: value for name, value in logged.items() if name != "kind"}
+        logged = {name: _local(value) for name, value in logged.items() if name != "kind"}
         on_gpu = {name: value for name, value in logged.items() if is_on_gpu(value)}
         if not on_gpu:
             self._write(logged | own)
@@ -115,8 +116,14 @@ class StepRecords:
 
 
 def is_on_gpu(value: Any) -> bool:
-    """Whether the value can be read late.  Subclasses such as DTensor define their own reading."""
+    """Whether the value can be read late.  Other tensor subclasses define their own reading."""
     return type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cuda
+
+
+def _local(value: Any) -> Any:
+    """Of a DTensor with one element, what its ``item()`` reads."""
+    is_number = isinstance(value, torch.Tensor) and is_dtensor(value) and value.numel() == 1
+    return local_part(value) if is_number else value
 
 
 def plain(value: Any) -> Any:

@@ -8,21 +8,25 @@ Nothing here cares how the job was laid out over ranks when it was saved (placin
 from __future__ import annotations
 
 import gc
+import os
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from random import randrange
 from threading import Lock
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import torch
 
 from ftrain.checkpoint.boxes import Box, Copy
 from ftrain.checkpoint.codec import decode_tree
+from ftrain.checkpoint.device import gpus_of, thread_initializer
 from ftrain.checkpoint.header import ImageIdentity
+from ftrain.checkpoint.image import ImageReader
 from ftrain.checkpoint.image_plan import ImagePlan, Piece, Segment
 from ftrain.checkpoint.scatter import Home
 from ftrain.checkpoint.segment_reader import Scratch
@@ -32,11 +36,16 @@ from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.imported import IMPORTED, take_model
 from ftrain.runtime.pipeline.repartition import repartition, saved_layout
 from ftrain.runtime.pipeline.stage import StageState
-from ftrain.runtime.placing import Span, Target
+from ftrain.runtime.placing import Span, Staging, Target, targets_of
+from ftrain.runtime.readback import written_regions
 from ftrain.runtime.state import TrainingState
 
 _SAMPLED = 16
 _READERS = 2  # of one file: while one thread waits for the disk, the other compares and copies
+_READERS_MAX = 4  # together they hash about as fast as a GPU's link copies
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 
 class Source(Protocol):
@@ -85,8 +94,8 @@ class Restoration:
         images: the nearest ones; all of them are looked at. An error stands for one that is there
             and can't be read.
         more: asked for the next ones while something is missing; gives none when there are none.
-        verify: which chunks are compared with their digests before their bytes are used: "always",
-            "sampled" (one in 16) or "off".
+        verify: which chunks are compared with their digests before their bytes are used, and are
+            read back from the live tensors afterwards: "always", "sampled" (one in 16) or "off".
         readers: threads that read and copy.
     """
 
@@ -105,6 +114,7 @@ class Restoration:
         self._verify = verify
         self._first_sample = randrange(_SAMPLED)
         self._readers = readers
+        self._gpus: tuple[torch.device, ...] = ()  # of the tensors being filled
         self._claiming = Lock()
         self._damaged: set[int] = set()  # images
         self._unreadable = False  # of what an image held nothing is known
@@ -163,11 +173,13 @@ class Restoration:
             StateError: a tensor has another shape or type in the images, or is not in them.
             CorruptionError: some bytes are damaged in every image that has them.
             RestoreError: nobody has some part.
+            RestoreCheckError: a tensor does not hold what was written to it.
         """
         own = self._own or next(iter(self._images), None)
         if topology and own is not None and own.identity.topology != topology:
             _refuse_model(own, {tensor.name: tensor for tensor in tensors})
-        every = [Target.of(tensor) for tensor in tensors]
+        self._gpus = gpus_of(tensor.tensor for tensor in tensors)
+        every = targets_of(tensors)
         self._targets = {
             (t.tensor.name, t.tensor.place.owner): t for t in every if tensor_bytes(t.live)
         }
@@ -185,6 +197,8 @@ class Restoration:
             images = self._take(further) if further else self._images
         for target in every:
             target.finish()
+        regions = written_regions(every)
+        self._map(lambda region, _, staging: region.check(staging), regions, self._readers)
 
     def _each(self) -> Iterator[Source]:
         """Every image, those that have to be asked for last."""
@@ -233,28 +247,39 @@ class Restoration:
 
     def _tried(self, image: Source, chunks: Sequence[int]) -> list[_Done]:
         """What was wanted of each chunk, once that was tried; this thread is one of the readers."""
-        remaining = iter(chunks)
-        tried: list[_Done] = []
+        # A packed one takes two chunks of memory for each thread; a fetched one arrives in order.
+        threads = 1 if image.packed or isinstance(image, ReadsAhead) else self._readers
+        return self._map(partial(self._do, image), chunks, threads)
 
-        def read() -> None:
-            scratch = Scratch()
+    def _map(
+        self,
+        work: Callable[[_Item, Scratch, Staging], _Result],
+        items: Sequence[_Item],
+        threads: int,
+    ) -> list[_Result]:
+        """The results in any order; this thread is one of those that work."""
+        remaining = iter(items)
+        results: list[_Result] = []
+
+        def run() -> None:
+            scratch, staging = Scratch(), Staging()
             try:
-                while (chunk := next(remaining, None)) is not None:  # whoever comes first
-                    tried.append(self._do(image, chunk, scratch))
-            finally:  # if it failed, nobody need read on
+                while (item := next(remaining, None)) is not None:  # whoever comes first
+                    results.append(work(item, scratch, staging))
+            finally:  # if it failed, nobody need go on
                 deque(remaining, maxlen=0)
 
-        # A packed one takes two chunks of memory for each thread.
-        helpers = 0 if image.packed else min(self._readers, len(chunks)) - 1
+        helpers = min(threads, len(items)) - 1
         if helpers < 1:
-            read()
-            return tried
-        with ThreadPoolExecutor(helpers, "ftrain-restore") as pool:
-            others = [pool.submit(read) for _ in range(helpers)]
-            read()
+            run()
+            return results
+        # In the script's streams, so after the kernels that initialize the same tensors.
+        with ThreadPoolExecutor(helpers, "ftrain-restore", thread_initializer(self._gpus)) as pool:
+            others = [pool.submit(run) for _ in range(helpers)]
+            run()
             for other in others:
                 other.result()
-        return tried
+        return results
 
     def _wanted(self, image: Source, chunk: int) -> list[_Wanted]:
         """What is missing and lies in a chunk; it is given to nobody else."""
@@ -267,7 +292,7 @@ class Restoration:
                     wanted += [(target, piece, span) for span in target.claim(piece)]
         return wanted
 
-    def _do(self, image: Source, chunk: int, scratch: Scratch) -> _Done:
+    def _do(self, image: Source, chunk: int, scratch: Scratch, staging: Staging) -> _Done:
         """Put what is missing and lies in a chunk where it belongs; runs in any thread.
 
         If the chunk is damaged, what was wanted of it may hold anything, and stays a gap.
@@ -276,23 +301,22 @@ class Restoration:
         if not wanted:
             return wanted, None
         begins = chunk * image.plan.chunk_bytes
-        homes: list[Home] = []
-        homeless: list[tuple[Target, int, Copy]] = []
+        copies: list[tuple[Target, int, Copy, Home | None]] = []
         for target, piece, span in wanted:
             first = piece.start - (piece.offset - begins)
-            for copy in target.copies(piece.segment.box, span):
-                home = target.home(copy, first)
-                if home is not None:
-                    homes.append(home)
-                else:
-                    homeless.append((target, first, copy))
+            found = target.copies(piece.segment.box, span)
+            copies += [(target, first, copy, target.home(copy, first)) for copy in found]
+        homes = [home for *_, home in copies if home is not None]
         verify = self._verifies(chunk)
         try:
             data = image.read_into(chunk, homes, scratch, verify=verify)
         except CorruptionError as error:
             return wanted, error
-        for target, first, copy in homeless:
-            target.put(data, first, copy)
+        for target, first, copy, home in copies:
+            if home is None:
+                target.put(data, first, copy, staging)
+            if verify:
+                target.expect(copy, data, first, None if isinstance(image, ImageReader) else home)
         return wanted, None
 
     def _verifies(self, chunk: int) -> bool:
@@ -448,8 +472,9 @@ def collector_paused() -> Iterator[None]:
 
 
 def file_readers(world_size: int) -> int:
-    """Threads that read one rank's files, when so many ranks read theirs."""
-    return _READERS if world_size == 1 else 1
+    """Threads that restore one rank's state, when so many ranks on its node restore theirs."""
+    cores = len(os.sched_getaffinity(0)) // world_size
+    return max(_READERS if world_size == 1 else 1, min(cores, _READERS_MAX))
 
 
 def _refuse_model(image: Source, known: dict[str, StateTensor]) -> None:

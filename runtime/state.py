@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.codec import Item, decode_tree, encode_tree
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data import Stateful
@@ -37,6 +37,8 @@ from ftrain.runtime.overrides import (
     optimizer_entries,
     optimizer_overrides,
 )
+
+_SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +221,7 @@ class TrainingState:
             "hyperparameters": self.hyperparameters.in_effect,
             "state_dict": self._overridden(layout),
             "numbers": self._numbers() if layout.numbers else {},
-            "objects": {name: value.state_dict() for name, value in self.objects.items()},
+            "objects": {name: _state_of(value) for name, value in self.objects.items()},
         }
 
     def _overridden(self, layout: StateLayout) -> dict[str, Any]:
@@ -543,6 +545,19 @@ def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
                 "plain values in session.state"
             )
     return found
+
+
+def _state_of(value: Any) -> Any:
+    """``value.state_dict()``, but without a GradScaler's two waits for the GPU."""
+    if getattr(type(value), "state_dict", None) is not torch.amp.GradScaler.state_dict:
+        return value.state_dict()
+    on_gpu = {key: vars(value).get(name) for key, name in _SCALER_TENSORS.items()}
+    items = {key: Item(one) for key, one in on_gpu.items() if one is not None and one.is_cuda}
+    if len(items) < len(on_gpu):
+        return value.state_dict()
+    unused: Any = object.__new__(type(value))  # as before its first step, when it has no tensors
+    vars(unused).update(vars(value), **dict.fromkeys(_SCALER_TENSORS.values()))
+    return unused.state_dict() | items
 
 
 def _require_dense(name: str, model: torch.nn.Module) -> None:

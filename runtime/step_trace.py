@@ -14,6 +14,7 @@ import numpy as np
 import torch
 import xxhash
 
+from ftrain.checkpoint.codec import Item
 from ftrain.comms.environment import VerifyPlan
 from ftrain.recovery.protocol.divergence import Component, TraceRecord
 from ftrain.runtime.boundary import RunState
@@ -94,6 +95,8 @@ def _random_digests() -> dict[str, str]:
 
 def digest(value: Any, depth: int = 0) -> str:
     """A hash of any value's contents that does not depend on the process."""
+    if isinstance(value, Item):
+        return digest(value.tensor.item(), depth)
     if isinstance(value, torch.Tensor):
         return _tensor_digest(value)
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:

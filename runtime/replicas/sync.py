@@ -150,7 +150,8 @@ class SyncStrategy(ReplicaStrategy):
             self._member = None
 
     def _describe(self) -> tuple[tuple[StateTensor, ...], bytes]:
-        return self._run.described or self._run.describe(self.state())
+        tensors, small = self._run.described or self._run.describe(self.state())
+        return tensors, bytes(small)
 
     def _load(self, encoded: bytes) -> tuple[tuple[StateTensor, ...], Mapping[str, Any]]:
         fleet = self._run.load_from_peer(encoded, self._place.group)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,9 +17,10 @@ from ftrain.checkpoint.image_plan import ImagePlan
 from ftrain.checkpoint.segment_reader import SegmentReader
 from ftrain.checkpoint.segment_writer import SegmentStream
 from ftrain.checkpoint.tensors import StateTensor, plan_image
-from ftrain.comms.errors import CorruptionError, RestoreError, StateError
+from ftrain.comms.errors import CorruptionError, RestoreCheckError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.group import GroupView
+from ftrain.runtime.placing import Target
 from ftrain.runtime.restore import Restoration
 
 TOPOLOGY = "ab" * 16
@@ -150,6 +152,38 @@ def test_files_fill_like_images_with_several_readers(tmp_path: Path) -> None:
             assert torch.equal(a.tensor, b.tensor)
     for file in files:
         file.close()
+
+
+def as_views(tensors: list[StateTensor], device: str = "cpu", overlap: int = 0):
+    """The tensors as consecutive views of one flat buffer, and that buffer, filled with 7."""
+    total = sum(t.tensor.numel() for t in tensors)
+    flat = torch.full((total + 6,), 7, dtype=tensors[0].tensor.dtype, device=device)
+    views, start = [], 3
+    for t in tensors:
+        views.append(replace(t, tensor=flat[start : start + t.tensor.numel()].view(t.tensor.shape)))
+        start += t.tensor.numel() - overlap
+    return views, flat
+
+
+@pytest.mark.parametrize("dim", [None, 0, 1])
+@pytest.mark.parametrize("from_files", [False, True])
+def test_a_tensor_that_another_overwrote_fails_the_restore(tmp_path, dim, from_files) -> None:
+    sources = images(torch.float32, dim, 2)
+    if from_files:
+        sources = [as_file(tmp_path / f"{n}.seg", image) for n, image in enumerate(sources)]
+    wanted = layout(whole_tensors(torch.float32), None, 1, 0)
+    Restoration(sources, readers=2).fill(as_views(wanted)[0])
+    with pytest.raises(RestoreCheckError, match="on cpu does not hold the saved values"):
+        Restoration(sources, readers=2).fill(as_views(wanted, overlap=1)[0])
+    for file in sources if from_files else ():
+        file.close()
+
+
+def test_a_tensor_that_was_filled_only_through_its_copy_fails_the_restore(monkeypatch) -> None:
+    monkeypatch.setattr(Target, "finish", lambda self: None)
+    turned = StateTensor.whole("b", torch.zeros(8, 64).t(), "0")
+    with pytest.raises(RestoreCheckError, match="after the restore, b on cpu"):
+        Restoration(images(torch.float32, 0, 2)).fill([turned])
 
 
 def test_a_damaged_chunk_is_repaired_across_layouts() -> None:

@@ -234,7 +234,7 @@ class DilocoStrategy(ReplicaStrategy):
             self._report(f"took the fleet's outer state of step {run.step} ({size}{own})")
 
     def _offer_position(self, number: int) -> None:
-        self._donor.offer_position(number, self._run.describe(self.state())[1])
+        self._donor.offer_position(number, bytes(self._run.describe(self.state())[1]))
         self._run.described = None
 
     # ---- steps

@@ -1,0 +1,75 @@
+"""An encoded tree (codec.py) whose GPU tensors are still on their way to the host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ftrain.checkpoint import codec
+from ftrain.checkpoint.device import StreamEvents
+
+_LONGEST_NUMBER = 2**63  # takes as many bytes as any float or int
+
+
+@dataclass(frozen=True, slots=True)
+class _LateNumber:
+    copy: torch.Tensor
+
+
+class LateTree:
+    """Has the values that the tensors had in their current streams when it was made.
+
+    ``bytes()`` waits for the GPUs.  ``len()`` does not, and may be a few bytes too high.
+    """
+
+    def __init__(self) -> None:
+        self._copies: list[torch.Tensor] = []  # in pinned memory, which the structure points into
+        self._gpus: set[torch.device] = set()
+        self._structure: object = None
+        self._nbytes = 0
+        self._arrived = StreamEvents(())
+
+    @classmethod
+    def encode(cls, tree: object) -> bytes | LateTree:
+        """``encode_tree`` that never waits for a GPU; plain bytes if the tree has nothing there."""
+        late = cls()
+        late._structure = codec.structure_of(tree, "state", late)
+        encoded = late._pack(lambda number: _LONGEST_NUMBER)
+        codec.check_size(tree, "state", len(encoded))
+        if not late._copies:
+            return encoded
+        late._nbytes, late._arrived = len(encoded), StreamEvents(late._gpus)
+        return late
+
+    @property
+    def gpus(self) -> tuple[torch.device, ...]:
+        """Those that ``bytes()`` waits for."""
+        return self._arrived.gpus
+
+    def fetch(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Enqueue a copy of a GPU tensor to the host, and return it unfilled."""
+        copy = tensor.detach().resolve_conj().resolve_neg().to("cpu", non_blocking=True)
+        self._copies.append(copy)
+        self._gpus.add(tensor.device)
+        return copy
+
+    def fetch_number(self, tensor: torch.Tensor) -> object:
+        """A placeholder for ``tensor.item()``."""
+        return _LateNumber(self.fetch(tensor))
+
+    def __len__(self) -> int:
+        return self._nbytes
+
+    def __bytes__(self) -> bytes:
+        self._arrived.synchronize()
+        return self._pack(lambda number: number.copy.item())
+
+    def _pack(self, read: Callable[[Any], object]) -> bytes:
+        return codec.pack(self._structure, read)
+
+
+SmallState = bytes | LateTree
+"""A boundary's encoded small state."""
