@@ -22,6 +22,7 @@ Event: TypeAlias = torch.cuda.Event
 
 _SUPPORTED = ("cpu", "cuda", "meta")
 _REGISTER_PORTABLE = 1  # cudaHostRegisterPortable: pinned for every GPU
+_NOT_READY = 600  # CUDA_ERROR_NOT_READY
 _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 _cuda: Any = torch.cuda  # much of it has no type annotations
@@ -81,6 +82,13 @@ def rank_gpu() -> torch.device:
     return _model_gpu or torch.device("cuda", _cuda.current_device())
 
 
+def training_gpu() -> torch.device | None:
+    """The rank's GPU if the script computes on one, as it also does with offloaded parameters."""
+    if _model_gpu is not None or not cuda_in_use():
+        return _model_gpu
+    return gpu if _cuda.memory_reserved(gpu := rank_gpu()) else None
+
+
 def use_in_thread(gpu: torch.device) -> None:
     """Prepare one of ftrain's own threads for CUDA calls.
 
@@ -89,14 +97,14 @@ def use_in_thread(gpu: torch.device) -> None:
     allocates memory invalidates that capture, unless the thread is in relaxed mode.
     """
     _cuda.set_device(gpu)
-    if (exchange := _capture_mode_function()) is not None:
+    if (exchange := _driver_function("cuThreadExchangeStreamCaptureMode")) is not None:
         exchange(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
 
 
 @functools.cache
-def _capture_mode_function() -> Any:
+def _driver_function(name: str) -> Any:
     with suppress(OSError, AttributeError):  # ROCm has no such library
-        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+        return getattr(ctypes.CDLL("libcuda.so.1"), name)
     return None
 
 
@@ -138,11 +146,43 @@ def on_stream(stream: Stream) -> AbstractContextManager[object]:
 
 def timing_event(gpu: torch.device | None = None) -> Event | None:
     """An event for ``elapsed_time`` in the current stream; None while a graph is captured."""
-    if in_cuda_graph():
-        return None
+    return None if in_cuda_graph() else timing_event_in(current_stream(gpu or rank_gpu()))
+
+
+def timing_event_in(stream: Stream) -> Event:
+    """An event for ``elapsed_time`` in ``stream``, which must not be capturing a graph."""
     event: Event = _cuda.Event(enable_timing=True)
-    event.record(current_stream(gpu or rank_gpu()))
+    event.record(stream)
     return event
+
+
+def is_default_stream(stream: Stream) -> bool:
+    """Whether it is its GPU's default stream, in which no graph can be captured."""
+    return bool(stream == torch.cuda.default_stream(stream.device))
+
+
+def has_passed(event: Event) -> bool:
+    """Whether the GPU has reached ``event``.  Raises RuntimeError if the GPU has failed.
+
+    Unlike ``event.query()`` it releases the GIL, because the driver may block the call while
+    another thread is inside it.
+    """
+    if (query := _driver_function("cuEventQuery")) is None:
+        return bool(_cuda.Event.query(event))
+    if (status := query(ctypes.c_void_p(event.cuda_event))) not in (0, _NOT_READY):
+        raise RuntimeError(f"CUDA error {status} in cuEventQuery")
+    return bool(status == 0)
+
+
+def seconds_between(start: Event, end: Event) -> float:
+    """The time between two timing events that the GPU has reached.  Releases the GIL."""
+    if (elapsed := _driver_function("cuEventElapsedTime")) is None:
+        return float(_cuda.Event.elapsed_time(start, end)) / 1e3
+    milliseconds = ctypes.c_float()
+    handles = (ctypes.c_void_p(event.cuda_event) for event in (start, end))
+    if status := elapsed(ctypes.byref(milliseconds), *handles):
+        raise RuntimeError(f"CUDA error {status} in cuEventElapsedTime")
+    return milliseconds.value / 1e3
 
 
 class StreamEvents:

@@ -45,7 +45,7 @@ class Word(IntEnum):
     GIL_BEAT_NS = 9
     COLLECTIVES = 10  # enqueued so far in the default group; -1 unknown
     WHERE = 11
-    STEPS_DONE = 12  # completed by this process
+    STEPS_DONE = 12  # completed by this process, and by its GPU
     LOSS_BITS = 13  # float64 bits of the newest logged loss
     PAUSE = 14  # agent -> rank: 1 = hold at your next boundary
     STOP_AT = 15  # agent -> rank: boundary to end at, plus one; 0 = none
@@ -81,6 +81,10 @@ class Word(IntEnum):
     STEPS_RECORDED = 45
     DIGESTS_RECORDED = 46
     COLLECTIVES_COMPLETED = 47
+    GPU_EVENTS_PASSED = 48  # counts up while the GPU makes progress
+    GPU_STALLED_NS = 49  # for how long it has had work and passed no event
+    GPU_PHASE = 50  # the Phase whose work it runs, plus one; 0 = the host's
+    GPU_OPAQUE = 51  # 1 = it may be waiting in a collective that is not recorded
     MANAGER_PROGRESS = 53  # reports that the snapshot manager's work for this rank advances
     COMMITTED_STEP = 54  # agent -> readers: the newest committed snapshot, plus one; 0 = none
     COMMITTED_NS = 55  # when the agent learned of it

@@ -27,6 +27,22 @@ def backend_for(group: dist.ProcessGroup, device: torch.device) -> Any:
     return group._get_backend(device)
 
 
+def is_observable(group: dist.ProcessGroup, device: torch.device) -> bool:
+    """Whether diagnosis can tell when the group's collectives on ``device`` complete.
+
+    On a GPU, c10d requires of every backend that waiting for a collective orders the current stream
+    after it, so events tell.  On the CPU, only gloo's ``Work.is_completed()`` is relied on.  A
+    subclass of ``ProcessGroup`` may run its collectives without torch's operators.
+    """
+    if type(group) is not dist.ProcessGroup:
+        return False
+    try:
+        backend = backend_for(group, device)
+    except RuntimeError:
+        return False
+    return device.type == "cuda" or backend.name() == "gloo"
+
+
 def collective_device() -> torch.device:
     """Where the tensors of ftrain's own collectives in the default group belong."""
     found = backends()

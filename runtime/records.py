@@ -17,6 +17,7 @@ from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.events import EventLog
 from ftrain.runtime.group import is_dtensor, local_part
 from ftrain.runtime.late_records import LateRecords, recover_pending
+from ftrain.runtime.step_clock import GpuDuration
 
 _EXIT_TIMEOUT_S = 120.0  # for records that a stalled file system has not taken yet
 
@@ -44,6 +45,7 @@ class StepRecords:
                 "in another directory, or name one with ftrain launch --run-dir"
             ) from None
         self.on_loss: Callable[[float], None] = lambda loss: None  # called in any thread
+        self.on_timed: Callable[[float], None] = lambda median_s: None  # likewise, for each step
         self._path = directory / f"rank{rank}.jsonl"
         recover_pending(self._path)
         self._queue = FileQueue("ftrain-steps") if background else None
@@ -51,16 +53,22 @@ class StepRecords:
             atexit.register(self._queue.close, _EXIT_TIMEOUT_S)
         self._log = EventLog(self._path, bytes_max, queue=self._queue)
         self._late: LateRecords | None = None
+        self._values_in_flight = False
         self.loss: tuple[int, float] | None = None  # the newest that was read: boundary, value
         self._epoch = epoch
         self._durations_s: list[float] = []
 
     def step(
-        self, step: int, t_ns: int, step_s: float, batch: dict[str, Any], logged: dict[str, Any]
+        self,
+        step: int,
+        t_ns: int,
+        step_s: float,
+        batch: dict[str, Any],
+        logged: dict[str, Any],
+        gpu_duration: GpuDuration | None = None,
     ) -> None:
-        """Write the record of one completed step, later if it has values on a GPU."""
-        self.flush()
-        self._durations_s = [*self._durations_s[-49:], step_s]
+        """Write the record of one completed step, later if its duration or values are a GPU's."""
+        self.await_values()
         own = {
             "step": step,
             "epoch": self._epoch,
@@ -70,14 +78,20 @@ class StepRecords:
         }
         logged = {name: _local(value) for name, value in logged.items() if name != "kind"}
         on_gpu = {name: value for name, value in logged.items() if is_on_gpu(value)}
-        if not on_gpu:
-            self._write(logged | own)
+        known = {name: plain(value) for name, value in logged.items() if name not in on_gpu}
+        self._take_loss(step, known.get("loss"))
+        if not on_gpu and gpu_duration is None:
+            self.flush()
+            self._write(known | own)
             return
         self._late = self._late or LateRecords(self._path, self._write, self._queue)
-        known = {name: plain(value) for name, value in logged.items() if name not in on_gpu}
-        self._late.submit(known | own, on_gpu)
-        if isinstance(loss := known.get("loss"), int | float):
-            self.loss = step + 1, float(loss)
+        self._late.submit(known | own, on_gpu, gpu_duration)
+        self._values_in_flight = bool(on_gpu)
+
+    def await_values(self) -> None:
+        """Wait until the logged values are read.  Without any on a GPU, it does not wait."""
+        if self._values_in_flight:
+            self.flush()
 
     def flush(self, timeout_s: float | None = None) -> None:
         """Wait until the newest record is written."""
@@ -85,11 +99,18 @@ class StepRecords:
             self._late.wait(timeout_s)
 
     def _write(self, record: dict[str, Any]) -> None:
+        if isinstance(value := record.get("loss"), torch.Tensor):  # else `step` has read it
+            self._take_loss(record["step"], plain(value))
         record = {name: plain(value) for name, value in record.items()}
         self._append("step", **record)
+        self._durations_s = [*self._durations_s[-49:], record["step_s"]]
+        self.on_timed(self.median_s)
         if isinstance(loss := record.get("loss"), int | float):
-            self.loss = record["step"] + 1, float(loss)
             self.on_loss(float(loss))
+
+    def _take_loss(self, step: int, loss: Any) -> None:
+        if isinstance(loss, int | float):
+            self.loss = step + 1, float(loss)
 
     def note(self, text: str) -> None:
         """Write something a reader of this rank's records should know."""
@@ -102,7 +123,7 @@ class StepRecords:
 
     @property
     def median_s(self) -> float:
-        """Median of the newest fifty steps, the first of the process left out."""
+        """Median of the newest fifty steps, without the first of the process; 0 before it."""
         return median(self._durations_s[1:] or self._durations_s or [0.0])
 
     def close(self) -> None:
