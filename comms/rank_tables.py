@@ -82,7 +82,7 @@ class RankTables:
 
     def __init__(self, page: TelemetryPage) -> None:
         self._page = page
-        self._groups = _Table(page, Word.GROUPS_RECORDED, 4096, GROUPS_MAX, "6q")
+        self._groups = _Table(page, Word.GROUPS_RECORDED, 4096, GROUPS_MAX, "9q")
         self._collectives = _Table(
             page, Word.COLLECTIVES_RECORDED, self._groups.end, COLLECTIVES_KEPT, "7q"
         )
@@ -96,14 +96,31 @@ class RankTables:
         """The new group's row; None if the table is full."""
         if len(self._groups) >= GROUPS_MAX:
             return None
-        return self._groups.append(group, first, stride, size, 0, 0)
+        return self._groups.append(group, first, stride, size, 0, 0, 0, 0, 0)
 
     def enqueue(
         self, row: int, sequence: int, operation: int, nbytes: int, status: Status, now_ns: int
     ) -> int:
         """Record an operation of the group in ``row``; returns its index."""
         self._groups.set(row, 4, sequence)
+        return self.add_operation(row, sequence, operation, nbytes, status, now_ns)
+
+    def add_operation(
+        self, row: int, sequence: int, operation: int, nbytes: int, status: Status, now_ns: int
+    ) -> int:
+        """:meth:`enqueue` for an operation that is already counted in its group."""
         return self._collectives.append(row, sequence, operation, nbytes, status, now_ns, 0)
+
+    def set_gpu_counts(
+        self, row: int, enqueued: int, entered: int, completed: int, backlog_bytes: int
+    ) -> None:
+        """Set the counts of a group whose operations run on a GPU."""
+        for column, value in enumerate((enqueued, completed, enqueued - entered, backlog_bytes), 4):
+            self._groups.set(row, column, value)
+
+    def set_throughput(self, row: int, bytes_per_s: int) -> None:
+        """The highest throughput that the group has shown."""
+        self._groups.set(row, 8, bytes_per_s)
 
     def set_status(self, index: int, status: Status) -> None:
         """Change what is known of an operation."""

@@ -216,6 +216,8 @@ class _Watched:
             boundaries=tuple((each, entry[0]) for each, entry in found if entry is not None),
             step_median_ns=page[Word.STEP_MEDIAN_NS],
             pending=bool(self.stalls.tables.pending()),
+            gpu_events=page[Word.GPU_EVENTS_PASSED],
+            gpu_behind=bool(page[Word.GPU_STALLED_NS]) and not page[Word.GPU_OPAQUE],
         )
 
     def children(self) -> tuple[int, int]:

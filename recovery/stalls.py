@@ -36,7 +36,8 @@ class StallTracker:
         ``children`` returns the CPU time and the I/O of the rank's child processes.
         """
         loading_since = self._page[Word.LOADING_SINCE_NS]
-        position = sample.step, sample.phase, loading_since, self.tables.activity
+        progress = self.tables.activity, sample.steps_done, sample.gpu_events
+        position = sample.step, sample.phase, loading_since, progress
         if position != self._position:
             self._position, self._since_ns = position, now_ns
         if sample.gil_beat != self._beat:
@@ -50,11 +51,12 @@ class StallTracker:
         if now_ns - self._since_ns < after_ns or not sample.gil_beat:
             return None
         frozen = sample.state in "Tt" or now_ns - self._beat_since_ns > _FROZEN_NS
+        gpu_phase = self._page[Word.GPU_PHASE]
         return StalledRank(
             rank=sample.rank,
             stalled_s=(now_ns - self._since_ns) / 1e9,
             step=sample.step,
-            phase=sample.phase,
+            phase=Phase(gpu_phase - 1) if gpu_phase else sample.phase,
             first_step=not sample.steps_done,
             exited=not sample.alive,
             frozen=frozen and sample.alive,
@@ -62,4 +64,6 @@ class StallTracker:
             idle_s=(now_ns - self._stillness.since_ns) / 1e9,
             pending=self.tables.pending(),
             groups=self.tables.groups(),
+            gpu_stalled_s=min(self._page[Word.GPU_STALLED_NS], now_ns - self._since_ns) / 1e9,
+            gpu_opaque=bool(self._page[Word.GPU_OPAQUE]),
         )

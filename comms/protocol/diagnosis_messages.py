@@ -57,11 +57,19 @@ class GroupProgress:
     size: int
     enqueued: int
     completed: int
+    ahead: int = 0  # of the enqueued operations, those that the GPU has not reached
+    backlog_bytes: int = 0  # of those that a GPU has reached and is not known to have completed
+    bytes_per_s: int = 0  # the highest throughput so far, a lower bound; 0: unknown
+
+    @property
+    def entered(self) -> int:
+        """The operations that the rank has begun."""
+        return self.enqueued - self.ahead
 
 
 @dataclass(frozen=True, slots=True)
 class PendingCollective:
-    """An operation that a rank has enqueued and the backend has not completed."""
+    """An operation that a rank has entered and the backend has not completed."""
 
     group: int
     sequence: int  # from 1, in its group
@@ -72,12 +80,13 @@ class PendingCollective:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StalledRank:
-    """A rank that has not ended a step, or enqueued or completed a collective, for a while."""
+    """A rank that has not ended a step, enqueued or completed a collective, or seen its GPU make
+    progress, for a while."""
 
     rank: int
     stalled_s: float
     step: int = 0
-    phase: Phase = Phase.STEP
+    phase: Phase = Phase.STEP  # the GPU's, if that is behind the host
     first_step: bool = False  # of this process: it may compile and connect
     exited: bool = False
     frozen: bool = False  # stopped, or holding the GIL: `pending` may be out of date
@@ -85,6 +94,8 @@ class StalledRank:
     idle_s: float = 0.0  # without CPU time or I/O, in it and its children
     groups: tuple[GroupProgress, ...] = ()
     pending: tuple[PendingCollective, ...] = ()  # the oldest of each group
+    gpu_stalled_s: float = 0.0  # for how long its GPU has had work and made no progress
+    gpu_opaque: bool = False  # the GPU may be waiting in a collective that `pending` lacks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,8 @@ quarters of the limit (the rest is for sampling and for the restart itself):
              ``user_stall_s``, warned about with action ``warn`` after ``user_warn_s``.
 
 Before the first step of a Session, and in a script without one, only ``stopped`` applies.
-A restore stalls only while it uses neither CPU time nor I/O.
+A restore stalls only while it uses neither CPU time nor I/O.  Where a host waits says nothing while
+its GPU is behind it, so such waits are left to the job-wide rules.
 
 The limit is ``max(hang_s, hang_steps x median step)``.  Time counts only while it is watched: a
 gap between two observations (a suspended machine, a starved agent) is cut to four polls, so that
@@ -68,13 +69,15 @@ class RankSample:
     io_bytes: int = 0  # read and written by the process so far
     phase: Phase = Phase.STARTING
     step: int = 0  # last boundary reached
-    steps_done: int = 0  # completed by this process
+    steps_done: int = 0  # completed by this process, and by its GPU
     gil_beat: int = 0  # 0: the beat has not begun
     where: Where = Where.USER
     collectives: int = -1  # enqueued so far; -1 unknown
     boundaries: tuple[tuple[int, int], ...] = ()  # recent (step, collectives at that boundary)
     step_median_ns: int = 0
     pending: bool = False  # a collective is enqueued and not completed, wherever the host is
+    gpu_events: int = 0  # counts up while the GPU makes progress
+    gpu_behind: bool = False  # it has work, and the job-wide rules can tell what it waits for
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +144,8 @@ class _Track:
         self.main.update(now_ns, sample.main_cpu_ns, 0, state)
         self.process.update(now_ns, sample.process_cpu_ns, sample.io_bytes, state)
         in_collective = sample.where is not Where.USER
-        spot = (sample.phase, sample.step, sample.collectives, in_collective, stopped)
+        progress = sample.step, sample.steps_done, sample.collectives, sample.gpu_events
+        spot = (sample.phase, progress, in_collective, stopped)
         moved = spot != self._spot
         if moved:
             self._spot = spot
@@ -318,6 +322,10 @@ class Watchdog:
             patience_ns = config.user_stall_s * _SECOND_NS  # compiling, downloading, connecting
         waiting = {r: t for r, t in tracks.items() if t.waits(self._now_ns, patience_ns)}
         if not waiting or len(tracks) < 2:
+            return
+        if any(t.sample.gpu_behind for t in tracks.values()) and not any(
+            _left(t.sample) and not t.sample.gpu_behind for t in tracks.values()
+        ):
             return
         in_pipeline = any(track.sample.where is Where.PIPELINE for track in waiting.values())
         if in_pipeline and not self._ranks <= tracks.keys():
