@@ -43,6 +43,17 @@ def has_accelerator(kind: str) -> bool:
     return found is not None and found.type == kind
 
 
+def gpu_names() -> tuple[str, ...]:
+    """The name of each GPU that this process can use.  Initializes CUDA if there is one."""
+    return tuple(torch.cuda.get_device_name(index) for index in range(gpu_count()))
+
+
+def library_versions() -> dict[str, str]:
+    """The versions of CUDA and NCCL in this build of torch, or "none"."""
+    nccl = _cuda.nccl.version() if torch.distributed.is_nccl_available() else ("none",)
+    return {"CUDA": torch.version.cuda or "none", "NCCL": ".".join(map(str, nccl))}
+
+
 def gpus_of(tensors: Iterable[torch.Tensor]) -> tuple[torch.device, ...]:
     """The GPUs that hold these tensors, in the order of their indices."""
     return tuple(sorted({t.device for t in tensors if t.is_cuda}, key=lambda gpu: gpu.index))
