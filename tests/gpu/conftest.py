@@ -1,5 +1,7 @@
 """The GPU tier: every test in this folder is marked ``gpu``, and is skipped without CUDA."""
 
+import functools
+import itertools
 import os
 import sys
 from pathlib import Path
@@ -9,8 +11,12 @@ import pytest
 HERE = Path(__file__).parent
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
 HELPER_FOLDERS = ("launch", "checkpoint", "runtime")
+RUN_STATE = os.environ.get("EMULATED_GPU_STATE")
+
+_test_numbers = itertools.count()
 
 
+@functools.cache
 def _has_cuda():
     if not EMULATED and not any(map(os.path.exists, ("/dev/nvidiactl", "/dev/dxg"))):
         return False
@@ -43,7 +49,10 @@ def pytest_itemcollected(item):
     item.add_marker(pytest.mark.gpu)
 
 
+@pytest.hookimpl(tryfirst=True)  # before any fixture starts a job
 def pytest_runtest_setup(item):
+    if RUN_STATE:  # the processes of each test have the emulated GPUs to themselves
+        os.environ["EMULATED_GPU_STATE"] = f"{RUN_STATE}/{os.getpid()}-{next(_test_numbers)}"
     if item.get_closest_marker("emulated_only") and not EMULATED:
         pytest.skip("needs a control that only the emulator has")
     if needed := item.get_closest_marker("gpus"):

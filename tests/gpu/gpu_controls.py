@@ -1,20 +1,36 @@
-"""Controls for GPU tests and their job scripts. They work on emulated and on real GPUs."""
+"""Controls for GPU tests and their job scripts.
+
+They work on emulated and on real GPUs, unless a docstring says otherwise.
+"""
 
 import ctypes
+import functools
 import os
+from contextlib import contextmanager
 
 import torch
 
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
 CYCLES_PER_S = 2e9  # about the clock of a data center GPU
+POOL_STREAMS = 32  # torch hands out this many streams of each priority in turn
+
+# CUDA's error codes, for fault()
+UNCORRECTABLE_ECC = 214
+ILLEGAL_ADDRESS = 700
+DEVICE_ASSERT = 710
 
 
+@functools.cache
 def _driver():
-    return ctypes.CDLL("libcuda.so.1")
+    driver = ctypes.CDLL("libcuda.so.1")
+    if EMULATED:
+        driver.emulator_hold.restype = ctypes.c_void_p
+        driver.emulator_synchronizations.restype = ctypes.c_uint64
+    return driver
 
 
-def _current_stream():
-    return ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+def _handle(stream=None):
+    return ctypes.c_void_p((stream or torch.cuda.current_stream()).cuda_stream)
 
 
 def busy(seconds):
@@ -22,10 +38,13 @@ def busy(seconds):
     torch.cuda._sleep(int(seconds * CYCLES_PER_S))
 
 
-def fault():
-    """Enqueue a kernel that fails. After it has run, every CUDA call of this process fails."""
+def fault(code=ILLEGAL_ADDRESS):
+    """Enqueue a kernel that fails. After it has run, every CUDA call of this process fails.
+
+    On a real GPU the error is always ``DEVICE_ASSERT``.
+    """
     if EMULATED:
-        _driver().emulator_fault(_current_stream())
+        _driver().emulator_fault(_handle(), code)
     else:
         torch._assert_async(torch.zeros((), device="cuda"))
 
@@ -39,3 +58,70 @@ def contexts():
         if active.value:
             found.append(device)
     return found
+
+
+@contextmanager
+def held(stream=None, at_most_s=2.0):
+    """Hold back the work that is enqueued on a stream, by default the current one, in this block.
+
+    The stream goes on after ``at_most_s`` in any case, so the block may wait for it. On a real GPU
+    it always stands for that long.
+    """
+    if not EMULATED:
+        with torch.cuda.stream(stream):
+            busy(at_most_s)
+        yield
+        return
+    gate = _driver().emulator_hold(_handle(stream), ctypes.c_double(at_most_s))
+    try:
+        yield
+    finally:
+        _driver().emulator_release(ctypes.c_void_p(gate))
+
+
+@contextmanager
+def slow_side_streams(seconds):
+    """Make work start this much late on all streams but the current and the default one.
+
+    On the emulator that holds for all that is enqueued in this block, counted from its launch or
+    from the stream's last wait for an event. On a real GPU each of torch's streams sleeps once.
+    """
+    if not EMULATED:
+        pool = [torch.cuda.Stream(priority=p) for p in (0, -1) for _ in range(POOL_STREAMS)]
+        for stream in pool:
+            if stream != torch.cuda.current_stream():
+                with torch.cuda.stream(stream):
+                    busy(seconds)
+        yield
+        return
+    _driver().emulator_delay_side_streams(_handle(), ctypes.c_double(seconds))
+    try:
+        yield
+    finally:
+        _driver().emulator_delay_side_streams(None, ctypes.c_double(0))
+
+
+@contextmanager
+def random_delays(seed, at_most_s=0.02):
+    """Delay streams at random in this block, as EMULATED_GPU_DELAY_SEED does for a whole process.
+
+    This does nothing on a real GPU, whose streams have their own timing.
+    """
+    if not EMULATED:
+        yield
+        return
+    values = ctypes.byref(ctypes.c_uint64(seed)), ctypes.byref(ctypes.c_double(at_most_s))
+    _driver().emulator_exchange_random_delays(*values)
+    try:
+        yield
+    finally:
+        _driver().emulator_exchange_random_delays(*values)
+
+
+def synchronizations():
+    """How many calls of this thread have blocked, or could have, until the GPU had caught up.
+
+    They are stream, event and device synchronizations, copies to pageable memory, and cudaFree.
+    Only the emulator counts them: mark the test ``emulated_only``.
+    """
+    return _driver().emulator_synchronizations()

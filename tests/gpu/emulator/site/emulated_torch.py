@@ -1,4 +1,4 @@
-"""The Python side of the emulated GPU, and the controls that tests use."""
+"""Replaces torch's CUDA kernels with the emulator's, and turns off those without a CPU kernel."""
 
 import ctypes
 import os
@@ -6,37 +6,39 @@ import warnings
 
 import torch
 
-runtime = ctypes.CDLL("libcuda.so.1")
-ctypes.CDLL(os.path.join(os.environ["EMULATED_GPU_BUILD"], "libkernels.so")).emulator_replace_kernels()
+CYCLES_PER_S = 2e9
+
+_driver = ctypes.CDLL("libcuda.so.1")
 
 
-def _stream():
-    return ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+def _sleep(cycles):
+    stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+    torch.cuda.check_error(_driver.emulator_busy(stream, ctypes.c_double(cycles / CYCLES_PER_S)))
 
 
-def busy(seconds):
-    """Enqueue a kernel that takes this long."""
-    runtime.emulator_busy(_stream(), ctypes.c_double(seconds))
+def _dropout(x, p, train):
+    """The CPU's kernel would draw from the CPU's generator, not from the GPU's."""
+    if train is False:
+        return x.clone(), torch.ones_like(x, dtype=torch.bool)
+    keep = torch.empty_like(x).bernoulli_(1 - p)
+    return x * keep * (1 / (1 - p) if p < 1 else 1.0), keep.bool()
 
 
-def _dropout(x, p, train):  # the CPU's kernel would draw from the CPU's generator
-    keep = torch.empty_like(x).bernoulli_(1 - p if train is not False else 1.0)
-    return x * keep * (1 / (1 - p) if p < 1 and train is not False else 1.0), keep.bool()
-
-
-def _rms_norm(x, shape, weight=None, eps=None):  # the fused backward has no CPU kernel
-    square = x.float().square().mean(tuple(range(-len(shape), 0)), keepdim=True)
+def _rms_norm(x, normalized_shape, weight=None, eps=None):
+    """The backward pass of the fused operator has no CPU kernel."""
+    square = x.float().square().mean(tuple(range(-len(normalized_shape), 0)), keepdim=True)
     normed = x * torch.rsqrt(square + (torch.finfo(x.dtype).eps if eps is None else eps))
     return (normed if weight is None else normed * weight).to(x.dtype)
 
 
+_kernels = ctypes.CDLL(os.path.join(os.path.dirname(__file__), "libkernels.so"))
+_kernels.emulator_replace_kernels()
 _library = torch.library.Library("aten", "IMPL")
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore")
+    warnings.simplefilter("ignore")  # torch warns that a kernel is overridden
     _library.impl("native_dropout", _dropout, "CUDA")
 torch.rms_norm = _rms_norm
-torch.cuda._sleep = lambda cycles: busy(cycles / 2e9)
-torch.cuda._raw_device_count_nvml = lambda: int(os.environ.get("EMULATED_GPU_DEVICES", 4))
+torch.cuda._sleep = _sleep
 torch._C._set_cudnn_enabled(False)
 torch.backends.cuda.enable_flash_sdp(False)
 torch.backends.cuda.enable_mem_efficient_sdp(False)

@@ -1,0 +1,190 @@
+// NVML, as libnvidia-ml.so.1. It reports what the ledger knows, and never initializes CUDA.
+// The wheels contain no nvml.h, so the types are declared here, after NVML's reference manual.
+#include <algorithm>
+#include <atomic>
+#include <cstdio>
+#include <cstring>
+
+#include "cuda/ledger.h"
+#include "emulator.h"
+
+using namespace emulator;
+
+namespace {
+
+enum Result {
+  kSuccess = 0,
+  kUninitialized = 1,
+  kInvalidArgument = 2,
+  kNotSupported = 3,
+  kNotFound = 6,
+  kInsufficientSize = 7,
+};
+
+struct Device {
+  char unused;
+};
+Device devices[kMaxDevices];  // a handle is the address of one of these
+
+struct MemoryV1 {
+  unsigned long long total, free, used;
+};
+struct MemoryV2 {
+  unsigned version;
+  unsigned long long total, reserved, free, used;
+};
+struct ProcessV1 {
+  unsigned pid;
+  unsigned long long used_bytes;
+};
+struct ProcessV2 : ProcessV1 {
+  unsigned gpu_instance = ~0u, compute_instance = ~0u;  // these values mean "no MIG"
+};
+
+std::atomic<int> initializations{0};
+
+int index_of(const Device* device) { return device - devices; }
+
+Result check(const Device* device) {
+  if (!initializations) return kUninitialized;
+  return device >= devices && device < devices + installed_devices() ? kSuccess : kInvalidArgument;
+}
+
+Result write_text(const std::string& text, char* target, unsigned length) {
+  if (text.size() >= length) return kInsufficientSize;
+  strcpy(target, text.c_str());
+  return kSuccess;
+}
+
+template <class Memory>
+Result describe_memory(const Device* device, Memory* memory) {
+  if (Result error = check(device)) return error;
+  memory->total = device_capacity();
+  memory->used = std::min(ledger::total_bytes(ledger::users(index_of(device))), device_capacity());
+  memory->free = memory->total - memory->used;
+  return kSuccess;
+}
+
+template <class Process>
+Result list_processes(const Device* device, unsigned* count, Process* processes) {
+  if (Result error = check(device)) return error;
+  const auto users = ledger::users(index_of(device));
+  const unsigned room = *count;
+  *count = users.size();
+  if (room < users.size()) return kInsufficientSize;
+  for (size_t i = 0; i < users.size(); ++i) {
+    processes[i] = {};
+    // In a container, older drivers list the host's pids.
+    processes[i].pid = users[i].pid + setting("EMULATED_GPU_PID_OFFSET", 0);
+    processes[i].used_bytes = users[i].bytes;
+  }
+  return kSuccess;
+}
+
+}  // namespace
+
+// A second name for a function, for callers that were built for another version of NVML.
+#define ALIAS(name, function) decltype(function) name __attribute__((alias(#function)))
+
+extern "C" {
+
+Result nvmlInit_v2() {
+  ++initializations;
+  return kSuccess;
+}
+ALIAS(nvmlInit, nvmlInit_v2);
+
+Result nvmlInitWithFlags(unsigned) { return nvmlInit_v2(); }
+
+Result nvmlShutdown() {
+  if (!initializations) return kUninitialized;
+  --initializations;
+  return kSuccess;
+}
+
+const char* nvmlErrorString(Result result) {
+  switch (result) {
+    case kSuccess: return "Success";
+    case kUninitialized: return "Uninitialized";
+    case kInvalidArgument: return "Invalid Argument";
+    case kNotSupported: return "Not Supported";
+    case kNotFound: return "Not Found";
+    case kInsufficientSize: return "Insufficient Size";
+  }
+  return "Unknown Error";
+}
+
+Result nvmlSystemGetDriverVersion(char* text, unsigned length) {
+  return initializations ? write_text("580.0.0", text, length) : kUninitialized;  // the first for CUDA 13
+}
+
+Result nvmlSystemGetCudaDriverVersion_v2(int* version) {
+  *version = CUDART_VERSION;
+  return kSuccess;
+}
+ALIAS(nvmlSystemGetCudaDriverVersion, nvmlSystemGetCudaDriverVersion_v2);
+
+Result nvmlDeviceGetCount_v2(unsigned* count) {
+  if (!initializations) return kUninitialized;
+  *count = installed_devices();
+  return kSuccess;
+}
+ALIAS(nvmlDeviceGetCount, nvmlDeviceGetCount_v2);
+
+Result nvmlDeviceGetHandleByIndex_v2(unsigned index, Device** device) {
+  *device = index < kMaxDevices ? &devices[index] : nullptr;
+  return check(*device);
+}
+ALIAS(nvmlDeviceGetHandleByIndex, nvmlDeviceGetHandleByIndex_v2);
+
+Result nvmlDeviceGetHandleByUUID(const char* uuid, Device** device) {
+  for (int index = 0; index < installed_devices(); ++index) {
+    if (device_uuid(index) == uuid) return nvmlDeviceGetHandleByIndex_v2(index, device);
+  }
+  return initializations ? kNotFound : kUninitialized;
+}
+
+Result nvmlDeviceGetHandleByPciBusId_v2(const char* address, Device** device) {
+  unsigned bus;  // cudaGetDeviceProperties gives each GPU its index as its bus
+  if (sscanf(address, "%*x:%x:", &bus) != 1) return kInvalidArgument;
+  return nvmlDeviceGetHandleByIndex_v2(bus, device);
+}
+
+Result nvmlDeviceGetIndex(const Device* device, unsigned* index) {
+  if (Result error = check(device)) return error;
+  *index = index_of(device);
+  return kSuccess;
+}
+
+Result nvmlDeviceGetUUID(const Device* device, char* text, unsigned length) {
+  if (Result error = check(device)) return error;
+  return write_text(device_uuid(index_of(device)), text, length);
+}
+
+Result nvmlDeviceGetName(const Device* device, char* text, unsigned length) {
+  if (Result error = check(device)) return error;
+  return write_text(kDeviceName, text, length);
+}
+
+Result nvmlDeviceGetMemoryInfo(const Device* device, MemoryV1* memory) { return describe_memory(device, memory); }
+
+Result nvmlDeviceGetMemoryInfo_v2(const Device* device, MemoryV2* memory) {
+  memory->reserved = 0;
+  return describe_memory(device, memory);
+}
+
+Result nvmlDeviceGetComputeRunningProcesses(const Device* device, unsigned* count, ProcessV1* processes) {
+  return list_processes(device, count, processes);
+}
+
+Result nvmlDeviceGetComputeRunningProcesses_v3(const Device* device, unsigned* count, ProcessV2* processes) {
+  return list_processes(device, count, processes);
+}
+ALIAS(nvmlDeviceGetComputeRunningProcesses_v2, nvmlDeviceGetComputeRunningProcesses_v3);
+
+// torch requires these to exist. Emulated GPUs have no NVLink.
+Result nvmlDeviceGetNvLinkRemoteDeviceType() { return kNotSupported; }
+Result nvmlDeviceGetNvLinkRemotePciInfo_v2() { return kNotSupported; }
+Result nvmlDeviceGetGpuFabricInfoV() { return kNotSupported; }
+
+}  // extern "C"
