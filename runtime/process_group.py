@@ -9,6 +9,8 @@ import torch
 import torch.distributed as dist
 
 from ftrain.checkpoint.device import StreamEvents, rank_gpu
+from ftrain.comms.errors import PeerLostError
+from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 
 
 def backends(group: dist.ProcessGroup | None = None) -> dict[str, str]:
@@ -98,11 +100,5 @@ class Agreement:
 
 
 def peer_failed(error: BaseException) -> bool:
-    """Whether an exception only says that another rank went away."""
-    if isinstance(error, torch.distributed.DistError):
-        return True
-    text = str(error)
-    return isinstance(error, RuntimeError) and any(
-        mark in text
-        for mark in ("Connection closed by peer", "Connection reset by peer", "gloo", "NCCL")
-    )
+    """Whether an exception only says that another rank of the process group went away."""
+    return classify_exception(error) is ErrorClass.PEER and not isinstance(error, PeerLostError)

@@ -1,0 +1,165 @@
+"""Classifies a rank's error: a peer's failure, its own GPU's, a lack of GPU memory, or another.
+
+The input is text, ``"TypeName: message"``, because an error may also come from a dead process's
+stderr or from an event log.  The patterns follow the messages of torch, gloo, NCCL and CUDA.
+"""
+
+from __future__ import annotations
+
+import builtins
+import re
+from enum import Enum, auto
+from functools import lru_cache
+
+
+class ErrorClass(Enum):
+    """What an error says about where the fault is."""
+
+    PEER = auto()  # another rank went away or does not answer: a consequence, not a cause
+    DEVICE = auto()  # a CUDA error in this rank
+    OUT_OF_MEMORY = auto()  # on this rank's GPU
+    OTHER = auto()
+
+
+def _any_of(*patterns: str) -> re.Pattern[str]:
+    return re.compile("|".join(patterns))
+
+
+_TYPE = re.compile(r"(?:^| raised )(?:\w+(?:\.|::))*(\w+): ")
+_OUT_OF_MEMORY = _any_of(
+    r"(?:CUDA|HIP) out of memory",
+    r"(?:CUDA|HIP)(?: driver)? error: out of memory",
+    r"Triton Error \[CUDA\]: out of memory",
+    r"Cuda failure (?:\d+ )?'out of memory'",
+    r"Failed to CUDA (?:calloc|malloc)",
+    r"CU(?:BLAS|DNN|SOLVER|SPARSE)_STATUS_\w*ALLOC\w*_FAILED",
+)
+_HARDWARE = _any_of(
+    r"uncorrectable (?:ECC|NVLink) error",
+    r"over nvlink or a hardware error",
+    r"GPU has fallen off the bus",
+    r"GPU is lost",
+    r"GPU requires reset",
+    r"CUDA(?: error:)? unknown error",
+    r"Cuda failure 999",
+    r"system not yet initialized",  # NVSwitch's fabric manager is down
+    r"busy or unavailable",
+    r"no CUDA-capable device",
+    r"No CUDA GPUs are available",
+    r"CUDA driver initialization failed",
+)
+_DEVICE = _any_of(
+    r"(?:CUDA|HIP)(?: driver)? error(?: during \w+ event query)?: ",
+    r"Triton Error \[CUDA\]",
+    r"Cuda failure",
+    r"cuDNN error: CUDNN_STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR|MAPPING_ERROR)",
+    r"cudaError[A-Z]\w+",  # from Thrust and from extensions
+    r"Unexpected error from cudaGetDeviceCount",
+    _HARDWARE.pattern,
+)
+_DEVICE_IN_NCCL = re.compile(r"unhandled cuda error")  # the details, if any, follow later
+_PEER = _any_of(
+    r"Connection (?:reset|closed|refused|timed out|was likely closed)",
+    r"Broken pipe",
+    r"Socket Timeout",
+    # gloo
+    r"\[(?!enforce fail)[^\[\]]*gloo/transport/\w+/(?:pair|buffer|unbound_buffer|context)\.",
+    r"Timed out waiting \d+ms for (?:recv|send) operation",
+    r"Application timeout caused pair closure",
+    r"connectFullMesh failed",
+    r"(?:failed to pass|timed out in|successfully reached) monitoredBarrier",
+    # NCCL, and torch's watchdog
+    r"ncclRemoteError",
+    r"remote process exited",
+    r"Software caused connection abort",
+    r"Socket recv failed",
+    r"Proxy Call to rank \d+ failed",
+    r"Got completion from peer",
+    r"ncclSystemError(?![\s\S]*Last error:\s*(?!Unknown NCCL Error)\S)",  # no local reason is given
+    r"collective (?:operation )?timeout",
+    r"detected operation timeout",
+    r"NCCL timeout in",
+    r"NCCL communicator was aborted",
+    r"dump signal",
+    r"retrieving ncclUniqueIds? from",
+)
+# Types that always mean a peer, and those in which torch passes on a backend's message.
+_PEER_TYPES = (
+    *("DistNetworkError", "DistStoreError"),
+    *("PeerLostError", "PeerGarbledError", "FleetChangedError", "FleetLeftError"),
+)
+_BACKEND_TYPES = (
+    *("", "RuntimeError", "DistError", "DistBackendError", "CheckpointException"),
+    *("Error", "IoException", "runtime_error", "system_error"),  # of C++
+)
+_OWN_PORT = "server socket has failed to listen"
+
+_WATCHDOG = re.compile(r"(?:\[PG [^\]]*\] )?Process group watchdog thread terminated with exc")
+_MONITOR = re.compile(r"Terminating the process after attempting to dump debug info[^\n]*")
+_TERMINATE = re.compile(r"terminate called after throwing an instance of '([^'\n]+)'\s+what\(\): +")
+_TRACE = _any_of(
+    r"Exception raised from", r"Fatal Python error", r"terminate called", r"\n\s*frame #\d"
+)
+_ADVICE = re.compile(r" (?:Including non-PyTorch|Process \d+ has|Of the allocated|when calling)")
+_LINE_CHARACTERS_MAX = 300
+_MESSAGE_CHARACTERS_MAX = 2000
+
+
+def error_type(text: str) -> str:
+    """The name of the error's type, without its module; empty if the text has none."""
+    found = _TYPE.search(text)
+    return found[1] if found else ""
+
+
+@lru_cache(maxsize=16384)  # every decision of the coordinator looks at every rank's failure again
+def classify(text: str) -> ErrorClass:
+    """The class of an error, given as ``"TypeName: message"``."""
+    name = error_type(text)
+    builtin = getattr(builtins, name, None)
+    if isinstance(builtin, type) and builtin not in (RuntimeError, Exception):
+        return ErrorClass.OTHER  # such as a script's ValueError, whatever it mentions
+    if _OUT_OF_MEMORY.search(text):
+        return ErrorClass.OUT_OF_MEMORY
+    if _DEVICE.search(text) or _DEVICE_IN_NCCL.search(text) or name == "AcceleratorError":
+        return ErrorClass.DEVICE
+    if name in _PEER_TYPES or (name in _BACKEND_TYPES and _PEER.search(text)):
+        return ErrorClass.OTHER if _OWN_PORT in text else ErrorClass.PEER
+    return ErrorClass.OTHER
+
+
+def classify_exception(error: BaseException) -> ErrorClass:
+    """:func:`classify` for an exception."""
+    try:
+        message = str(error)
+    except Exception:  # a script's own __str__ may raise anything
+        message = ""
+    return classify(f"{type(error).__name__}: {message}")
+
+
+def is_hardware_error(text: str) -> bool:
+    """Whether a CUDA error names the GPU or its driver, unlike one that a faulty kernel causes."""
+    return bool(_HARDWARE.search(text))
+
+
+def gpu_error_line(text: str) -> str:
+    """A CUDA or out-of-memory error in one line, the same whichever thread has noticed it."""
+    found = _OUT_OF_MEMORY.search(text) or _DEVICE.search(text) or _DEVICE_IN_NCCL.search(text)
+    line = text[found.start() if found else 0 :].partition("\n")[0]
+    line = _ADVICE.split(line)[0].strip()[:_LINE_CHARACTERS_MAX]
+    if not line.startswith(("CUDA", "HIP")):
+        memory = classify(text) is ErrorClass.OUT_OF_MEMORY
+        line = f"{'CUDA out of memory' if memory else 'CUDA error'}: {line}"
+    return line
+
+
+def abort_error(stderr: str) -> str:
+    """The error for which a process aborted, from the end of its stderr; empty if it gave none."""
+    if found := _WATCHDOG.search(stderr):  # the first one: the others follow from it
+        name, rest = "c10::DistBackendError", stderr[found.start() :]
+    elif found := _MONITOR.search(stderr):
+        name, rest = "c10::DistBackendError", found[0]
+    elif uncaught := list(_TERMINATE.finditer(stderr)):
+        name, rest = uncaught[-1][1], stderr[uncaught[-1].end() :]
+    else:
+        return ""
+    return f"{name}: {_TRACE.split(rest[:_MESSAGE_CHARACTERS_MAX])[0].strip()}"
