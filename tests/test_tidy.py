@@ -27,7 +27,8 @@ FUNCTION_LINES_MAX = 70
 
 # What each package of launch/ may import besides itself: processes don't share each other's code.
 LAUNCH_ROLES = {
-    "cli": {"exploration", "supervisor", "reporting", "common"},
+    "cli": {"exploration", "selftest", "supervisor", "reporting", "common"},
+    "selftest": {"supervisor", "common"},
     "exploration": {"supervisor", "reporting", "common"},
     "supervisor": {"reporting", "common"},
     "coordinator": {"reporting", "common"},
@@ -57,6 +58,7 @@ UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|\bNotImplementedError\b")
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
+    ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
     ("device_calls", "launch/worker/import_checks.py"): "must work without importing torch",
     (
         "unpickling",

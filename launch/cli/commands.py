@@ -17,6 +17,8 @@ Fault-tolerant training of PyTorch scripts.
 
   launch [options] [group=choice key=value ...] train.py [its arguments]
                          run a training script and recover from faults (ftrain launch --help)
+  selftest [launch options]
+                         test recovery on these devices and hosts (ftrain selftest --help)
   verify [launch options] train.py [its arguments]
                          check that a script resumes exactly (ftrain verify --help)
   explore [--budget 10m] -- [launch options] train.py [its arguments]
@@ -82,6 +84,12 @@ def _verify(tokens: Sequence[str]) -> int:
     from ftrain.launch.cli.verify import verify_command
 
     return verify_command(tokens)
+
+
+def _selftest(tokens: Sequence[str]) -> int:
+    from ftrain.launch.cli.selftest import selftest_command
+
+    return selftest_command(tokens)
 
 
 def _explore(tokens: Sequence[str]) -> int:
@@ -164,4 +172,5 @@ _COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
     "doctor": _doctor,
     "verify": _verify,
     "explore": _explore,
+    "selftest": _selftest,
 }

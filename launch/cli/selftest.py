@@ -1,0 +1,126 @@
+"""``ftrain selftest``: the command line, and the report as text."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from ftrain.comms.errors import UsageError
+from ftrain.comms.process import STOP_SIGNALS
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.formatting import size_text, table_text
+from ftrain.launch.selftest.results import Host, Report
+from ftrain.launch.selftest.run import Selftest
+from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
+from ftrain.runtime.config.resolve import resolve
+
+_OWN = ("--json", "-h", "--help")
+_RATES = {
+    "copy": "from the device into snapshot memory",
+    "hash": "on one thread",
+    "disk_write": "synced, in the checkpoint directory",
+    "disk_read": "from there",
+}
+
+
+def selftest_command(tokens: Sequence[str]) -> int:
+    """The command line; returns 0 if every check that could run held, else 1."""
+    parser = Parser(
+        prog="ftrain selftest",
+        usage="ftrain selftest [--json] [launch options] [group=choice key=value ...]",
+        description="Train a small built-in model on these devices and hosts through a resume, a "
+        "killed rank, a hung rank and a lost node, compare it with plain PyTorch, and measure "
+        "copy, hash and disk rates. On a cluster, run it on every host with the options of "
+        "ftrain launch.",
+        epilog="Exit codes: 0 passed, 1 failed, 2 wrong command line.",
+    )
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    found = parser.parse_args([token for token in tokens if token in _OWN])
+    request = parse_launch([token for token in tokens if token not in _OWN])
+    config = resolve(request.overrides, request.user_config)
+    _check(request, config)
+    given = config.launch.nproc_per_node > 1 or any(
+        override.lstrip("+").startswith("launch.nproc_per_node=") for override in request.overrides
+    )
+    for number in (*STOP_SIGNALS, signal.SIGHUP):  # end the launch, and clean up
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+    for note in request.notes:
+        _say(note)
+    report = Selftest(request, config, given, _say).run()
+    print(msgspec.json.encode(report).decode() if found.json else report_text(report))
+    return 0 if report.passed else 1
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"ftrain: {text}\n")
+
+
+def _check(request: LaunchRequest, config: FtrainConfig) -> None:
+    if request.argv or request.no_python:
+        raise UsageError(
+            "ftrain selftest trains a model of its own: leave the script out, or check it with"
+            " ftrain verify"
+        )
+    if request.print_config:
+        raise UsageError("--cfg belongs to ftrain launch: leave it out")
+    if config.faults.schedule or config.faults.replay:
+        raise UsageError(
+            "ftrain selftest injects its own faults: leave yours out, or add faults=none"
+        )
+    if config.fleet.numbers:
+        raise UsageError(
+            "a lost replica group changes the others' average, so such runs can't be compared:"
+            " test one group, without --replica-groups or --join"
+        )
+
+
+def report_text(report: Report) -> str:
+    """The report for people."""
+    checks = [(check.state, check.name, check.detail) for check in report.checks]
+    warnings = [f"node {host.node}: {text}" for host in report.hosts for text in host.warnings]
+    sections = [
+        f"ftrain selftest: {report.layout}" if report.layout else "ftrain selftest",
+        "\n".join(_host_lines(report.hosts)),
+        table_text(checks) if checks else "",
+        table_text(list(_rate_rows(report))) if report.slowest.copy else "",
+        "\n".join(f"warning: {text}" for text in (*warnings, *report.warnings)),
+        "\n".join(f"error: {text}" for text in report.errors),
+        _verdict(report),
+    ]
+    return "\n\n".join(filter(None, sections))
+
+
+def _host_lines(hosts: Sequence[Host]) -> Iterator[str]:
+    """Equal hosts share their lines, so that one that differs stands out."""
+    groups: dict[tuple[str, str], list[str]] = {}
+    for host in hosts:
+        versions = ", ".join(f"{name} {version}" for name, version in host.versions.items())
+        gpus = ", ".join(f"{count} x {name}" for name, count in Counter(host.gpus).items())
+        devices = f"{gpus or 'CPU'}, {host.backend}" if host.backend else "devices unknown"
+        groups.setdefault((devices, versions), []).append(f"node {host.node} ({host.name})")
+    for (devices, versions), names in groups.items():
+        yield f"{', '.join(names)}: {devices}\n  {versions}"
+
+
+def _rate_rows(report: Report) -> Iterator[tuple[str, str, str]]:
+    for name, meaning in _RATES.items():
+        title, rate = name.replace("_", " "), getattr(report.slowest, name)
+        if rate is None:
+            yield title, "not measured", ""
+            continue
+        slowest = next(host for host in report.hosts if getattr(host.rates, name) == rate)
+        where = f"; slowest on node {slowest.node}" if len(report.hosts) > 1 else ""
+        yield title, f"{size_text(round(rate))}/s", meaning + where
+
+
+def _verdict(report: Report) -> str:
+    states = Counter(check.state for check in report.checks)
+    counts = ", ".join(f"{count} {state}" for state, count in states.items())
+    line = f"{'PASSED' if report.passed else 'FAILED'} in {report.seconds:.0f} s"
+    line += f": {counts}" if counts else ""
+    return line + (f"\nThis host's logs are in {report.logs}" if report.logs else "")

@@ -1,0 +1,36 @@
+"""``ftrain selftest`` without options takes every GPU, under NCCL."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+
+
+@pytest.mark.gpus(2)
+@pytest.mark.timeout(600)
+def test_selftest_passes_on_two_gpus(tmp_path):
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")[:2]
+    done = subprocess.run(
+        [sys.executable, "-m", "ftrain.launch.cli", "selftest", "--json"],
+        cwd=tmp_path,
+        env={**os.environ, "CUDA_VISIBLE_DEVICES": ",".join(visible)},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    assert report["layout"] == "2 GPU ranks on 1 node, nccl"
+    assert {check["name"]: check["state"] for check in report["checks"]} == {
+        **dict.fromkeys(("no fault", "resume", "killed rank", "hung rank"), "held"),
+        "lost node": "skipped",
+    }
+    (host,) = report["hosts"]
+    assert len(host["gpus"]) == 2
+    assert host["versions"]["CUDA"] == torch.version.cuda
+    assert host["versions"]["NCCL"][0].isdigit()
+    assert not host["warnings"]
+    assert report["slowest"]["copy"] > 0
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,298 @@
+"""``ftrain selftest``: it passes on two hosts, and fails for each thing that it must notice."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+from launching import wait_for
+from msgspec import structs
+
+from ftrain.comms.errors import UsageError
+from ftrain.comms.protocol.messages import RankFailure, RestorePlan, VersionId
+from ftrain.configs.schema import FtrainConfig, LaunchConfig
+from ftrain.launch.cli import commands
+from ftrain.launch.common.events import IncidentEvent
+from ftrain.launch.selftest import checks, run
+from ftrain.launch.selftest.hosts import Hosts
+from ftrain.launch.selftest.phases import Phase, run_phase
+from ftrain.launch.selftest.results import REFERENCE, Host, StateDigest
+from ftrain.launch.selftest.scenarios import plan_scenarios, ranks_per_node, unequal_hosts
+from ftrain.runtime.config.resolve import resolve
+
+SECRET = "a-secret-of-this-test"
+
+
+@contextmanager
+def started(folder, *arguments, **variables):
+    process = subprocess.Popen(
+        [sys.executable, "-m", "ftrain.launch.cli", "selftest", *arguments],
+        cwd=folder,
+        env={**os.environ, "CUDA_VISIBLE_DEVICES": "", **variables},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+    with process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def endpoint():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"--rdzv-endpoint=127.0.0.1:{listener.getsockname()[1]}"
+
+
+def files(folder):
+    return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_two_hosts_pass_and_leave_the_users_directories_as_they_were(tmp_path):
+    for name in ("run/run.json", "run/secret", "run/checkpoints/1/5.json", "saved/1/5.json"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(name)
+    before = files(tmp_path)
+    options = ("--nnodes=2", "--nproc-per-node=1", endpoint(), "--run-dir=run", "--run-id=mine")
+    options += ("checkpoint.dir=saved",)
+    with started(tmp_path, *options, "--json") as first, started(tmp_path, *options) as second:
+        (as_json, progress), (text, _) = first.communicate(), second.communicate()
+    assert (first.returncode, second.returncode) == (0, 0), text + progress
+    report = json.loads(as_json)
+    assert {check["name"]: check["state"] for check in report["checks"]} == {
+        **dict.fromkeys(("no fault", "resume", "killed rank", "hung rank", "lost node"), "held"),
+        "GPUs": "skipped",
+    }
+    assert "from parity" in text
+    assert "PASSED" in text
+    assert "[3/3]" in progress
+    assert [host["node"] for host in report["hosts"]] == [0, 1]
+    for name, slowest in report["slowest"].items():
+        assert slowest == min(host["rates"][name] for host in report["hosts"]) > 0
+    wanted = {"ftrain", "torch", "python", "CUDA", "NCCL", "xxhash", "kernel"}
+    assert set(report["hosts"][1]["versions"]) == wanted
+    assert files(tmp_path) == before
+
+
+# ---- failures
+
+
+def python_phase(folder, source, timeout_s=60):
+    log = folder / "phase.log"
+    command = [sys.executable, "-c", source]
+    return Phase(title="it", command=command, environment=os.environ, log=log, timeout_s=timeout_s)
+
+
+def test_a_phase_reports_the_output_of_a_failed_command(tmp_path):
+    code, errors = run_phase(python_phase(tmp_path, "exit('no luck')"), Hosts(), print)
+    assert (code, errors) == (1, ("on node 0, it ended with exit code 1:\n  no luck",))
+
+
+def test_a_phase_ends_a_command_that_takes_too_long(tmp_path):
+    phase = python_phase(tmp_path, "import time; time.sleep(600)", timeout_s=0.1)
+    assert run_phase(phase, Hosts(), print) == (None, ("on node 0, it did not end within 0.1 s",))
+
+
+def test_ctrl_c_on_one_host_ends_both(tmp_path):
+    options = ("--nnodes=2", endpoint())
+    with (
+        started(tmp_path, *options, "--node-rank=0", FTRAIN_SECRET=SECRET) as first,
+        started(tmp_path, *options, "--node-rank=1", FTRAIN_SECRET=SECRET) as second,
+    ):
+        wait_for(lambda: list(tmp_path.glob("*/*/node-1/probe.log")))
+        second.send_signal(signal.SIGINT)
+        (text, _), (_, progress) = first.communicate(), second.communicate()
+    assert (first.returncode, second.returncode) == (1, 130)
+    assert "node 1 left the self-test" in text
+    assert os.path.isdir(progress.rpartition("logs are in ")[2].strip())
+
+
+def test_a_missing_host_is_named(tmp_path):
+    options = ("--nnodes=2", "--node-rank=0", endpoint(), "launch.join_timeout_s=0.2", "--json")
+    with started(tmp_path, *options) as process:
+        report = json.loads(process.communicate()[0])
+    assert process.returncode == 1
+    assert "node 1 did not join within 0.2 s" in report["errors"][0]
+    assert report["hosts"][0]["versions"]["torch"]
+    assert not files(tmp_path)
+
+
+# ---- the verdict, from logs that are changed in one place
+
+
+TWO_NODES = FtrainConfig(launch=LaunchConfig(local_nodes=2))
+
+
+def sound_evidence():
+    def plan(level, step):
+        return RestorePlan(level, VersionId(1, step))
+
+    def incident(epoch, **what):
+        return IncidentEvent(epoch=epoch, new_epoch=epoch + 1, cause="something", **what)
+
+    starts = {1: 0, 2: 10, 3: 25, 4: 35, 5: 44}
+    digests = [
+        StateDigest(rank=rank, step=10 * n, digest=f"{rank}/{n}", generation=g, resumed_at=at)
+        for rank in (0, 1)
+        for n, start in starts.items()
+        for g, at in ((REFERENCE, 0), (n, start))
+    ]
+    levels = {2: "durable", 3: "memory", 4: "memory", 5: "parity"}
+    return checks.Evidence(
+        digests=tuple(digests),
+        faults=(("sigkill", 2), ("sigstop", 3), ("node", 4)),
+        incidents=(
+            incident(2, failures=(RankFailure(1, "signal", "SIGKILL", 0),)),
+            incident(3, failures=(RankFailure(0, "stopped", "stopped", 0),)),
+            incident(4, nodes=((1, "was lost"),)),
+        ),
+        restores=((1, RestorePlan("fresh")), *((g, plan(v, starts[g])) for g, v in levels.items())),
+    )
+
+
+def with_digest(evidence, **changes):
+    """Changes what rank 1 recorded after the kill."""
+    digests = (
+        structs.replace(one, **changes) if (one.rank, one.generation) == (1, 3) else one
+        for one in evidence.digests
+    )
+    return structs.replace(evidence, digests=tuple(digests))
+
+
+def with_level(evidence, generation, level):
+    restores = dict(evidence.restores)
+    restores[generation] = replace(restores[generation], level=level)
+    return structs.replace(evidence, restores=tuple(restores.items()))
+
+
+def with_other_cause(evidence):
+    other = structs.replace(evidence.incidents[0], failures=(RankFailure(0, "oom", "", 0),))
+    return structs.replace(evidence, incidents=(other, *evidence.incidents[1:]))
+
+
+@pytest.fixture
+def selftest(tmp_path, monkeypatch, capsys):
+    """Runs the command in this process on given evidence; the launches end as they are told."""
+
+    def selftest(evidence, *options, errors=()):
+        def as_told(phase, hosts, say):
+            if not phase.title.startswith("launch"):
+                return 0, ()
+            (phase.log.parent / "run").mkdir(exist_ok=True)
+            (phase.log.parent / "run/job.json").write_text(phase.environment["FTRAIN_SECRET"])
+            return int(bool(errors)), errors
+
+        monkeypatch.setattr(run, "run_phase", as_told)
+        monkeypatch.setattr(checks, "read_evidence", lambda *_: evidence)
+        code = commands.main(["selftest", "--json", "--local-nodes=2", *options])
+        return code, json.loads(capsys.readouterr().out)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FTRAIN_SECRET", SECRET)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    return selftest
+
+
+def test_sound_evidence_passes(selftest, tmp_path):
+    code, report = selftest(sound_evidence())
+    assert (code, report["passed"], report["logs"], report["warnings"]) == (0, True, "", [])
+    assert not files(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("change", "name", "words"),
+    [
+        (
+            lambda e: with_digest(e, digest="x"),
+            "killed rank",
+            "differs from plain PyTorch's on rank 1",
+        ),
+        (
+            lambda e: with_digest(e, generation=2),
+            "killed rank",
+            "rank 1 did not train from step 25",
+        ),
+        (
+            lambda e: with_digest(e, resumed_at=0),
+            "killed rank",
+            "rank 1 did not train from step 25",
+        ),
+        (lambda e: structs.replace(e, faults=e.faults[1:]), "killed rank", "never injected"),
+        (lambda e: structs.replace(e, incidents=e.incidents[:2]), "lost node", "did not recover"),
+        (
+            lambda e: with_level(e, 5, "durable"),
+            "lost node",
+            "from the checkpoint, not from parity",
+        ),
+        (lambda e: with_level(e, 2, "fresh"), "resume", "from the beginning, not from the check"),
+        (with_other_cause, "killed rank", "another reason"),
+        (lambda e: structs.replace(e, digests=e.digests[1:]), "no fault", "PyTorch did not reach"),
+    ],
+)
+def test_one_flaw_fails_its_check(selftest, change, name, words):
+    code, report = selftest(change(sound_evidence()))
+    (failed,) = (check for check in report["checks"] if check["state"] == "failed")
+    assert (code, report["passed"], failed["name"]) == (1, False, name)
+    assert words in failed["detail"]
+
+
+def test_a_failed_launch_fails_and_keeps_logs_without_the_secret(selftest, tmp_path):
+    code, report = selftest(sound_evidence(), errors=("launch 1 ended with exit code 1",))
+    assert (code, report["errors"]) == (1, ["launch 1 ended with exit code 1"])
+    assert {check["state"] for check in report["checks"][1:]} == {"skipped"}
+    assert os.path.isdir(report["logs"])
+    kept = json.dumps(report) + str(files(tmp_path))
+    assert SECRET not in kept
+    assert SECRET.encode().hex() not in kept
+
+
+# ---- options
+
+
+@pytest.mark.parametrize(
+    ("overrides", "wanted"),
+    [
+        ("", "durable memory memory -"),
+        ("launch.nnodes=2", "durable memory memory parity"),
+        ("launch.nnodes=2 checkpoint=off", "- memory memory parity"),
+        ("launch.nnodes=2 snapshot=off", "durable durable durable durable"),
+        ("launch.nnodes=2 snapshot.parity=0 detection.enabled=false", "durable memory - durable"),
+    ],
+)
+def test_the_configuration_decides_what_is_expected_or_skipped(overrides, wanted):
+    scenarios = plan_scenarios(resolve(overrides.split()), "nccl")[1:]
+    assert ["-" if one.skipped else one.source for one in scenarios] == wanted.split()
+    assert not any(one.fault for one in scenarios if one.skipped)
+
+
+def test_ranks_follow_the_gpus_of_all_hosts():
+    def hosts(*counts):
+        return [Host(node=n, name="h", versions={}, gpus=("G",) * c) for n, c in enumerate(counts)]
+
+    assert ranks_per_node(FtrainConfig(), False, hosts(8, 8)) == 8
+    assert ranks_per_node(FtrainConfig(), False, hosts(0)) == 2
+    assert ranks_per_node(TWO_NODES, False, hosts(8)) == 4
+    with pytest.raises(UsageError, match="2 ranks on a host need as many GPUs"):
+        ranks_per_node(TWO_NODES, False, hosts(1))
+    assert "7 GPUs on node 1" in unequal_hosts(hosts(8, 7), given=False)
+    assert "0 GPUs on node 0" in unequal_hosts(hosts(0, 8), given=True)
+    assert not unequal_hosts(hosts(8, 7), given=True)
+
+
+@pytest.mark.parametrize(
+    "options", ["train.py", "faults=kill_rank faults.at_step=3", "--replica-groups=2", "--nnodes=2"]
+)
+def test_wrong_options_exit_with_2(options, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    assert commands.main(["selftest", *options.split()]) == 2
+    assert capsys.readouterr().err.startswith("ftrain: ")
+    assert not files(tmp_path)
