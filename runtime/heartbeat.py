@@ -37,8 +37,8 @@ def collectives_enqueued() -> int:
 
 
 def _counting(transfer: Callable[..., Any]) -> Callable[..., Any]:
-    """Count the sends or receives that advance a group's sequence number, as gloo's do.  They are
-    no collectives: a middle stage of a pipeline makes twice as many as the first."""
+    """Count the sends or receives that advance a group's sequence number, as gloo's and
+    nccl2's do.  They are no collectives: a middle stage of a pipeline makes twice as many."""
 
     @functools.wraps(transfer)
     def counted(group: Any, *args: Any, **kwargs: Any) -> Any:
@@ -53,8 +53,9 @@ def _counting(transfer: Callable[..., Any]) -> Callable[..., Any]:
 
 
 if dist.is_available():  # at import, because a script may send before it creates its Session
-    for _name in ("send", "recv", "recv_anysource"):
-        setattr(dist.ProcessGroup, _name, _counting(getattr(dist.ProcessGroup, _name)))
+    for _name in ("send", "recv", "recv_anysource", "_end_coalescing"):
+        if hasattr(dist.ProcessGroup, _name):
+            setattr(dist.ProcessGroup, _name, _counting(getattr(dist.ProcessGroup, _name)))
 
 
 def place_of(frame: FrameType | None) -> Where:

@@ -24,7 +24,7 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankEnvironment, verify_plan
 from ftrain.comms.errors import RunEndedError
 from ftrain.comms.protocol.phases import Phase
-from ftrain.comms.telemetry import WEIGHT_ONE, Word
+from ftrain.comms.telemetry import WEIGHT_ONE, TelemetryPage, Word
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
 from ftrain.runtime.boundary import Boundary, RunState
@@ -42,6 +42,7 @@ from ftrain.runtime.replicas.place import fleet_place
 from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
 from ftrain.runtime.replicas.sync import SyncStrategy
 from ftrain.runtime.restore import collector_paused
+from ftrain.runtime.step_clock import StepClock
 from ftrain.runtime.step_counter import stop_counting
 from ftrain.runtime.step_trace import StepTrace
 from ftrain.runtime.uneven import JoinWatch
@@ -84,7 +85,7 @@ class StepLifecycle:
         self._graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
         self._optimizer_steps = 0
         self._steps_done = 0  # by this process
-        self._began_ns = 0
+        self._clock = StepClock()
         self._pending: Boundary | None = None
         self._warned: set[str] = set()
         self._page = telemetry_page(environment, run.total_steps or 0)
@@ -118,6 +119,7 @@ class StepLifecycle:
         if self._pipeline_stage is not None:
             self._pipeline_stage.prepare(run.training, environment.local_world_size, self.warn)
         self.records.on_loss = functools.partial(setattr, self._page, "loss")
+        self.records.on_timed = functools.partial(_publish_step, self._page)
         self._checked_loss: tuple[int, float] | None = None
         self._restore()
         self._groups = self.strategy.groups
@@ -187,7 +189,8 @@ class StepLifecycle:
             self._leave_ended_run(error)
             return False
         self.stage, self.stepped = Stage.IN_STEP, self._graphed
-        self._page[Word.STEP_BEGAN_NS] = self._began_ns = time.monotonic_ns()
+        self._page[Word.STEP_BEGAN_NS] = now_ns = time.monotonic_ns()
+        self._clock.begin(now_ns)
         self._set_phase(Phase.STEP)
         if self._trace is not None:
             self.keeper.drain()
@@ -197,12 +200,13 @@ class StepLifecycle:
         return True
 
     def _load(self, draw: Callable[[], Any]) -> Any:
-        self._page[Word.LOADING_SINCE_NS] = time.monotonic_ns()
+        self._page[Word.LOADING_SINCE_NS] = began_ns = time.monotonic_ns()
         try:
             poll_loader_fault(self._page, self.run.step)
             batch = draw()
         finally:
             self._page[Word.LOADING_SINCE_NS] = 0
+        self._clock.charge(began_ns)
         if self._telemetry is not None:
             self._telemetry.begin_step(batch)
         return batch
@@ -212,7 +216,7 @@ class StepLifecycle:
         """Count and record the step, and start its snapshot if an optimizer has stepped."""
         if self.stage is Stage.STOPPED:  # inside optimizer.step()
             return
-        self.records.flush()  # of the previous step: the GPU still has this one's work queued
+        self.records.await_values()  # of the previous step: the GPU has this one's work queued
         self._check_loss()
         run, page, now = self.run, self._page, time.monotonic_ns()
         self.stage, self.batch, run.described = Stage.BETWEEN_STEPS, None, None
@@ -242,10 +246,9 @@ class StepLifecycle:
         if self._telemetry is not None:
             self._telemetry.end_step(run.step, replicas_equal=self.stepped and together)
         page[Word.STEP] = run.step
-        page[Word.STEPS_DONE] += 1
         page.record_boundary(run.step, collectives, now)
         page[Word.FIRST_STEP_NS] = page[Word.FIRST_STEP_NS] or now
-        page[Word.STEP_MEDIAN_NS] = int(self.records.median_s * 1e9)
+        self._clock.charge(now)
         if self._steps_done == _UNSTEPPED_WARNING:
             self._warn_if_never_stepped()
         if self._trace is not None and self._trace.complete:
@@ -259,10 +262,12 @@ class StepLifecycle:
 
     def _record(self, now_ns: int) -> None:
         run, logged, self.logged = self.run, self.logged, {}
-        seconds = (now_ns - self._began_ns) / 1e9
-        self.records.step(run.step - 1, now_ns, seconds, run.data.ledger(), logged)
-        if run.loss.suspects(run.step) or run.finished or self._trace is not None:
-            self.records.flush()  # no snapshot may follow a suspect loss
+        host_s, on_gpu = self._clock.end(now_ns)
+        self.records.step(run.step - 1, now_ns, host_s, run.data.ledger(), logged, on_gpu)
+        if run.finished or self._trace is not None:
+            self.records.flush()
+        elif run.loss.suspects(run.step):
+            self.records.await_values()  # no snapshot may follow a suspect loss
         self._check_loss()
 
     def _check_loss(self) -> None:
@@ -483,7 +488,8 @@ class StepLifecycle:
             return
         self._pending = self.run.described = None
         self._graphed = self._graphed or in_cuda_graph()
-        self.keeper.barrier()
+        with self._telemetry.snapshot_wait() if self._telemetry else contextlib.nullcontext():
+            self.keeper.barrier()
         if self.stage is Stage.IN_STEP:
             self._set_phase(Phase.OPTIMIZER)
             self._inject_fault(Phase.OPTIMIZER)
@@ -545,6 +551,12 @@ class StepLifecycle:
         self._page.set_phase(phase, time.monotonic_ns())
         if self._telemetry is not None:
             self._telemetry.set_phase(phase)
+
+
+def _publish_step(page: TelemetryPage, median_s: float) -> None:
+    """A step counts as done once it is timed, which on a GPU is after the host has ended it."""
+    page[Word.STEP_MEDIAN_NS] = int(median_s * 1e9)
+    page[Word.STEPS_DONE] += 1
 
 
 def _open_strategy(

@@ -11,7 +11,6 @@ from ftrain.runtime import torch_interfaces as private
 from ftrain.runtime.ddp import modules_of
 from ftrain.runtime.deepspeed.support import engines_in
 from ftrain.runtime.group import is_dtensor
-from ftrain.runtime.process_group import backends
 
 
 def features_of(
@@ -43,5 +42,3 @@ def features_of(
         yield private.BACKWARD_FRAME
         if detection.diagnosis:
             yield private.DIAGNOSIS
-            if "nccl" in backends().values():
-                yield private.NCCL_PROGRESS

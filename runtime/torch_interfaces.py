@@ -21,7 +21,7 @@ from typing import Any
 
 from ftrain.comms.errors import UsageError
 
-TESTED = {"torch": "2.13", "torchdata": "0.11", "deepspeed": "0.20"}
+TESTED = {"torch": "2.13 and 2.14", "torchdata": "0.11", "deepspeed": "0.20"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +50,7 @@ _ZERO = "deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
 _BF16 = "deepspeed.runtime.bf16_optimizer:BF16_Optimizer"
 _CALLBACKS = "torch.autograd:Variable._execution_engine.queue_callback"
 _SEQUENCE = "torch.distributed:ProcessGroup._get_sequence_number_for_group"
+_END_COALESCING = "torch.distributed:ProcessGroup._end_coalescing"
 
 SESSION = Feature(
     "Session",
@@ -142,7 +143,7 @@ OPTIMIZER_SIZE = Feature(
 )
 COLLECTIVE_COUNT = Feature(
     "counting collectives",
-    ("torch.distributed.distributed_c10d:_get_default_group", _SEQUENCE),
+    ("torch.distributed.distributed_c10d:_get_default_group", _SEQUENCE, _END_COALESCING),
     "a rank that skips a collective is not detected, and its snapshots are trusted",
 )
 BACKWARD_FRAME = Feature(
@@ -165,14 +166,9 @@ DIAGNOSIS = Feature(
         *_each("torch:ops.c10d.", "alltoall_ alltoall_base_ send recv_ recv_any_source_"),
         *_each("torch:", "ops._c10d_functional.wait_tensor library.Library._destroy"),
         _CALLBACKS,
-        _SEQUENCE,
+        _END_COALESCING,
     ),
     "slow ranks and hangs across nodes are not diagnosed",
-)
-NCCL_PROGRESS = Feature(
-    "following NCCL's progress",
-    _each("torch._C:_distributed_c10d.", "_dump_nccl_trace_json ProcessGroupNCCL.uid"),
-    "diagnosis can't tell which collectives a GPU has completed",
 )
 WORKER_SIGNALS = Feature(
     "protecting DataLoader workers from stop signals",
@@ -221,10 +217,7 @@ def check(features: Iterable[Feature], warn: Callable[[str], None] | None = None
 
 def survey(packages: Iterable[str]) -> dict[Feature, str]:
     """The :func:`problem` of every feature of these packages.  Imports much, and takes seconds."""
-    dist = importlib.import_module("torch.distributed")
     features = [feature for feature in FEATURES if feature.package in packages]
-    if not dist.is_nccl_available():
-        features.remove(NCCL_PROGRESS)
     for feature in features:
         for interface in feature.interfaces:
             _exists(interface)  # imports its module

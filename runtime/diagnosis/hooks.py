@@ -15,7 +15,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ftrain.checkpoint.device import Stream, in_cuda_graph
 from ftrain.comms.rank_tables import OPERATIONS
+from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, Span
+from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
 from ftrain.runtime.diagnosis.step_timer import StepTimer
 
@@ -41,6 +44,7 @@ _OPERATORS = (
     ("recv_", "recv", 1),
     ("recv_any_source_", "recv", 1),
 )
+_NEWER_OPERATORS = (("gather_into_tensor_", "gather", 2),)  # since torch 2.14
 _WITH_PEER = ("send", "recv_")
 _KEY = "BackendSelect"  # below autograd and tensor subclasses, and active in inference mode too
 
@@ -53,24 +57,27 @@ class CollectiveHooks:
 
     def __init__(self, recorder: CollectiveRecorder, timer: StepTimer) -> None:
         self._recorder, self._timer = recorder, timer
+        self._progress: GpuProgress = timer.progress
         self._thread = threading.get_ident()
         self._watched_backward = -1
-        self._on_gpu = False  # the newest collective
+        self._gpu: torch.device | None = None  # of the newest collective on one
+        self._times_stream_waits = False
         core: Any = torch._C
         self._graph_task: Callable[[], int] = core._current_graph_task_id
         self._queue_callback = torch.autograd.Variable._execution_engine.queue_callback
         self._below = core._dispatch_keyset_full_after(getattr(core.DispatchKey, _KEY))
         with contextlib.ExitStack() as undo:
             c10d = _library("c10d", undo)
-            for name, operation, position in _OPERATORS:
+            newer = (one for one in _NEWER_OPERATORS if hasattr(torch.ops.c10d, one[0]))
+            for name, operation, position in (*_OPERATORS, *newer):
                 kernel = self._collective_kernel(name, OPERATIONS.index(operation), position)
                 c10d.impl(name, _never_compiled(kernel), _KEY, with_keyset=True)
             kernel = _never_compiled(self._wait_tensor_kernel())
             _library("_c10d_functional", undo).impl("wait_tensor", kernel, _KEY, with_keyset=True)
-            undo.callback(setattr, dist.Work, "wait", vars(dist.Work)["wait"])
-            setattr(dist.Work, "wait", _never_compiled(self._timed_wait(dist.Work.wait)))  # noqa: B010
+            _wrap(dist.Work, "wait", self._timed_wait, undo)
+            _wrap(dist.ProcessGroup, "_end_coalescing", self._coalescing, undo)
             _never_compiled(self._gradients_computed)
-            _never_compiled(self._gradients_reduced)
+            _never_compiled(self._end_wait)
             self._undo = undo.pop_all()
 
     def close(self) -> None:
@@ -82,7 +89,7 @@ class CollectiveHooks:
 
     def _collective_kernel(self, name: str, operation: int, position: int) -> Callable[..., Any]:
         redispatch = getattr(torch.ops.c10d, name).default._handle.redispatch_boxed
-        unbox_group, unbox_work = dist.ProcessGroup.unbox, dist.Work.unbox
+        unbox_group = dist.ProcessGroup.unbox
         recorder, timer = self._recorder, self._timer
 
         def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
@@ -91,14 +98,16 @@ class CollectiveHooks:
             if tensors:
                 nbytes = sum(map(_size, tensors))
                 peer = args[2] if name in _WITH_PEER else -1
+                if tensors[0].is_cuda:
+                    call = functools.partial(redispatch, keys & self._below, *args, **kwargs)
+                    return self._call_on_gpu(call, group, tensors[0], operation, nbytes, peer)
                 recorded = recorder.enqueue(
                     group, tensors[0].device, operation, nbytes, peer, tracked
                 )
             if recorded is None:
                 return redispatch(keys & self._below, *args, **kwargs)
             if tracked:
-                self._on_gpu = recorded.on_gpu
-                timer.begin_wait(self._on_gpu)
+                timer.begin_wait()
             try:
                 result = redispatch(keys & self._below, *args, **kwargs)
             except BaseException:  # passed on: a refused operation must not stay pending
@@ -107,11 +116,94 @@ class CollectiveHooks:
             finally:
                 if tracked:
                     timer.end_wait()
-            work = unbox_work(result[-1] if isinstance(result, tuple) else result)
-            recorder.submitted(recorded, group, work, awaited=self._watch_backward())
+            recorder.submitted(recorded, group, _work_of(result), awaited=self._watch_backward())
             return result
 
         return kernel
+
+    def _call_on_gpu(
+        self,
+        call: Callable[[], Any],
+        group: Any,
+        tensor: torch.Tensor,
+        operation: int,
+        nbytes: int,
+        peer: int,
+    ) -> Any:
+        described = group, tensor.device, operation, nbytes, peer
+        if in_cuda_graph():
+            self._progress.has_graphs = True
+            return call()
+        if not self._in_training_thread():
+            self._recorder.enqueue_on_gpu(*described, None)
+            return call()
+        if group.size() == 1:
+            return call()
+        self._gpu = tensor.device
+        span = self._begin_wait()
+        if (recorded := self._recorder.enqueue_on_gpu(*described, span)) is not None:
+            recorded.wait = span  # unless it turns out to be asynchronous
+        elif span is not None:
+            span.begin.opaque = True
+        try:
+            result = call()
+            work, transfer = _work_of(result), OPERATIONS[operation] in ("send", "recv")
+            in_backward = self._watch_backward()
+            if recorded is not None and (work is not None or transfer):
+                recorded.wait, recorded.work, recorded.coalesced = None, work, work is None
+                recorded.storage, recorded.in_backward = _storage_of(tensor), in_backward
+                self._recorder.expect_wait(recorded)
+            return result
+        finally:
+            self._end_wait(span)
+
+    def _begin_wait(self, operations: list[GpuOperation] | None = None) -> Span | None:
+        """The host or its current stream begins to wait; an empty list: for nothing recorded."""
+        if self._gpu is None or (mark := self._progress.mark(self._gpu)) is None:
+            self._timer.begin_wait()
+            return None
+        mark.opaque, span = operations == [], Span(mark)
+        for operation in operations or ():
+            operation.wait = span
+        if mark.stream == self._progress.stream:
+            self._timer.begin_wait(mark)
+        elif not self._times_stream_waits:
+            self._times_stream_waits = True
+            _wrap(Stream, "wait_event", self._timed_stream_wait, self._undo)
+        return span
+
+    def _end_wait(self, span: Span | None) -> None:
+        if span is None:
+            self._timer.end_wait()
+            return
+        span.end = self._progress.mark(self._gpu) or span.begin
+        if span.begin.stream == self._progress.stream:
+            self._timer.end_wait(span.end)
+
+    def _timed_stream_wait(self, wait_event: Callable[..., None]) -> Callable[..., None]:
+        """Collectives in another stream, as FSDP's are, hold up a step only where it waits."""
+
+        @functools.wraps(wait_event)
+        def timed(stream: Any, event: Any) -> None:
+            if stream != self._progress.stream or not self._in_training_thread():
+                return wait_event(stream, event)
+            self._timer.begin_wait()
+            try:
+                return wait_event(stream, event)
+            finally:
+                self._timer.end_wait()
+
+        return timed
+
+    def _coalescing(self, end: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(end)
+        def ended(*args: Any, **kwargs: Any) -> Any:
+            work = end(*args, **kwargs)
+            if self._in_training_thread():
+                self._recorder.end_coalescing(work)
+            return work
+
+        return ended
 
     def _wait_tensor_kernel(self) -> Callable[..., Any]:
         """Functional collectives, as of DTensor and compiled graphs, are waited for in C++."""
@@ -121,11 +213,12 @@ class CollectiveHooks:
             if not self._in_training_thread():
                 return redispatch(keys & self._below, tensor)
             self._recorder.awaiting(None)
-            self._timer.begin_wait(self._on_gpu)
+            storage = _storage_of(tensor) if tensor.is_cuda else -1
+            span = self._begin_wait(self._recorder.take_unwaited(lambda o: o.storage == storage))
             try:
                 return redispatch(keys & self._below, tensor)
             finally:
-                self._timer.end_wait()
+                self._end_wait(span)
 
         return kernel
 
@@ -135,11 +228,11 @@ class CollectiveHooks:
             if not self._in_training_thread():
                 return wait(work, *args, **kwargs)
             recorded = self._recorder.awaiting(work)
-            self._timer.begin_wait(self._on_gpu and recorded is None)
+            span = self._begin_wait(self._recorder.take_unwaited(lambda one: one.work is work))
             try:
                 return wait(work, *args, **kwargs)
             finally:
-                self._timer.end_wait()
+                self._end_wait(span)
                 if recorded is not None:
                     self._recorder.finished(recorded)
 
@@ -158,17 +251,31 @@ class CollectiveHooks:
         return task >= 0
 
     def _gradients_computed(self) -> None:
-        self._timer.begin_wait(self._on_gpu)
-        self._queue_callback(self._gradients_reduced)  # runs after all that are queued by now
-
-    def _gradients_reduced(self) -> None:
-        self._timer.end_wait()
+        operations = self._recorder.take_unwaited(lambda one: one.in_backward)
+        span = self._begin_wait(operations or None)
+        self._queue_callback(functools.partial(self._end_wait, span))  # after all that are queued
 
 
 def _library(namespace: str, undo: contextlib.ExitStack) -> Any:
     library: Any = torch.library.Library(namespace, "IMPL")  # type: ignore[no-untyped-call]
     undo.callback(library._destroy)
     return library
+
+
+def _wrap(
+    owner: Any, name: str, wrapper: Callable[..., Callable[..., Any]], undo: contextlib.ExitStack
+) -> None:
+    undo.callback(setattr, owner, name, vars(owner)[name])
+    setattr(owner, name, _never_compiled(wrapper(getattr(owner, name))))
+
+
+def _work_of(result: Any) -> Any:
+    """None after a synchronous call that ran in the current stream, or a coalesced one."""
+    return dist.Work.unbox(result[-1] if isinstance(result, tuple) else result)
+
+
+def _storage_of(tensor: torch.Tensor) -> int:
+    return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else 0
 
 
 def _flat(tensors: Any) -> list[torch.Tensor]:

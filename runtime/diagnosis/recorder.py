@@ -1,8 +1,8 @@
 """Records a rank's collectives, from enqueue to completion, in its telemetry page.
 
 Completion comes from the backend, not from the host thread: gloo is asked through each ``Work``,
-and NCCL through the counters of torch's flight recorder, which need no CUDA call.  Operations of
-other backends are counted, but never pending, so they are no evidence of a hang.
+and a GPU is followed through events, whatever its backend.  Operations of other backends are
+counted, but never pending, so they are no evidence of a hang.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import json
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
@@ -20,9 +21,11 @@ import torch.distributed as dist
 import xxhash
 
 from ftrain.comms.rank_tables import COLLECTIVES_KEPT, OPERATIONS, RankTables, Status
-from ftrain.runtime.process_group import backend_for
+from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, GpuQueue, Span
+from ftrain.runtime.process_group import backend_for, is_observable
 
 _SEND, _RECV = OPERATIONS.index("send"), OPERATIONS.index("recv")
+_THROUGHPUT_NS = 500_000_000  # over less time, buffers would flatter a slow link
 
 
 def identifier(*parts: object) -> int:
@@ -36,8 +39,12 @@ class _Stream:
     transfers from one of its ranks to another."""
 
     row: int
+    since_ns: int  # of `completed_bytes`
     enqueued: int = 0
     completed: int = 0
+    completed_bytes: int = 0
+    bytes_per_s: int = 0
+    gpu_queue: GpuQueue | None = None
 
 
 @dataclass(slots=True)
@@ -47,42 +54,50 @@ class _Group:
     name: str
     ranks: list[int]
     backend: str  # its class name
-    nccl_id: int = -1  # in the flight recorder
-    has_transfers: bool = False
+    device_type: str
+    observable: bool
     receives_any_source: bool = False  # then sends and receives can't be paired by counting
     streams: dict[tuple[int, int], _Stream | None] = field(default_factory=dict)
 
 
 @dataclass(slots=True, eq=False)
 class Operation:
-    """An operation whose completion has not been seen."""
+    """An operation on the CPU whose completion has not been seen."""
 
     index: int
     group: _Group
     stream: _Stream
     transfer: bool
     tracked: bool
-    on_gpu: bool  # waiting for it blocks a CUDA stream rather than the host
-    work: Any = None  # gloo only: holding NCCL's would keep GPU memory allocated
-    nccl_sequence: int = -1
-    submitted: bool = False  # the backend has taken it
+    nbytes: int
+    work: Any = None
 
 
 class CollectiveRecorder:
-    """The bookkeeping behind the hooks; any thread may call it."""
+    """The bookkeeping behind the hooks; any thread may call it.
 
-    def __init__(self, tables: RankTables, rank: int) -> None:
-        self._tables, self._rank = tables, rank
+    ``on_unobservable`` gets each process group and device for which it has no evidence.
+    """
+
+    def __init__(
+        self,
+        tables: RankTables,
+        rank: int,
+        on_unobservable: Callable[[Any, torch.device], None] = lambda pg, device: None,
+    ) -> None:
+        self._tables, self._rank, self._on_unobservable = tables, rank, on_unobservable
         self._lock = threading.RLock()
         self._groups: weakref.WeakKeyDictionary[Any, dict[torch.device, _Group | None]]
         self._groups = weakref.WeakKeyDictionary()
         self._streams: dict[int, _Stream] = {}
         self._open: list[Operation] = []
+        self._gpu_streams: list[_Stream] = []
+        self._unwaited: list[GpuOperation] = []
 
     def enqueue(
         self, pg: Any, device: torch.device, operation: int, nbytes: int, peer: int, tracked: bool
     ) -> Operation | None:
-        """Record an operation before the backend gets it, which may block.
+        """Record an operation on the CPU before the backend gets it, which may block.
 
         ``peer`` is the other rank of a transfer within ``pg``, or -1 for any.  Only ``tracked``
         operations can hold up training.  Returns None for what is not recorded.
@@ -100,24 +115,19 @@ class CollectiveRecorder:
             index = self._tables.enqueue(
                 stream.row, stream.enqueued, operation, nbytes, status, time.monotonic_ns()
             )
-            recorded = Operation(index, group, stream, transfer, tracked, group.nccl_id >= 0)
+            recorded = Operation(index, group, stream, transfer, tracked, nbytes)
             self._open.append(recorded)
             if len(self._open) > COLLECTIVES_KEPT:
                 self._complete(self._open[0])
             return recorded
 
     def submitted(self, operation: Operation, pg: Any, work: Any, awaited: bool) -> None:
-        """The backend has taken the operation; ``work`` is None for a synchronous one of NCCL."""
+        """The backend has taken the operation."""
         with self._lock:
-            if operation.on_gpu:
-                operation.nccl_sequence = pg._get_sequence_number_for_group()
-                awaited = True  # a pending NCCL kernel holds up the GPU either way
-            elif work is None or operation.group.backend != "ProcessGroupGloo":
+            if work is None or not operation.group.observable:
                 self._complete(operation)
                 return
-            else:
-                operation.work = work
-            operation.submitted = True
+            operation.work = work
             if operation.tracked and not awaited:
                 # gloo completes a transfer only inside wait(), so before that nothing is known.
                 status = Status.UNTRACKED if operation.transfer else Status.PENDING
@@ -139,9 +149,48 @@ class CollectiveRecorder:
         with self._lock:
             self._complete(operation)
 
-    def end_step(self) -> None:
-        """Release gloo's transfers that were not waited for, and with them their tensors."""
+    def enqueue_on_gpu(
+        self, pg: Any, gpu: torch.device, operation: int, nbytes: int, peer: int, call: Span | None
+    ) -> GpuOperation | None:
+        """:meth:`enqueue` for a GPU; an operation without ``call`` can't hold up training."""
         with self._lock:
+            if (group := self._group(pg, gpu)) is None:
+                return None
+            transfer = operation in (_SEND, _RECV)
+            if (stream := self._stream(group, operation, peer if transfer else None)) is None:
+                return None
+            if stream.gpu_queue is None:
+                stream.gpu_queue = GpuQueue(self._tables, stream.row)
+                self._gpu_streams.append(stream)
+            return stream.gpu_queue.add(operation, nbytes, call)
+
+    def expect_wait(self, operation: GpuOperation) -> None:
+        """The operation is asynchronous."""
+        with self._lock:
+            self._unwaited.append(operation)
+
+    def end_coalescing(self, work: Any) -> None:
+        """The transfers that returned no ``Work`` of their own are launched as ``work``."""
+        with self._lock:
+            for operation in self._unwaited:
+                if operation.coalesced:
+                    operation.work, operation.coalesced = work, False
+
+    def take_unwaited(self, wanted: Callable[[GpuOperation], bool]) -> list[GpuOperation]:
+        """The asynchronous operations that the script is about to wait for."""
+        with self._lock:
+            taken = [operation for operation in self._unwaited if wanted(operation)]
+            if taken:
+                self._unwaited = [one for one in self._unwaited if one not in taken]
+            for operation in taken:
+                operation.work = None
+            return taken
+
+    def end_step(self) -> None:
+        """Release the operations that were not waited for, and with them their tensors."""
+        with self._lock:
+            for unwaited in self.take_unwaited(lambda _: True) if self._unwaited else ():
+                unwaited.wait = unwaited.call
             for operation in self._open.copy():
                 work = operation.work
                 if work is not None and (operation.transfer or work.is_completed()):
@@ -149,32 +198,27 @@ class CollectiveRecorder:
 
     def poll(self) -> None:
         """Ask the backends what they have completed."""
-        if not self._open:
+        if not self._open and not self._gpu_streams:
             return
         with self._lock:
             self._poll_gloo()
-            if on_gpu := [o for o in self._open if o.on_gpu and o.submitted]:
-                self._poll_nccl(on_gpu)
+            for stream in self._gpu_streams:
+                if stream.gpu_queue is not None and (nbytes := stream.gpu_queue.poll()):
+                    self._count_bytes(stream, nbytes, time.monotonic_ns())
 
     def close(self) -> None:
         """Leave nothing pending."""
         with self._lock:
             for operation in list(self._open):
                 self._complete(operation)
+            self._unwaited.clear()
+            for stream in self._gpu_streams:
+                if stream.gpu_queue is not None:
+                    stream.gpu_queue.close()
 
     def _poll_gloo(self) -> None:
         for operation in [o for o in self._open if o.work is not None and not o.transfer]:
             if operation.work.is_completed():
-                self._complete(operation)
-
-    def _poll_nccl(self, operations: list[Operation]) -> None:
-        counts = nccl_counts()
-        for operation in operations:
-            group = operation.group
-            enqueued, completed = counts.get(group.nccl_id, (0, 0))
-            # The counters mix the sequence numbers of collectives and transfers.
-            passed = not group.has_transfers and operation.nccl_sequence <= completed
-            if passed or enqueued == completed:
                 self._complete(operation)
 
     def _complete(self, operation: Operation) -> None:
@@ -182,19 +226,28 @@ class CollectiveRecorder:
             self._open.remove(operation)
             stream, operation.work = operation.stream, None
             stream.completed += 1
-            self._tables.complete(
-                operation.index, stream.row, stream.completed, time.monotonic_ns()
-            )
+            now_ns = time.monotonic_ns()
+            self._tables.complete(operation.index, stream.row, stream.completed, now_ns)
+            self._count_bytes(stream, operation.nbytes, now_ns)
+
+    def _count_bytes(self, stream: _Stream, nbytes: int, now_ns: int) -> None:
+        stream.completed_bytes += nbytes
+        if (span_ns := now_ns - stream.since_ns) >= _THROUGHPUT_NS:
+            stream.bytes_per_s = max(stream.bytes_per_s, stream.completed_bytes * 10**9 // span_ns)
+            stream.completed_bytes, stream.since_ns = 0, now_ns
+            self._tables.set_throughput(stream.row, stream.bytes_per_s)
 
     def _group(self, pg: Any, device: torch.device) -> _Group | None:
         try:
             return self._groups[pg][device]
         except KeyError:
-            return self._groups.setdefault(pg, {}).setdefault(device, _describe(pg, device))
+            group = self._groups.setdefault(pg, {}).setdefault(device, _describe(pg, device))
+            if group is not None and not group.observable:
+                self._on_unobservable(pg, device)
+            return group
 
     def _stream(self, group: _Group, operation: int, peer: int | None) -> _Stream | None:
         if peer is not None:
-            group.has_transfers = True
             group.receives_any_source |= peer < 0
             if group.receives_any_source or not 0 <= peer < len(group.ranks):
                 return None
@@ -204,7 +257,7 @@ class CollectiveRecorder:
             if peer is not None:
                 members = sorted((self._rank, group.ranks[peer]))
                 sender = self._rank if operation == _SEND else group.ranks[peer]
-            name = identifier(group.name, group.backend, members, sender)
+            name = identifier(group.name, group.backend, group.device_type, members, sender)
             group.streams[key] = self._streams.get(name) or self._add_stream(name, members)
         return group.streams[key]
 
@@ -213,22 +266,22 @@ class CollectiveRecorder:
         stride = strides.pop() if len(strides) == 1 else 0
         if (row := self._tables.add_group(name, members[0], stride, len(members))) is None:
             return None
-        return self._streams.setdefault(name, _Stream(row))
+        return self._streams.setdefault(name, _Stream(row, time.monotonic_ns()))
 
 
 def _describe(pg: Any, device: torch.device) -> _Group | None:
     try:
-        backend = backend_for(pg, device)
-        group = _Group(pg.group_name, dist.get_process_group_ranks(pg), type(backend).__name__)
+        backend, ranks = type(backend_for(pg, device)).__name__, dist.get_process_group_ranks(pg)
     except (RuntimeError, KeyError, ValueError):  # meta tensors, or a group that torch doesn't know
         return None
-    if group.backend == "ProcessGroupNCCL":
-        group.nccl_id = getattr(backend, "uid", -1)
-    return group if len(group.ranks) > 1 else None
+    if len(ranks) < 2:
+        return None
+    return _Group(pg.group_name, ranks, backend, device.type, is_observable(pg, device))
 
 
 def nccl_counts() -> dict[int, tuple[int, int]]:
-    """The newest enqueued and completed sequence number of each NCCL group; empty if unknown."""
+    """The newest enqueued and completed sequence number of each group in the flight recorder of
+    ``ProcessGroupNCCL``; empty if unknown.  Diagnosis itself does not depend on it."""
     dump = getattr(torch._C._distributed_c10d, "_dump_nccl_trace_json", None)
     return {} if dump is None else parse_counts(dump(False, False))  # without the entries
 

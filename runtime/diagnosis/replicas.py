@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 import torch
 import xxhash
 
+from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest
 from ftrain.runtime.diagnosis.recorder import identifier
 from ftrain.runtime.group import holdings, local_part, ranks_of
@@ -24,10 +26,28 @@ def role_of(models: Mapping[str, torch.nn.Module]) -> int:
     )
 
 
+@dataclass(frozen=True, slots=True)
+class StartedDigest:
+    """A digest whose ``result`` may be taken once the GPU's sums have ``arrived``."""
+
+    arrived: StreamEvents
+    result: Callable[[], ReplicaDigest]
+
+
 def replica_digest(
     models: Mapping[str, torch.nn.Module], rank: int, world_size: int, step: int
 ) -> ReplicaDigest | None:
     """A digest of the largest set of parameters that other ranks hold too; None without any."""
+    if (started := start_replica_digest(models, rank, world_size, step)) is None:
+        return None
+    started.arrived.synchronize()
+    return started.result()
+
+
+def start_replica_digest(
+    models: Mapping[str, torch.nn.Module], rank: int, world_size: int, step: int
+) -> StartedDigest | None:
+    """:func:`replica_digest` without waiting for a GPU."""
     held = holdings(models.values(), rank, world_size)
     parameters = {id(p): p for module in models.values() for p in module.parameters()}
     shared = [
@@ -49,9 +69,17 @@ def replica_digest(
         else:  # an exact integer sum changes with any single bit, and copies no parameter
             words = data.view(torch.int32) if _aligned(data) else data
             on_gpu.append(words.sum(dtype=words.dtype))
-    digest.update(repr([int(total) for total in on_gpu]).encode())
-    count = len(ranks_of(ranks))
-    return ReplicaDigest(rank, step, identifier(ranks, nbytes), count, digest.intdigest() >> 1)
+    totals = None
+    if on_gpu:
+        stacked = torch.stack([total.to(on_gpu[0].device, torch.int64) for total in on_gpu])
+        totals = stacked.to("cpu", non_blocking=True)
+
+    def result() -> ReplicaDigest:
+        digest.update(repr([] if totals is None else totals.tolist()).encode())
+        count = len(ranks_of(ranks))
+        return ReplicaDigest(rank, step, identifier(ranks, nbytes), count, digest.intdigest() >> 1)
+
+    return StartedDigest(StreamEvents(gpus_of(on_gpu[:1])), result)
 
 
 def _is_dense(tensor: torch.Tensor) -> bool:

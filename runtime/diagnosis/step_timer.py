@@ -6,30 +6,49 @@ import contextlib
 import os
 import time
 from collections import deque
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import pairwise
 
-from ftrain.checkpoint.device import timing_event
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import TelemetryPage
+from ftrain.runtime.diagnosis.gpu_progress import GpuProgress, Mark
 
 _LOADING, _COMPUTE, _WAITING, _OTHER = range(4)  # in the order of StepTimes
-_FIRST_SECTION = 2  # in an emitted row, after the step and the role
 _IN_STEP = (Phase.STEP, Phase.OPTIMIZER)
 _WARMUP_STEPS = 2  # they compile, allocate and connect
 _RECORD_EVERY_NS = 8_000_000  # of faster steps only every 2nd, 4th, ... is recorded
-_LATE_STEPS_MAX = 8
+_LATE_STEPS_MAX = 1024  # more than fit in a launch queue
+
+
+@dataclass(slots=True)
+class _Step:
+    """A step that the host has ended."""
+
+    step: int
+    spent_ns: list[int]  # by the host, in each section
+    marks: list[tuple[Mark, int]]  # where the GPU begins each section; empty without one
+    cpu_wait_ns: int
+    batch_size: int
 
 
 class StepTimer:
     """Charges the training thread's time to one section at a time, and passes steps to ``emit``.
 
-    A GPU's collectives do not block the host, so they are timed with CUDA events, and the step is
-    emitted once the GPU has reached them.
+    The host may run ahead of a GPU and wait for it anywhere.  So on a GPU the sections are timed
+    by marks in the steps' stream, and a step is emitted once the GPU has passed them.
     """
 
-    def __init__(self, role: int, emit: Callable[[list[float]], None], world_size: int = 1) -> None:
+    def __init__(
+        self,
+        role: int,
+        emit: Callable[[list[float]], None],
+        world_size: int = 1,
+        progress: GpuProgress | None = None,
+    ) -> None:
         self._role, self._emit = role, emit
+        self.progress = progress or GpuProgress(TelemetryPage(-1))
         self._record_every_ns = max(_RECORD_EVERY_NS, telemetry_interval_s(world_size) * 1e9)
         self._spent_ns = [0, 0, 0, 0]
         self._base = self._section = _OTHER
@@ -38,9 +57,9 @@ class StepTimer:
         self._waits = 0  # nested
         self._steps = 0
         self._typical_ns = float(self._record_every_ns)
-        self._gpu_start: Any = None
-        self._gpu_waits: list[tuple[Any, Any]] = []
-        self._late: deque[tuple[list[float], list[tuple[Any, Any]]]] = deque(maxlen=_LATE_STEPS_MAX)
+        self._phase = Phase.UNTRACKED
+        self._marks: list[tuple[Mark, int]] = []
+        self._late: deque[_Step] = deque(maxlen=_LATE_STEPS_MAX)
         self._schedstat = -1
         with contextlib.suppress(OSError):  # a kernel without scheduler statistics
             self._schedstat = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
@@ -55,66 +74,79 @@ class StepTimer:
     def set_phase(self, phase: Phase) -> None:
         """The lifecycle has entered ``phase``."""
         if phase in _IN_STEP:
-            base, self._between_steps = _COMPUTE, False
+            phase, base, self._between_steps = Phase.STEP, _COMPUTE, False
         else:
             base = _LOADING if self._between_steps and phase is Phase.BOUNDARY else _OTHER
+        mark = None
+        if phase is not self._phase:
+            if phase is Phase.STEP:
+                self.progress.begin_step()
+            mark, self._phase = self.progress.end_phase(self._phase), phase
         if base != self._base:
+            self._base = base
+            self._switch(mark)
+        if phase is Phase.FINISHED:
+            with contextlib.suppress(RuntimeError):  # the loop may have ended with a CUDA error
+                self._emit_late()
+
+    @contextlib.contextmanager
+    def snapshot_wait(self) -> Iterator[None]:
+        """The block waits for a snapshot, or makes the GPU do so."""
+        base, self._base = self._base, _OTHER
+        self._switch()
+        try:
+            yield
+        finally:
             self._base = base
             self._switch()
 
-    def begin_wait(self, on_gpu: bool = False) -> None:
-        """The training thread, or the current CUDA stream, begins to wait for other ranks."""
+    def begin_wait(self, mark: Mark | None = None) -> None:
+        """The step begins to wait for other ranks; ``mark`` saves recording another one."""
         self._waits += 1
         if self._waits == 1:
-            self._switch()
-            if on_gpu and self._base != _OTHER:
-                self._gpu_start = timing_event()
+            self._switch(mark)
 
-    def end_wait(self) -> None:
+    def end_wait(self, mark: Mark | None = None) -> None:
         """The end of the wait that began last."""
         self._waits = max(0, self._waits - 1)
         if self._waits == 0:
-            self._switch()
-            start, self._gpu_start = self._gpu_start, None
-            if start is not None and (end := timing_event()) is not None:
-                self._gpu_waits.append((start, end))
+            self._switch(mark)
 
-    def end_step(self, step: int, batch_size: int, snapshot_wait_ns: int) -> None:
-        """Emit ``step``, of whose compute time ``snapshot_wait_ns`` was spent on a snapshot."""
+    def end_step(self, step: int, batch_size: int) -> None:
+        """Emit ``step``, or keep it until the GPU has run it."""
         self._base, self._between_steps, self._waits = _LOADING, True, 0
         self._switch()
-        spent, self._spent_ns = self._spent_ns, [0, 0, 0, 0]
-        gpu_waits, self._gpu_waits = self._gpu_waits, []
-        cpu_wait_ns = self._cpu_wait()
+        ended = _Step(step, self._spent_ns, self._marks, self._cpu_wait(), batch_size)
+        self._spent_ns, self._marks = [0, 0, 0, 0], self._marks[-1:]
         self._steps += 1
-        if self._steps <= _WARMUP_STEPS:
-            return
-        self._typical_ns += (sum(spent) - self._typical_ns) / 8
-        if step % (1 << int(self._record_every_ns / max(self._typical_ns, 1.0)).bit_length()):
-            return
-        moved = min(snapshot_wait_ns, spent[_COMPUTE])
-        spent[_COMPUTE], spent[_OTHER] = spent[_COMPUTE] - moved, spent[_OTHER] + moved
-        times = [step, self._role, *[ns / 1e9 for ns in spent], cpu_wait_ns / 1e9, batch_size]
-        if gpu_waits or self._late:
-            self._late.append((times, gpu_waits))
+        if self._steps > _WARMUP_STEPS:
+            self._late.append(ended)
             self._emit_late()
-        else:
-            self._emit(times)
 
     def _emit_late(self) -> None:
-        while self._late and all(end.query() for _, end in self._late[0][1]):
-            times, waits = self._late.popleft()
-            gpu_s = sum(start.elapsed_time(end) for start, end in waits) / 1e3
-            compute, waiting = _FIRST_SECTION + _COMPUTE, _FIRST_SECTION + _WAITING
-            moved_s = min(times[compute], max(0.0, gpu_s - times[waiting]))
-            times[compute], times[waiting] = times[compute] - moved_s, times[waiting] + moved_s
-            self._emit(times)
+        while self._late and all(mark.passed for mark, _ in self._late[0].marks):
+            ended = self._late.popleft()
+            marks = ended.marks
+            total_ns = _gpu_ns(marks[0][0], marks[-1][0]) if marks else sum(ended.spent_ns)
+            self._typical_ns += (total_ns - self._typical_ns) / 8
+            every = 1 << int(self._record_every_ns / max(self._typical_ns, 1.0)).bit_length()
+            if ended.step % every:
+                continue
+            spent_ns = [0, 0, 0, 0] if marks else ended.spent_ns
+            for (begin, section), (end, _) in pairwise(marks):
+                spent_ns[section] += _gpu_ns(begin, end)
+            seconds = [ns / 1e9 for ns in (*spent_ns, ended.cpu_wait_ns)]
+            self._emit([ended.step, self._role, *seconds, ended.batch_size])
 
-    def _switch(self) -> None:
-        now_ns = time.monotonic_ns()
-        self._spent_ns[self._section] += now_ns - self._since_ns
+    def _switch(self, mark: Mark | None = None) -> None:
+        now_ns, before = time.monotonic_ns(), self._section
+        self._spent_ns[before] += now_ns - self._since_ns
         self._since_ns = now_ns
         self._section = _WAITING if self._waits and self._base != _OTHER else self._base
+        if self._section == before or self.progress.stream is None:
+            return
+        if (mark := mark or self.progress.mark()) is not None:
+            self._marks.append((mark, self._section))
 
     def _cpu_wait(self) -> int:
         before = self._cpu_wait_ns
@@ -124,3 +156,8 @@ class StepTimer:
             except OSError:  # the thread that opened it has ended
                 self.close()
         return self._cpu_wait_ns - before
+
+
+def _gpu_ns(begin: Mark, end: Mark) -> int:
+    milliseconds: float = begin.event.elapsed_time(end.event)  # type: ignore[no-untyped-call]
+    return max(0, round(milliseconds * 1e6))

@@ -2,22 +2,34 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
+from ftrain.checkpoint.device import training_gpu
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
-from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.comms.telemetry import TelemetryPage
+from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.diagnosis.hooks import CollectiveHooks
 from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
-from ftrain.runtime.diagnosis.replicas import replica_digest, role_of
+from ftrain.runtime.diagnosis.replicas import StartedDigest, role_of, start_replica_digest
 from ftrain.runtime.diagnosis.step_timer import StepTimer
+from ftrain.runtime.process_group import backends, is_observable
 from ftrain.runtime.torch_interfaces import DIAGNOSIS, missing
 
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
+_WITHOUT_EVIDENCE = (
+    "a hang in them is found only by each node's watchdog, which may take until "
+    "detection.user_stall_s and name no rank, and slow ranks may be missed. Crashes, stopped "
+    "ranks and a held GIL are detected as usual"
+)
 
 
 class RankTelemetry:
@@ -28,20 +40,28 @@ class RankTelemetry:
         page: TelemetryPage,
         environment: RankEnvironment,
         models: Mapping[str, torch.nn.Module],
+        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self._page, self._models = page, models
+        self._models, self._warn = models, warn
         self._rank, self._world_size = environment.rank, environment.world_size
         self._digest_every = environment.config.detection.digest_every_steps
         self._tables = RankTables(page)
-        self._recorder = CollectiveRecorder(self._tables, self._rank)
-        self._timer = StepTimer(role_of(models), self._tables.add_step, self._world_size)
-        self.set_phase = self._timer.set_phase
-        self._batch_size = self._barrier_ns = 0
+        self._recorder = CollectiveRecorder(self._tables, self._rank, self._warn_of_backend)
+        self._progress = GpuProgress(page)
+        self._timer = StepTimer(
+            role_of(models), self._tables.add_step, self._world_size, self._progress
+        )
+        self.snapshot_wait = self._timer.snapshot_wait
+        self._batch_size = 0
+        self._digests: deque[StartedDigest] = deque()
         try:
             self._hooks = CollectiveHooks(self._recorder, self._timer)
         except (AttributeError, RuntimeError):
             self._timer.close()
             raise
+        device = training_gpu() or torch.device("cpu")
+        if device.type in backends() and not is_observable(world := dist.group.WORLD, device):
+            self._warn_of_backend(world, device)
 
     @staticmethod
     def open(
@@ -56,13 +76,31 @@ class RankTelemetry:
         if not wanted or environment.context is None or missing(DIAGNOSIS):
             return None
         try:
-            return RankTelemetry(page, environment, models)
+            return RankTelemetry(page, environment, models, warn)
         except (AttributeError, RuntimeError) as error:
             warn(
                 f"collectives can't be recorded with torch {torch.__version__} ({error}), so slow "
                 "ranks and hangs across nodes are not diagnosed"
             )
             return None
+
+    def _warn_of_backend(self, group: Any, device: torch.device) -> None:
+        name = backends(group).get(device.type, "unknown")
+        self._warn(
+            f"diagnosis can't follow the collectives of the backend {name!r} on {device.type}: "
+            f"{_WITHOUT_EVIDENCE}"
+        )
+
+    def set_phase(self, phase: Phase) -> None:
+        """The lifecycle has entered ``phase``."""
+        self._timer.set_phase(phase)
+        if phase is Phase.FINISHED:
+            with suppress(RuntimeError):  # the loop may have ended with a CUDA error
+                self._add_digests()
+
+    def _add_digests(self) -> None:
+        while self._digests and self._digests[0].arrived.query():
+            self._tables.add_digest(self._digests.popleft().result())
 
     def begin_step(self, batch: Any) -> None:
         """The step has its batch."""
@@ -72,20 +110,24 @@ class RankTelemetry:
         """Record the step that made ``completed`` steps, once its snapshot has begun."""
         self._recorder.end_step()
         if replicas_equal and self._digest_every and completed % self._digest_every == 0:
-            digest = replica_digest(self._models, self._rank, self._world_size, completed)
-            if digest is not None:
-                self._tables.add_digest(digest)
-        before, self._barrier_ns = self._barrier_ns, self._page[Word.BARRIER_NS]
-        self._timer.end_step(completed - 1, self._batch_size, self._barrier_ns - before)
+            started = start_replica_digest(self._models, self._rank, self._world_size, completed)
+            if started is not None:
+                self._digests.append(started)
+        self._add_digests()
+        self._timer.end_step(completed - 1, self._batch_size)
+        if self._progress.has_graphs:
+            self._warn(f"diagnosis can't follow collectives in CUDA graphs: {_WITHOUT_EVIDENCE}")
 
     def poll(self) -> None:
         """Called by the heartbeat thread: note what the backends have completed."""
         self._recorder.poll()
+        self._progress.publish()
 
     def close(self) -> None:
         """Stop recording."""
         self._hooks.close()
         self._recorder.close()
+        self._progress.close()
         self._timer.close()
 
 

@@ -16,10 +16,11 @@ from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.diagnosis.recorder import parse_counts
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.heartbeat import collectives_enqueued
 
 backend, path, rank = sys.argv[1], sys.argv[2], int(sys.argv[3])
-device = torch.device("cuda", rank) if backend == "nccl" else torch.device("cpu")
-if backend == "nccl":
+device = torch.device("cuda", rank) if backend != "gloo" else torch.device("cpu")
+if backend != "gloo":
     torch.cuda.set_device(device)
 store = dist.FileStore(path, 2)
 dist.init_process_group(backend, store=store, rank=rank, world_size=2)
@@ -34,11 +35,23 @@ def values(count=4):
 
 def settled():
     deadline = time.monotonic() + 60
-    while tables.pending():
-        assert time.monotonic() < deadline, tables.pending()
-        telemetry.poll()
+    telemetry.poll()
+    while any(group.completed < group.enqueued for group in tables.groups()):
+        assert time.monotonic() < deadline, tables.groups()
         time.sleep(0.01)
+        telemetry.poll()
+    assert not tables.pending()
     return tables.groups()
+
+
+def pending():
+    deadline = time.monotonic() + 60
+    while not tables.pending():
+        assert time.monotonic() < deadline, tables.groups()
+        time.sleep(0.01)
+        telemetry.poll()
+    [one] = tables.pending()
+    return one.operation, one.sequence, one.nbytes
 
 
 def every_operation_gives_torchs_result_and_completes():
@@ -58,7 +71,7 @@ def every_operation_gives_torchs_result_and_completes():
     [world] = settled()
     assert (world.first, world.stride, world.size) == (0, 1, 2)
     assert (world.enqueued, world.completed) == (7, 7)
-    if backend == "gloo":  # NCCL's counters have the same format
+    if backend == "gloo":
         counts = parse_counts(torch._C._distributed_c10d._dump_fr_trace_json(False, False))
         assert counts[0][0] == dist.group.WORLD._get_sequence_number_for_group()
 
@@ -67,13 +80,13 @@ def asynchronous_work_is_pending_until_the_backend_completes_it():
     if rank == 1:
         store.get("seen")
     work = dist.all_reduce(values(), async_op=True)
+    if backend != "gloo":
+        work.wait()  # blocks only the stream
     if rank == 0:
         time.sleep(0.3)
-        telemetry.poll()
-        [pending] = tables.pending()
-        assert (pending.operation, pending.sequence, pending.nbytes) == ("all_reduce", 8, 16)
+        assert pending() == ("all_reduce", 8, 16)
         store.set("seen", "")
-    settled()  # without wait()
+    settled()  # with gloo, without wait()
     work.wait()
 
 
@@ -83,6 +96,20 @@ def both_ends_of_a_transfer_count_in_one_group():
     dist.all_gather_object(groups, settled()[1])
     assert groups[0] == groups[1]
     assert (groups[0].enqueued, groups[0].completed) == (1, 1)
+
+
+def batched_transfers_are_pending_while_the_gpu_waits_for_them():
+    if rank == 1:
+        store.get("batched")
+    transfer = dist.P2POp(dist.isend if rank else dist.irecv, values(), 1 - rank)
+    before = collectives_enqueued()
+    for work in dist.batch_isend_irecv([transfer]):
+        work.wait()
+    if rank == 0:
+        assert pending() == ("recv", 2, 16)
+        store.set("batched", "")
+    settled()
+    assert collectives_enqueued() == before
 
 
 def another_threads_collective_holds_up_no_training():
@@ -107,8 +134,13 @@ def the_wait_for_a_late_rank_is_not_compute(model, first_step):
         values().sum().item()
         telemetry.set_phase(Phase.BOUNDARY)
         telemetry.end_step(step + 1, replicas_equal=False)
-    times = tables.new_steps(rank)[-1]
-    assert times.step == first_step + 2, times
+    deadline, steps = time.monotonic() + 60, []
+    while not steps or steps[-1].step < first_step + 2:
+        assert time.monotonic() < deadline, steps
+        telemetry.set_phase(Phase.FINISHED)
+        steps += tables.new_steps(rank)
+        time.sleep(0.01)
+    times = steps[-1]
     assert times.compute_s >= 0.3 if rank else times.waiting_s > 0.15, times
 
 
@@ -129,6 +161,12 @@ asynchronous_work_is_pending_until_the_backend_completes_it()
 both_ends_of_a_transfer_count_in_one_group()
 if backend == "gloo":
     another_threads_collective_holds_up_no_training()
+else:
+    for work in dist.batch_isend_irecv(  # the first one connects, which blocks the host
+        [dist.P2POp(dist.isend if rank else dist.irecv, values(), 1 - rank)]
+    ):
+        work.wait()
+    batched_transfers_are_pending_while_the_gpu_waits_for_them()
 ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=device))
 the_wait_for_a_late_rank_is_not_compute(ddp, 62)
 mesh = dist.device_mesh.init_device_mesh(device.type, (2,))

@@ -1,17 +1,13 @@
 """What a rank records for diagnosis, with real process groups."""
 
-import subprocess
-import sys
 from pathlib import Path
 
-import pytest
-import torch
 from forked_script import Forked
 
 from ftrain.comms.rank_tables import COLLECTIVES_KEPT, RankTables, Status
 from ftrain.comms.telemetry import PAGE_BYTES, TelemetryPage
-from ftrain.runtime.diagnosis import recorder
-from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
+from ftrain.runtime.diagnosis.gpu_operations import GpuQueue, Span
+from ftrain.runtime.diagnosis.gpu_progress import Mark
 
 JOB = str(Path(__file__).with_name("recorder_job.py"))
 
@@ -28,43 +24,62 @@ def test_gloo(tmp_path):
             rank.stdout.close()
 
 
-@pytest.mark.skipif(torch.cuda.device_count() < 2, reason="NCCL needs a GPU for each rank")
-def test_nccl(tmp_path):
-    command = [sys.executable, JOB, "nccl", str(tmp_path / "store")]
-    with subprocess.Popen([*command, "0"]) as first, subprocess.Popen([*command, "1"]) as second:
-        try:
-            assert (first.wait(200), second.wait(60)) == (0, 0)
-        finally:
-            first.kill()
-            second.kill()
+class Stream:
+    """Marks that a test lets the GPU pass."""
+
+    def __init__(self):
+        self.marks = []
+
+    def span(self):
+        self.marks += (marks := [Mark(None, self), Mark(None, self)])
+        return Span(*marks)
+
+    def run_to(self, mark):
+        for one in self.marks[: self.marks.index(mark) + 1]:
+            one.passed = True
 
 
-class ProcessGroupNCCL:
-    """A group and its backend, as far as the recorder asks them."""
+def gpu_queue():
+    tables = RankTables(TelemetryPage(-1))
+    queue = GpuQueue(tables, tables.add_group(5, 0, 1, 2))
 
-    uid, group_name, sequence = 3, "0", 0
+    def seen():
+        queue.poll()
+        [group] = tables.groups()
+        return group.enqueued, group.entered, [one.sequence for one in tables.pending()]
 
-    def _get_backend(self, device):
-        return self
-
-    def _get_sequence_number_for_group(self):
-        self.sequence += 1
-        return self.sequence
+    return tables, queue, seen
 
 
-def test_nccl_operations_are_pending_until_the_flight_recorder_has_seen_them_complete(monkeypatch):
-    counts, tables, group = {3: (3, 1)}, RankTables(TelemetryPage(-1)), ProcessGroupNCCL()
-    monkeypatch.setattr(recorder, "nccl_counts", lambda: counts)
-    monkeypatch.setattr(recorder.dist, "get_process_group_ranks", lambda _: [0, 1])
-    recording = CollectiveRecorder(tables, 0)
-    for _ in range(3):  # synchronous calls, which return at once and without a Work
-        operation = recording.enqueue(group, torch.device("cuda"), 0, 64, -1, True)
-        recording.submitted(operation, group, None, awaited=False)
-    recording.poll()
-    assert [pending.sequence for pending in tables.pending()] == [2]
-    counts.clear()  # the flight recorder is off: no evidence
-    recording.poll()
-    assert tables.pending() == ()
+def test_a_gpu_is_pending_only_in_the_last_bucket_and_only_once_it_waits():
+    (tables, queue, seen), stream = gpu_queue(), Stream()
+    buckets = [queue.add(0, 64, stream.span()) for _ in range(3)]
+    wait = stream.span()
+    for bucket in buckets:
+        bucket.wait = wait
+    assert seen() == (3, 0, [])
+    stream.run_to(buckets[1].call.end)
+    assert seen() == (3, 2, [])
+    stream.run_to(wait.begin)
+    assert seen() == (3, 3, [3])
+    assert tables.groups()[0].backlog_bytes == 192
+    stream.run_to(wait.end)
+    assert queue.poll() == 192
+    assert seen() == (3, 3, [])
+
+
+def test_a_prefetch_is_not_entered_before_an_earlier_operation_in_another_stream():
+    (_, queue, seen), reducing, gathering = gpu_queue(), Stream(), Stream()
+    first, second = queue.add(2, 64, reducing.span()), queue.add(1, 64, gathering.span())
+    first.wait, second.wait = first.call, second.call
+    gathering.run_to(second.call.begin)
+    assert seen() == (2, 0, [])
+    reducing.run_to(first.call.begin)
+    assert seen() == (2, 2, [1])
+    reducing.run_to(first.call.end)
+    assert seen() == (2, 2, [2])
+    queue.close()
+    assert seen() == (2, 2, [])
 
 
 def test_the_tables_fit_the_page_and_wrap_around():

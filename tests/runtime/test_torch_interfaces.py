@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[2]
 # Of Python, NumPy, Hydra and transformers.  The adapters' frameworks have a version check.
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_chooses_tags _get_layout"""
+OPTIONAL = "_dump_nccl_trace_json"  # of nccl_counts(), which is empty without it
 ALL = [
     pytest.param(
         feature,
@@ -29,7 +30,6 @@ ALL = [
     )
     for feature in private.FEATURES
     for interface in feature.interfaces
-    if feature is not private.NCCL_PROGRESS or torch.distributed.is_nccl_available()
 ]
 
 
@@ -129,7 +129,8 @@ def test_every_private_name_in_the_source_is_listed():
             used, defined = private_names(ast.parse(path.read_text()))
             unlisted |= dict.fromkeys(used - defined, path.name)
             listed |= defined
-    assert {n: path for n, path in unlisted.items() if n not in {*listed, *OTHERS.split()}} == {}
+    listed |= {*OTHERS.split(), OPTIONAL}
+    assert {name: path for name, path in unlisted.items() if name not in listed} == {}
 
 
 def session_arguments(tmp_path):

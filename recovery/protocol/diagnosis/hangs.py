@@ -2,6 +2,7 @@
 
 The evidence is what the backends have completed, so it holds whether a waiting host sleeps or
 spins.  A rank that others wait for while it works, as in an evaluation or a save, is no hang.
+A GPU that has work and makes no progress, outside any collective, is stuck.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from ftrain.recovery.protocol.diagnosis.wait_graph import Wait, WaitGraph
 
 HANG_SHARE = 0.75  # of the timeout for which evidence must hold; the rest is for sampling
 _LOOP_PHASES = (Phase.STEP, Phase.OPTIMIZER, Phase.BOUNDARY)
-_SLOWEST_BYTES_PER_S = 10e6  # that a healthy network may take for a large collective
+_SLOWEST_BYTES_PER_S = 10e6  # assumed until a group has shown more
 _SLOW_LINK_MARGIN = 8.0  # an all-reduce sends its bytes twice, and snapshots share the link
 _STACKS_MAX = 3  # of suspects
 
@@ -46,7 +47,14 @@ class HangRules:
         """The hang that the evidence proves, if any."""
         if any(state.frozen for state in self.graph.stalled.values()):
             return None  # its node's watchdog reports it, and it explains every wait
-        return self._mismatch() or self._in_transit() or self._deadlock() or self._missing_rank()
+        return (
+            self._mismatch()
+            or self._stuck_gpu()
+            or self._in_transit()
+            or self._deadlock()
+            or self._missing_rank()
+            or self._stalled_gpus()
+        )
 
     def explain(self, findings: Sequence[RankFailure]) -> Diagnosis:
         """The verdict for what a node's own watchdog has found, which restarts the ranks."""
@@ -89,6 +97,57 @@ class HangRules:
                 return self._restart(Syndrome.MISMATCH, odd, text, wait)
         return None
 
+    def _stuck_gpu(self) -> Diagnosis | None:
+        roots = self.graph.roots()
+        stuck = [rank for rank, wait in sorted(roots.items()) if self._is_stuck(rank, wait)]
+        if not stuck:
+            return None
+        wait, stalled_s = roots[stuck[0]], self.graph.stalled[stuck[0]].gpu_stalled_s
+        gpus, verb = ("GPU", "is") if len(stuck) == 1 else ("GPUs", "are")
+        text = (
+            f"the {gpus} of {self._name(stuck)} {verb} stuck: no progress for {stalled_s:.1f} s "
+            f"before {wait.name}, which blocks {self._name(wait.pending)}"
+        )
+        found = self._restart(Syndrome.NONCOMMUNICATION_HANG, stuck, text, wait)
+        return replace(found, evidence=found.evidence | {"section": "gpu"})
+
+    def _is_stuck(self, rank: int, wait: Wait) -> bool:
+        state = self.graph.stalled[rank]
+        if state.exited or state.gpu_opaque or state.phase not in _LOOP_PHASES:
+            return False
+        timeout_s = HANG_SHARE * self.timeout_s
+        if state.first_step:  # how long a step takes is not known yet
+            timeout_s = self.config.user_stall_s
+        elif state.gpu_stalled_s > timeout_s and not self._has_enqueued(rank, wait):
+            timeout_s = max(timeout_s, self.config.user_warn_s)  # the host may be evaluating
+        if min(state.gpu_stalled_s, state.stalled_s) <= timeout_s:
+            return False
+        return self._waited_s(wait) > HANG_SHARE * self.timeout_s and not (
+            self.graph.may_wait_unseen(rank)
+        )
+
+    def _has_enqueued(self, rank: int, wait: Wait) -> bool:
+        """Whether the rank's host has enqueued an operation of the group beyond its GPU."""
+        progress = self.graph.progress(rank, wait.group)
+        return progress is not None and progress.ahead > 0
+
+    def _stalled_gpus(self) -> Diagnosis | None:
+        """The last resort, where no recorded collective shows who waits for whom."""
+        limit_s = max(self.config.user_stall_s, self.timeout_s)
+        states = [
+            state
+            for state in self.graph.stalled.values()
+            if state.gpu_stalled_s and state.phase in _LOOP_PHASES and not state.exited
+        ]
+        if len(states) < len(self.node_of) or any(s.gpu_stalled_s <= limit_s for s in states):
+            return None
+        if not (ranks := [s.rank for s in states if not self.graph.waits_of(s.rank)]):
+            return None
+        text = f"no GPU has made progress for {limit_s:g} s; {self._name(ranks)} may be stuck"
+        found = self._diagnosis(Syndrome.NONCOMMUNICATION_HANG, ranks, text, {"section": "gpu"})
+        failures = self._failures("stall", ranks, text)
+        return replace(found, location=Location.UNKNOWN, failures=failures)
+
     def _in_transit(self) -> Diagnosis | None:
         for wait in self.graph.stuck_in_transit():
             states = [self.graph.stalled[rank] for rank in wait.members]
@@ -121,8 +180,16 @@ class HangRules:
             return HANG_SHARE * self.timeout_s
         if wait.sequence == 1:
             return self.config.user_stall_s  # the backend may be connecting
-        rate = _SLOWEST_BYTES_PER_S if fault is None else fault.bytes_per_s / _SLOW_LINK_MARGIN
-        return HANG_SHARE * self.timeout_s + wait.operation.nbytes / rate
+        groups = [g for rank in wait.members if (g := self.graph.progress(rank, wait.group))]
+        nbytes = max(wait.operation.nbytes, *(group.backlog_bytes for group in groups))
+        timeout_s = HANG_SHARE * self.timeout_s
+        if fault is not None:
+            return timeout_s + _SLOW_LINK_MARGIN * nbytes / fault.bytes_per_s
+        assumed_s = timeout_s + nbytes / _SLOWEST_BYTES_PER_S
+        # The group moves a step's bytes within a step, so a step's collectives get no extra time.
+        shown = min((group.bytes_per_s for group in groups if group.bytes_per_s), default=0)
+        shown_s = _SLOW_LINK_MARGIN * nbytes / shown if shown else assumed_s
+        return max(timeout_s, min(assumed_s, shown_s))
 
     def _deadlock(self) -> Diagnosis | None:
         ranks = self.graph.deadlocked()
@@ -159,6 +226,8 @@ class HangRules:
             idle_s = min(state.idle_s, state.stalled_s, waited_s)
             if state.phase not in _LOOP_PHASES or idle_s <= timeout_s:
                 continue
+            if state.gpu_stalled_s > timeout_s:  # the host is idle because it waits for its GPU
+                continue
             if (state.first_step or not state.loading) and idle_s <= self.config.user_warn_s:
                 continue
             where = "in data loading" if state.loading else "in the script"
@@ -188,13 +257,15 @@ class HangRules:
             "waited_s": round(self._waited_s(wait), 3),
         }
         found = self._diagnosis(syndrome, ranks, text, evidence)
+        kind = "desync" if syndrome is Syndrome.MISMATCH else "stall"
+        return replace(found, failures=self._failures(kind, ranks, text))
+
+    def _failures(self, kind: str, ranks: Collection[int], text: str) -> tuple[RankFailure, ...]:
         # One failure restarts all ranks. With a second node's, no single node takes the blame.
         first = {self.node_of[rank]: rank for rank in sorted(ranks, reverse=True)}
-        kind = "desync" if syndrome is Syndrome.MISMATCH else "stall"
-        failures = tuple(
+        return tuple(
             RankFailure(rank, kind, text, 0, job_wide=True) for rank in sorted(first.values())[:2]
         )
-        return replace(found, failures=failures)
 
     def _diagnosis(
         self, syndrome: Syndrome, ranks: Collection[int], text: str, evidence: dict[str, object]

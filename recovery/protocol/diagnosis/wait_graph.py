@@ -1,4 +1,6 @@
-"""Who waits for whom, from the operations that stalled ranks have enqueued and not completed.
+"""Who waits for whom, from the operations that stalled ranks have entered and not completed.
+
+A GPU enters an operation when it reaches it, which may be long after the host has enqueued it.
 
 A rank that is missing from the input is making progress, or has sent no telemetry.  Either way it
 may yet release the ranks that wait for it, so nothing is concluded about them.
@@ -10,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from ftrain.comms.protocol.diagnosis_messages import PendingCollective, StalledRank
+from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective, StalledRank
 
 _TRANSFERS = ("send", "recv")
 _EQUAL_SIZES = ("all_reduce", "broadcast", "reduce")
@@ -24,7 +26,7 @@ class Wait:
     sequence: int
     pending: dict[int, PendingCollective]
     members: frozenset[int]
-    absent: frozenset[int]  # stalled members that have not enqueued it
+    absent: frozenset[int]  # stalled members that have not entered it
     known: bool  # every member is stalled
 
     @property
@@ -73,14 +75,39 @@ class WaitGraph:
         }
 
     def stuck_in_transit(self) -> list[Wait]:
-        """Operations that every member has enqueued, while no member does anything but wait."""
+        """Operations that every member has entered, while no member does anything but wait."""
         return [
             wait
             for wait in self.waits
             if wait.known
             and not wait.absent
             and all(rank in self._of_rank or self.stalled[rank].exited for rank in wait.members)
+            and not all(map(self._gpu_waits_for_a_rank, wait.pending))
         ]
+
+    def _gpu_waits_for_a_rank(self, rank: int) -> bool:
+        """Of several operations that a GPU waits for at once, some may have completed."""
+        on_gpu = self.stalled[rank].gpu_stalled_s > 0
+        return on_gpu and any(wait.absent or not wait.known for wait in self.waits_of(rank))
+
+    def progress(self, rank: int, group: int) -> GroupProgress | None:
+        """A stalled rank's counts in ``group``."""
+        return next((one for one in self.stalled[rank].groups if one.group == group), None)
+
+    def may_wait_unseen(self, rank: int) -> bool:
+        """Whether ``rank`` has begun an asynchronous operation that a working rank has not.
+
+        Its GPU may then be held up by a wait that is not recorded, such as one for a future.
+        """
+        for own in self.stalled[rank].groups:
+            if own.entered > own.completed:
+                for member in _members(own, self.stalled):
+                    if member not in self.stalled:
+                        return True
+                    other = self.progress(member, own.group)
+                    if (other.entered if other else 0) < own.entered and not self.waits_of(member):
+                        return True
+        return False
 
     def deadlocked(self) -> set[int]:
         """The ranks on cycles of waits, without those that merely wait for such a cycle."""
@@ -94,22 +121,29 @@ class WaitGraph:
             ranks &= waiting & awaited
 
 
+def _members(group: GroupProgress, stalled: Mapping[int, StalledRank]) -> frozenset[int]:
+    """Of a group that is not evenly spaced, only those that have reported it."""
+    if group.stride:
+        return frozenset(range(group.first, group.first + group.stride * group.size, group.stride))
+    return frozenset(
+        rank for rank, state in stalled.items() if any(g.group == group.group for g in state.groups)
+    )
+
+
 def _waits(stalled: Mapping[int, StalledRank]) -> Iterator[Wait]:
     pending: dict[tuple[int, int], dict[int, PendingCollective]] = defaultdict(dict)
-    enqueued: dict[int, dict[int, int]] = defaultdict(dict)
-    shapes: dict[int, tuple[int, int, int]] = {}
+    entered: dict[int, dict[int, int]] = defaultdict(dict)
+    shapes: dict[int, GroupProgress] = {}
     for rank, state in stalled.items():
         for group in state.groups:
-            enqueued[group.group][rank] = group.enqueued
-            shapes[group.group] = group.first, group.stride, group.size
+            entered[group.group][rank] = group.entered
+            shapes[group.group] = group
         for one in () if state.frozen or state.exited else state.pending:
             pending[one.group, one.sequence][rank] = one
     for (number, sequence), ranks in sorted(pending.items()):
         if number not in shapes:
             continue
-        first, stride, size = shapes[number]
-        counts = enqueued[number]
-        members = frozenset(range(first, first + stride * size, stride) if stride else counts)
+        counts, members = entered[number], _members(shapes[number], stalled)
         absent = frozenset(r for r in members if r in stalled and counts.get(r, 0) < sequence)
-        known = len(members) == size and members <= stalled.keys()
+        known = len(members) == shapes[number].size and members <= stalled.keys()
         yield Wait(number, sequence, ranks, members, absent, known)
