@@ -27,7 +27,7 @@ compile() {
     kernels.cpp) options=(-O0 -isystem "$packages/torch/include") ;; # optimizing takes long
     nccl/*)
         headers+=(nccl/*.h)
-        # nccl.h includes the headers of CUDA's small float types, which need more than the wheels have.
+        # The macros keep nccl.h from including CUDA's small float types, which aren't needed.
         options+=(-isystem "$packages/nvidia/nccl/include" -D__CUDA_{FP16,BF16,FP8}_H__)
         ;;
     *) headers+=(cuda/*.h) ;;

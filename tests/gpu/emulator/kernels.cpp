@@ -28,7 +28,8 @@ using TensorMap = std::function<Tensor(const Tensor&)>;
 
 // The value with each of its tensors replaced.
 IValue map_tensors(const IValue& value, const TensorMap& replace) {
-  if (value.isTensor()) return value.toTensor().defined() ? IValue(replace(value.toTensor())) : value;
+  if (value.isTensor())
+    return value.toTensor().defined() ? IValue(replace(value.toTensor())) : value;
   if (!value.isTensorList() && !value.isOptionalTensorList()) return value;
   c10::impl::GenericList list(value.toList().elementType());
   for (const IValue& element : value.toListRef()) list.push_back(map_tensors(element, replace));
@@ -42,11 +43,15 @@ void collect_tensors(const IValue& value, std::vector<Tensor>& found) {
 // A CPU tensor over a CUDA tensor's memory. It doesn't keep that memory allocated, so a missing
 // record_stream corrupts data here too. A CPU tensor is copied, as a kernel's arguments are.
 Tensor host_view(const Tensor& tensor) {
-  if (!tensor.is_cuda()) return tensor.unsafeGetTensorImpl()->is_wrapped_number() ? tensor : tensor.clone();
+  if (!tensor.is_cuda())
+    return tensor.unsafeGetTensorImpl()->is_wrapped_number() ? tensor : tensor.clone();
   c10::DataPtr data(host_address(tensor.storage().data()), c10::kCPU);
-  c10::Storage storage(c10::Storage::use_byte_size_t(), tensor.storage().nbytes(), std::move(data), nullptr, false);
-  Tensor view = at::detail::make_tensor<c10::TensorImpl>(std::move(storage), c10::DispatchKeySet(c10::DispatchKey::CPU), tensor.dtype());
-  view.unsafeGetTensorImpl()->set_sizes_and_strides(tensor.sizes(), tensor.strides(), tensor.storage_offset());
+  c10::Storage storage(c10::Storage::use_byte_size_t(), tensor.storage().nbytes(), std::move(data),
+                       nullptr, false);
+  Tensor view = at::detail::make_tensor<c10::TensorImpl>(
+      std::move(storage), c10::DispatchKeySet(c10::DispatchKey::CPU), tensor.dtype());
+  view.unsafeGetTensorImpl()->set_sizes_and_strides(tensor.sizes(), tensor.strides(),
+                                                    tensor.storage_offset());
   return view;
 }
 
@@ -55,7 +60,8 @@ enum class TrialData { kZeros, kOnes, kReal };
 // A CPU tensor with a CUDA tensor's layout, and memory of its own.
 Tensor trial_tensor(const Tensor& tensor, TrialData data) {
   if (!tensor.is_cuda()) return host_view(tensor);
-  Tensor copy = at::empty_strided(tensor.sizes(), tensor.strides(), at::TensorOptions().dtype(tensor.dtype()));
+  Tensor copy = at::empty_strided(tensor.sizes(), tensor.strides(),
+                                  at::TensorOptions().dtype(tensor.dtype()));
   const size_t bytes = copy.storage().nbytes();
   if (bytes == 0) return copy;
   if (data == TrialData::kReal) {
@@ -70,7 +76,8 @@ Tensor trial_tensor(const Tensor& tensor, TrialData data) {
 Stack cpu_arguments(const Stack& arguments, const TensorMap& replace) {
   Stack converted;
   for (const IValue& argument : arguments) {
-    converted.push_back(argument.isDevice() ? IValue(c10::Device(c10::kCPU)) : map_tensors(argument, replace));
+    converted.push_back(argument.isDevice() ? IValue(c10::Device(c10::kCPU))
+                                            : map_tensors(argument, replace));
   }
   return converted;
 }
@@ -78,21 +85,29 @@ Stack cpu_arguments(const Stack& arguments, const TensorMap& replace) {
 // ---- Random numbers
 
 // Advances the CUDA generator as a kernel would, so that saving and restoring its state matters.
-std::optional<at::PhiloxCudaState> draw_random_state(const OperatorHandle& op, const Stack& arguments, c10::Device device) {
+std::optional<at::PhiloxCudaState> draw_random_state(const OperatorHandle& op,
+                                                     const Stack& arguments, c10::Device device) {
   const auto index = op.schema().argumentIndexWithName("generator");
   if (!index) return std::nullopt;
   const IValue& given = arguments[*index];
-  at::Generator generator = given.isGenerator() ? given.toGenerator() : at::cuda::detail::getDefaultCUDAGenerator(device.index());
-  TORCH_CHECK(generator.device().is_cuda(), "Expected a 'cuda' device type for generator but found '", generator.device().type(), "'");
+  at::Generator generator = given.isGenerator()
+                                ? given.toGenerator()
+                                : at::cuda::detail::getDefaultCUDAGenerator(device.index());
+  TORCH_CHECK(generator.device().is_cuda(),
+              "Expected a 'cuda' device type for generator but found '", generator.device().type(),
+              "'");
   std::lock_guard lock(generator.mutex());
   return generator.get<at::CUDAGeneratorImpl>()->philox_cuda_state(4);
 }
 
 // In a graph the seed and offset are in device memory, where torch puts them before each replay.
 uint64_t cpu_seed(const at::PhiloxCudaState& state) {
-  const auto read = [](const int64_t* pointer) { return *reinterpret_cast<uint64_t*>(host_address(pointer)); };
+  const auto read = [](const int64_t* pointer) {
+    return *reinterpret_cast<uint64_t*>(host_address(pointer));
+  };
   const uint64_t seed = state.captured_ ? read(state.seed_.ptr) : state.seed_.val;
-  const uint64_t offset = state.captured_ ? read(state.offset_.ptr) + state.offset_intragraph_ : state.offset_.val;
+  const uint64_t offset =
+      state.captured_ ? read(state.offset_.ptr) + state.offset_intragraph_ : state.offset_.val;
   return seed * 0x9E3779B97F4A7C15 + offset;
 }
 
@@ -111,23 +126,29 @@ bool is_indexing(const OperatorHandle& op) {
   return op.schema().name() == "aten::index" || op.schema().name() == "aten::_index_put_impl_";
 }
 
-// The GPU that the operator runs on. As with real kernels, only scalars and indices may be on the CPU.
+// The operator's GPU. As with real kernels, only scalars and indices may be on the CPU.
 c10::Device common_device(const OperatorHandle& op, const std::vector<Tensor>& tensors) {
-  const auto first = std::ranges::find_if(tensors, [](const Tensor& tensor) { return tensor.is_cuda(); });
-  const c10::Device device = first != tensors.end() ? first->device() : c10::Device(c10::kCUDA, c10::cuda::current_device());
+  const auto first =
+      std::ranges::find_if(tensors, [](const Tensor& tensor) { return tensor.is_cuda(); });
+  const c10::Device device = first != tensors.end()
+                                 ? first->device()
+                                 : c10::Device(c10::kCUDA, c10::cuda::current_device());
   if (op.schema().name() == "aten::copy_") return device;
   for (const Tensor& tensor : tensors) {
-    TORCH_CHECK(tensor.device() == device || (tensor.is_cpu() && (is_indexing(op) || tensor.dim() == 0)),
-                "Expected all tensors to be on the same device, but found ", device, " and ",
-                tensor.device(), " in ", op.schema().name());
+    TORCH_CHECK(
+        tensor.device() == device || (tensor.is_cpu() && (is_indexing(op) || tensor.dim() == 0)),
+        "Expected all tensors to be on the same device, but found ", device, " and ",
+        tensor.device(), " in ", op.schema().name());
   }
   return device;
 }
 
 bool synchronizes(const OperatorHandle& op, const std::vector<Tensor>& tensors) {
-  if (!is_indexing(op)) return op.hasTag(at::Tag::data_dependent_output) || op.hasTag(at::Tag::dynamic_output_shape);
+  if (!is_indexing(op))
+    return op.hasTag(at::Tag::data_dependent_output) || op.hasTag(at::Tag::dynamic_output_shape);
   // A mask among the indices has to be counted first. The first tensor is the one that is indexed.
-  return std::any_of(tensors.begin() + 1, tensors.end(), [](const Tensor& tensor) { return tensor.scalar_type() == at::kBool; });
+  return std::any_of(tensors.begin() + 1, tensors.end(),
+                     [](const Tensor& tensor) { return tensor.scalar_type() == at::kBool; });
 }
 
 struct Trial {
@@ -136,11 +157,13 @@ struct Trial {
 };
 
 Trial run_trial(const OperatorHandle& op, const Stack& arguments, TrialData data) {
-  Stack inputs = cpu_arguments(arguments, [&](const Tensor& tensor) { return trial_tensor(tensor, data); });
+  Stack inputs =
+      cpu_arguments(arguments, [&](const Tensor& tensor) { return trial_tensor(tensor, data); });
   return {inputs, call_on_cpu(op, inputs, 0)};
 }
 
-Trial find_shapes(const OperatorHandle& op, const Stack& arguments, bool needs_data, cudaStream_t stream) {
+Trial find_shapes(const OperatorHandle& op, const Stack& arguments, bool needs_data,
+                  cudaStream_t stream) {
   if (op.schema().name() == "aten::_assert_async") return {};  // it fails in the stream, not here
   if (needs_data) {
     c10::cuda::stream_synchronize(stream);
@@ -207,7 +230,8 @@ struct Kernel {
     try {
       if (!exiting) compute();
     } catch (const c10::Error& error) {  // a device-side assertion, such as an index out of range
-      fprintf(stderr, "emulated GPU: %s: %s\n", op.schema().name().c_str(), error.what_without_backtrace());
+      fprintf(stderr, "emulated GPU: %s: %s\n", op.schema().name().c_str(),
+              error.what_without_backtrace());
       emulator::set_sticky_error(cudaErrorAssert);
     }
     --running_kernels;
@@ -226,7 +250,8 @@ void launch_operator(const OperatorHandle& op, Stack* stack) {
 
   const Trial trial = find_shapes(op, arguments, synchronizes(op, tensors), stream);
   resize_out_arguments(op, arguments, trial);
-  Kernel kernel{op, cpu_arguments(arguments, host_view), draw_random_state(op, arguments, device), {}};
+  Kernel kernel{
+      op, cpu_arguments(arguments, host_view), draw_random_state(op, arguments, device), {}};
   for (size_t result = 0; result < trial.results.size(); ++result) {
     std::vector<Tensor>& outputs = kernel.outputs.emplace_back();
     if (const IValue* argument = returned_argument(op, arguments, result)) {
@@ -234,7 +259,8 @@ void launch_operator(const OperatorHandle& op, Stack* stack) {
       continue;
     }
     stack->push_back(map_tensors(trial.results[result], [&](const Tensor& shape) {
-      Tensor output = at::empty_strided(shape.sizes(), shape.strides(), shape.options().device(device));
+      Tensor output =
+          at::empty_strided(shape.sizes(), shape.strides(), shape.options().device(device));
       outputs.push_back(host_view(output));
       return output;
     }));
@@ -257,13 +283,20 @@ void launch_copy(const OperatorHandle& op, Stack* stack) {
 
 bool needs_replacement(const OperatorHandle& op) {
   // These launch no kernel, except for native_dropout, which emulated_torch.py replaces.
-  static const std::set<std::string> kept = {
-      "aten::_efficientzerotensor", "aten::_local_scalar_dense", "aten::empty", "aten::empty_strided",
-      "aten::is_pinned", "aten::is_set_to", "aten::native_dropout", "aten::record_stream",
-      "aten::resize_", "aten::set_"};
+  static const std::set<std::string> kept = {"aten::_efficientzerotensor",
+                                             "aten::_local_scalar_dense",
+                                             "aten::empty",
+                                             "aten::empty_strided",
+                                             "aten::is_pinned",
+                                             "aten::is_set_to",
+                                             "aten::native_dropout",
+                                             "aten::record_stream",
+                                             "aten::resize_",
+                                             "aten::set_"};
   const std::string& name = op.schema().name();
   const auto& returns = op.schema().returns();
-  const bool is_view = !returns.empty() && returns[0].alias_info() && !returns[0].alias_info()->isWrite();
+  const bool is_view =
+      !returns.empty() && returns[0].alias_info() && !returns[0].alias_info()->isWrite();
   return name.starts_with("aten::") && !kept.contains(name) && !is_view &&
          op.hasKernelForDispatchKey(c10::DispatchKey::CUDA) &&
          op.hasComputedKernelForDispatchKey(c10::DispatchKey::CPU);
@@ -286,7 +319,8 @@ extern "C" void emulator_replace_kernels() {
     if (!op || !(is_copy || needs_replacement(*op))) continue;
     auto kernel = is_copy ? c10::KernelFunction::makeFromBoxedFunction<&launch_copy>()
                           : c10::KernelFunction::makeFromBoxedFunction<&launch_operator>();
-    registrations.push_back(dispatcher.registerImpl(name, c10::DispatchKey::CUDA, std::move(kernel), std::nullopt, nullptr, "GPU emulator"));
+    registrations.push_back(dispatcher.registerImpl(name, c10::DispatchKey::CUDA, std::move(kernel),
+                                                    std::nullopt, nullptr, "GPU emulator"));
   }
   atexit(stop_kernels);
 }

@@ -115,7 +115,8 @@ const char* nvmlErrorString(Result result) {
 }
 
 Result nvmlSystemGetDriverVersion(char* text, unsigned length) {
-  return initializations ? write_text("580.0.0", text, length) : kUninitialized;  // the first for CUDA 13
+  return initializations ? write_text("580.0.0", text, length)
+                         : kUninitialized;  // the first for CUDA 13
 }
 
 Result nvmlSystemGetCudaDriverVersion_v2(int* version) {
@@ -166,18 +167,22 @@ Result nvmlDeviceGetName(const Device* device, char* text, unsigned length) {
   return write_text(kDeviceName, text, length);
 }
 
-Result nvmlDeviceGetMemoryInfo(const Device* device, MemoryV1* memory) { return describe_memory(device, memory); }
+Result nvmlDeviceGetMemoryInfo(const Device* device, MemoryV1* memory) {
+  return describe_memory(device, memory);
+}
 
 Result nvmlDeviceGetMemoryInfo_v2(const Device* device, MemoryV2* memory) {
   memory->reserved = 0;
   return describe_memory(device, memory);
 }
 
-Result nvmlDeviceGetComputeRunningProcesses(const Device* device, unsigned* count, ProcessV1* processes) {
+Result nvmlDeviceGetComputeRunningProcesses(const Device* device, unsigned* count,
+                                            ProcessV1* processes) {
   return list_processes(device, count, processes);
 }
 
-Result nvmlDeviceGetComputeRunningProcesses_v3(const Device* device, unsigned* count, ProcessV2* processes) {
+Result nvmlDeviceGetComputeRunningProcesses_v3(const Device* device, unsigned* count,
+                                               ProcessV2* processes) {
   return list_processes(device, count, processes);
 }
 ALIAS(nvmlDeviceGetComputeRunningProcesses_v2, nvmlDeviceGetComputeRunningProcesses_v3);

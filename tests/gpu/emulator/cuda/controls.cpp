@@ -18,7 +18,7 @@ struct Delays {
   cudaStream_t main_stream = nullptr;
 };
 
-// Created at the first use, so that a rank that was forked from another process reads its own variables.
+// Created at the first use, so that a forked rank reads its own variables.
 Delays& delays() {
   static Delays& instance = *new Delays;
   return instance;
@@ -68,7 +68,7 @@ cudaError_t emulator_fault(cudaStream_t stream, cudaError_t error) {
   return launch(stream, [=] { set_sticky_error(error); });
 }
 
-// Launches a kernel that ends when emulator_release() is called with the result, or after `seconds`.
+// Launches a kernel that ends when emulator_release() gets the result, or after `seconds`.
 Mark* emulator_hold(cudaStream_t stream, double seconds) {
   auto* gate = new Mark;
   launch(stream, [=] {

@@ -129,7 +129,8 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
   *function = dlsym(RTLD_DEFAULT, name);
   const bool is_optional = std::string_view(name).starts_with("cuLogs");
   if (!*function && !is_optional) *function = reinterpret_cast<void*>(unsupported_driver_function);
-  if (status) *status = *function ? cudaDriverEntryPointSuccess : cudaDriverEntryPointSymbolNotFound;
+  if (status)
+    *status = *function ? cudaDriverEntryPointSuccess : cudaDriverEntryPointSymbolNotFound;
   return cudaSuccess;
 }
 

@@ -43,7 +43,8 @@ struct Capture {
 
 namespace {
 
-std::mutex& mutex = *new std::mutex;  // guards all captures, also their fields in streams and events
+std::mutex& mutex =
+    *new std::mutex;  // guards all captures, also their fields in streams and events
 auto& captures = *new std::vector<std::shared_ptr<Capture>>;  // those in progress
 unsigned long long last_capture_id = 0;
 thread_local cudaStreamCaptureMode thread_mode = cudaStreamCaptureModeGlobal;
@@ -58,7 +59,8 @@ cudaError_t invalidate(Capture& capture, const char* caller, cudaError_t error) 
 // cudaThreadExchangeStreamCaptureMode states the rule.
 bool restricts_this_thread(const Capture& capture) {
   if (thread_mode == cudaStreamCaptureModeRelaxed) return false;
-  if (capture.thread == std::this_thread::get_id()) return capture.mode != cudaStreamCaptureModeRelaxed;
+  if (capture.thread == std::this_thread::get_id())
+    return capture.mode != cudaStreamCaptureModeRelaxed;
   return thread_mode == cudaStreamCaptureModeGlobal && capture.mode == cudaStreamCaptureModeGlobal;
 }
 
@@ -104,7 +106,8 @@ cudaError_t capture_work(cudaStream_t stream, Work work) {
   std::lock_guard lock(mutex);
   RETURN_IF_ERROR(require_valid_capture(stream));
   auto& parts = add_node(stream).parts;
-  if (parts.empty() || !parts.back().work) parts.emplace_back().work = std::make_shared<std::vector<Work>>();
+  if (parts.empty() || !parts.back().work)
+    parts.emplace_back().work = std::make_shared<std::vector<Work>>();
   parts.back().work->push_back(std::move(work));
   return cudaSuccess;
 }
@@ -126,7 +129,8 @@ cudaError_t capture_wait(cudaStream_t stream, cudaEvent_t event, unsigned flags)
   std::lock_guard lock(mutex);
   if (!stream->capture) {  // waiting for a captured event makes the stream part of the capture
     if (!in_open_capture(event)) return cudaSuccess;
-    if (stream->is_default) return invalidate(*event->capture, __func__, cudaErrorStreamCaptureImplicit);
+    if (stream->is_default)
+      return invalidate(*event->capture, __func__, cudaErrorStreamCaptureImplicit);
     stream->capture = event->capture;
     stream->capture->streams.push_back(stream);
   }
@@ -149,19 +153,22 @@ cudaError_t check_unsafe_call(const char* caller) {
   std::lock_guard lock(mutex);
   cudaError_t error = cudaSuccess;
   for (const auto& capture : captures) {
-    if (restricts_this_thread(*capture)) error = invalidate(*capture, caller, cudaErrorStreamCaptureUnsupported);
+    if (restricts_this_thread(*capture))
+      error = invalidate(*capture, caller, cudaErrorStreamCaptureUnsupported);
   }
   return error;
 }
 
 cudaError_t check_not_capturing(const char* caller, cudaStream_t stream) {
   std::lock_guard lock(mutex);
-  return stream->capture ? invalidate(*stream->capture, caller, cudaErrorStreamCaptureUnsupported) : cudaSuccess;
+  return stream->capture ? invalidate(*stream->capture, caller, cudaErrorStreamCaptureUnsupported)
+                         : cudaSuccess;
 }
 
 cudaError_t check_not_captured(const char* caller, cudaEvent_t event) {
   std::lock_guard lock(mutex);
-  return in_open_capture(event) ? invalidate(*event->capture, caller, cudaErrorCapturedEvent) : cudaSuccess;
+  return in_open_capture(event) ? invalidate(*event->capture, caller, cudaErrorCapturedEvent)
+                                : cudaSuccess;
 }
 
 cudaError_t check_no_capture_on_device(const char* caller) {
@@ -210,8 +217,10 @@ cudaError_t cudaStreamEndCapture(cudaStream_t handle, cudaGraph_t* graph) {
   std::lock_guard lock(mutex);
   const std::shared_ptr<Capture> capture = stream->capture;
   if (!capture) return fail(cudaErrorIllegalState);
-  if (stream != capture->streams.front()) return invalidate(*capture, __func__, cudaErrorStreamCaptureUnmatched);
-  if (capture->mode != cudaStreamCaptureModeRelaxed && capture->thread != std::this_thread::get_id()) {
+  if (stream != capture->streams.front())
+    return invalidate(*capture, __func__, cudaErrorStreamCaptureUnmatched);
+  if (capture->mode != cudaStreamCaptureModeRelaxed &&
+      capture->thread != std::this_thread::get_id()) {
     return fail(cudaErrorStreamCaptureWrongThread);
   }
   const bool rejoined = all_streams_rejoined(*capture);
@@ -239,7 +248,8 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t handle, cudaStreamCaptureStatu
     *status = cudaStreamCaptureStatusNone;
     return cudaSuccess;
   }
-  *status = capture->invalidated ? cudaStreamCaptureStatusInvalidated : cudaStreamCaptureStatusActive;
+  *status =
+      capture->invalidated ? cudaStreamCaptureStatusInvalidated : cudaStreamCaptureStatusActive;
   if (id) *id = capture->id;
   if (graph) *graph = capture->graph.get();
   // Single nodes have no handles here.
@@ -259,7 +269,8 @@ cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t* nodes, size_t*
   return cudaSuccess;
 }
 
-cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t* executable, cudaGraph_t graph, unsigned long long) {
+cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t* executable, cudaGraph_t graph,
+                                          unsigned long long) {
   RETURN_IF_ERROR(require_context(__func__));
   *executable = new CUgraphExec_st{graph->parts};
   return cudaSuccess;
@@ -292,11 +303,14 @@ cudaError_t cudaGraphExecDestroy(cudaGraphExec_t executable) {
 }
 
 // A user object ties something to a graph's lifetime. Here it lives until the process ends.
-cudaError_t cudaUserObjectCreate(cudaUserObject_t* object, void* pointer, cudaHostFn_t, unsigned, unsigned) {
+cudaError_t cudaUserObjectCreate(cudaUserObject_t* object, void* pointer, cudaHostFn_t, unsigned,
+                                 unsigned) {
   *object = static_cast<cudaUserObject_t>(pointer);
   return cudaSuccess;
 }
 
-cudaError_t cudaGraphRetainUserObject(cudaGraph_t, cudaUserObject_t, unsigned, unsigned) { return cudaSuccess; }
+cudaError_t cudaGraphRetainUserObject(cudaGraph_t, cudaUserObject_t, unsigned, unsigned) {
+  return cudaSuccess;
+}
 
 cudaError_t cudaUserObjectRelease(cudaUserObject_t, unsigned) { return cudaSuccess; }

@@ -66,17 +66,20 @@ void open_own_account() {
   std::string draft = folder / (std::to_string(getpid()) + "-XXXXXX");
   const int file = folder.empty() ? -1 : mkostemp(draft.data(), O_CLOEXEC);
   struct flock lock = whole_file_lock();
-  const bool ready = file >= 0 && ftruncate(file, sizeof(Account)) == 0 && fcntl(file, F_SETLK, &lock) == 0;
+  const bool ready =
+      file >= 0 && ftruncate(file, sizeof(Account)) == 0 && fcntl(file, F_SETLK, &lock) == 0;
   Account* account = ready ? map_account(file) : nullptr;
   if (!account) {
-    fprintf(stderr, "emulated GPU: can't create a file in EMULATED_GPU_STATE='%s': %s\n", folder.c_str(), strerror(errno));
+    fprintf(stderr, "emulated GPU: can't create a file in EMULATED_GPU_STATE='%s': %s\n",
+            folder.c_str(), strerror(errno));
     abort();
   }
   account->pid = getpid();
   account->release_s = setting("EMULATED_GPU_RELEASE_S", 0);
   account->last_alive_s = now_s();
   opened = new OwnAccount{draft + kSuffix, account};
-  fs::rename(draft, opened.load()->path);  // others see the file only when it is complete and locked
+  fs::rename(draft,
+             opened.load()->path);  // others see the file only when it is complete and locked
   if (account->release_s > 0) {
     std::thread([account] {
       for (;; std::this_thread::sleep_for(kHeartbeat)) account->last_alive_s = now_s();
@@ -117,7 +120,8 @@ std::vector<User> users_in(const fs::path& folder, int device) {
   for (const auto& entry : fs::directory_iterator(folder, no_folder_yet)) {
     if (entry.path().extension() != kSuffix) continue;
     const OwnAccount* mine = opened;
-    if (mine && mine->account->pid == getpid() && mine->path.filename() == entry.path().filename()) {
+    if (mine && mine->account->pid == getpid() &&
+        mine->path.filename() == entry.path().filename()) {
       add_user(users, *mine->account, device);  // opening and closing the file would drop the lock
     } else {
       add_other_user(users, entry.path(), device);
@@ -142,7 +146,9 @@ bool allocate(int device, size_t bytes) {
 
 void release(int device, size_t bytes) { own().account->bytes[device] -= bytes; }
 
-size_t free_bytes(int device) { return device_capacity() - std::min(used_bytes(device), device_capacity()); }
+size_t free_bytes(int device) {
+  return device_capacity() - std::min(used_bytes(device), device_capacity());
+}
 
 std::vector<User> users(int device) { return users_in(state_folder(), device); }
 

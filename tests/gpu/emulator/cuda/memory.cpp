@@ -37,7 +37,8 @@ size_t whole_pages(size_t bytes) { return (bytes + kPage - 1) / kPage * kPage; }
 // The caller holds memory.mutex.
 bool reserve_address_space() {
   if (device_base) return true;
-  void* start = mmap(nullptr, 2 * kAddressSpace, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  void* start = mmap(nullptr, 2 * kAddressSpace, PROT_NONE,
+                     MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (start == MAP_FAILED || mprotect(start, kAddressSpace, PROT_READ | PROT_WRITE)) return false;
   device_base = static_cast<char*>(start) + kAddressSpace;
   return true;
@@ -73,7 +74,8 @@ bool add_pinned_range(const void* pointer, size_t bytes) {
 }  // namespace
 
 char* host_address(const void* pointer) {
-  return const_cast<char*>(static_cast<const char*>(pointer)) - (is_on_device(pointer) ? kAddressSpace : 0);
+  return const_cast<char*>(static_cast<const char*>(pointer)) -
+         (is_on_device(pointer) ? kAddressSpace : 0);
 }
 
 }  // namespace emulator
@@ -141,19 +143,22 @@ cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
   RETURN_IF_ERROR(require_context(__func__));
   RETURN_IF_ERROR(check_unsafe_call(__func__));
   if (!pointer || bytes == 0) return fail(cudaErrorInvalidValue);
-  if (bytes > setting("EMULATED_GPU_PIN_LIMIT_BYTES", bytes)) return fail(cudaErrorMemoryAllocation);
+  if (bytes > setting("EMULATED_GPU_PIN_LIMIT_BYTES", bytes))
+    return fail(cudaErrorMemoryAllocation);
   log("%zu bytes pinned from GPU %d", bytes, current_device());
   if (const double rate = setting("EMULATED_GPU_PIN_BYTES_PER_S", 0)) {
     std::this_thread::sleep_for(Seconds(bytes / rate));
   }
-  return add_pinned_range(pointer, bytes) ? cudaSuccess : fail(cudaErrorHostMemoryAlreadyRegistered);
+  return add_pinned_range(pointer, bytes) ? cudaSuccess
+                                          : fail(cudaErrorHostMemoryAlreadyRegistered);
 }
 
 cudaError_t cudaHostUnregister(void* pointer) {
   RETURN_IF_ERROR(require_context(__func__));
   RETURN_IF_ERROR(check_unsafe_call(__func__));
   std::lock_guard lock(memory.mutex);
-  return memory.pinned.erase(static_cast<char*>(pointer)) ? cudaSuccess : fail(cudaErrorHostMemoryNotRegistered);
+  return memory.pinned.erase(static_cast<char*>(pointer)) ? cudaSuccess
+                                                          : fail(cudaErrorHostMemoryNotRegistered);
 }
 
 cudaError_t cudaHostAlloc(void** pointer, size_t bytes, unsigned) {
@@ -189,19 +194,23 @@ cudaError_t cudaMemset(void* target, int value, size_t bytes) {
 
 // Pinned memory is read and written when the stream gets to the copy. A pageable source is read at
 // once, and a pageable target blocks the caller until the copy is done.
-cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind, cudaStream_t stream) {
+cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind,
+                            cudaStream_t stream) {
   RETURN_IF_ERROR(require_context(__func__));
   if (bytes == 0) return cudaSuccess;
   const size_t pinned_source = pinned_bytes_from(source);
   const size_t pinned_target = pinned_bytes_from(target);
   if ((pinned_source && pinned_source < bytes) || (pinned_target && pinned_target < bytes)) {
-    return fail(cudaErrorInvalidValue);  // a copy must not leave the pinned range in which it starts
+    return fail(
+        cudaErrorInvalidValue);  // a copy must not leave the pinned range in which it starts
   }
   std::shared_ptr<std::string> staged;
   if (!is_on_device(source) && !pinned_source) {
     staged = std::make_shared<std::string>(static_cast<const char*>(source), bytes);
   }
-  const double rate = is_on_device(source) != is_on_device(target) ? setting("EMULATED_GPU_COPY_BYTES_PER_S", 0) : 0;
+  const double rate = is_on_device(source) != is_on_device(target)
+                          ? setting("EMULATED_GPU_COPY_BYTES_PER_S", 0)
+                          : 0;
   RETURN_IF_ERROR(launch(stream, [=] {
     if (rate) std::this_thread::sleep_for(Seconds(bytes / rate));
     memmove(host_address(target), staged ? staged->data() : host_address(source), bytes);

@@ -12,8 +12,8 @@
 
 #include "emulator.h"
 
-#define RETURN_IF_ERROR(call)                   \
-  do {                                          \
+#define RETURN_IF_ERROR(call)                     \
+  do {                                            \
     if (cudaError_t error = (call)) return error; \
   } while (false)
 
@@ -114,7 +114,7 @@ cudaError_t synchronize_device();
 // ---- graphs.cpp
 
 bool is_capturing(cudaStream_t stream);
-// These three take the place of the ordinary call if the stream is capturing, or the event captured.
+// These three replace the ordinary call if the stream is capturing, or the event captured.
 cudaError_t capture_work(cudaStream_t stream, Work work);
 cudaError_t capture_record(cudaStream_t stream, cudaEvent_t event, unsigned flags);
 cudaError_t capture_wait(cudaStream_t stream, cudaEvent_t event, unsigned flags);

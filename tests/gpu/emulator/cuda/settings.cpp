@@ -27,7 +27,9 @@ void log(const char* format, ...) {
           gettid() == getpid() ? "" : " (side thread)", text);
 }
 
-int installed_devices() { return std::clamp<int>(setting("EMULATED_GPU_DEVICES", 4), 0, kMaxDevices); }
+int installed_devices() {
+  return std::clamp<int>(setting("EMULATED_GPU_DEVICES", 4), 0, kMaxDevices);
+}
 
 size_t device_capacity() { return setting("EMULATED_GPU_BYTES", 4e9); }
 

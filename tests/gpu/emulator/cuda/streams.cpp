@@ -101,7 +101,8 @@ std::shared_ptr<Mark> place_mark(cudaStream_t handle) {
 }
 
 void enqueue_wait(cudaStream_t stream, std::shared_ptr<Mark> mark) {
-  if (mark && !mark->passed) enqueue(resolve(stream), QueueEntry::kWait, [mark] { wait_for(*mark); });
+  if (mark && !mark->passed)
+    enqueue(resolve(stream), QueueEntry::kWait, [mark] { wait_for(*mark); });
 }
 
 cudaError_t launch(cudaStream_t handle, Work work) {
@@ -208,8 +209,8 @@ cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void*
   return launch(stream, [=] { function(argument); });
 }
 
-cudaError_t cudaStreamAddCallback(cudaStream_t stream, cudaStreamCallback_t callback, void* argument,
-                                  unsigned) {
+cudaError_t cudaStreamAddCallback(cudaStream_t stream, cudaStreamCallback_t callback,
+                                  void* argument, unsigned) {
   RETURN_IF_ERROR(require_context(__func__));
   return launch(stream, [=] { callback(stream, cudaSuccess, argument); });
 }

@@ -1,5 +1,5 @@
-// Collectives. Every rank copies its input to its slot, and then computes its output from all slots.
-// Reductions go through the ranks in order, so their results are reproducible.
+// Collectives. Every rank copies its input to its slot, and then computes its output from all
+// slots. Reductions go through the ranks in order, so their results are reproducible.
 #include <algorithm>
 #include <bit>
 #include <cstdio>
@@ -78,7 +78,8 @@ Wide combine(ncclRedOp_t op, Wide total, Wide value) {
 }
 
 // Reduces the elements from `first` to `first + count` of all slots.
-void reduce(const ncclComm& comm, void* target, size_t first, size_t count, ncclDataType_t type, ncclRedOp_t op) {
+void reduce(const ncclComm& comm, void* target, size_t first, size_t count, ncclDataType_t type,
+            ncclRedOp_t op) {
   visit_type(type, [&]<class Stored, class Wide>(Stored*, Wide*) {
     auto* output = reinterpret_cast<Stored*>(host_address(target));
     for (size_t i = 0; i < count; ++i) {
@@ -114,9 +115,11 @@ void run(const ncclComm& comm, const Collective& collective) {
   Slot* slots = comm.shared->slots;
   Slot& own = slots[comm.rank];
   const auto post = [&] {
-    snprintf(own.operation, sizeof own.operation, "%s of %zu bytes", collective.name, collective.bytes);
+    snprintf(own.operation, sizeof own.operation, "%s of %zu bytes", collective.name,
+             collective.bytes);
     own.factor = collective.factor ? collective.factor() : 1;
-    if (collective.input_bytes) memcpy(own.data, host_address(collective.input), collective.input_bytes);
+    if (collective.input_bytes)
+      memcpy(own.data, host_address(collective.input), collective.input_bytes);
   };
   const auto read = [&] {
     for (int rank = 0; rank < comm.size; ++rank) {
@@ -133,16 +136,19 @@ void run(const ncclComm& comm, const Collective& collective) {
 }
 
 ncclResult_t launch_collective(ncclComm_t comm, cudaStream_t stream, Collective collective) {
-  if (collective.input_bytes > kSlotBytes) return refuse(ncclInvalidArgument, "the emulated NCCL supports 256 MiB a call");
+  if (collective.input_bytes > kSlotBytes)
+    return refuse(ncclInvalidArgument, "the emulated NCCL supports 256 MiB a call");
   return comm->launch(stream, [comm, collective] { run(*comm, collective); });
 }
 
-ncclResult_t launch_reduction(ncclComm_t comm, cudaStream_t stream, ncclDataType_t type, ncclRedOp_t op,
-                              Collective collective) {
-  if (!visit_type(type, [](auto*, auto*) {})) return refuse(ncclInvalidArgument, "the emulated NCCL can't reduce this type");
+ncclResult_t launch_reduction(ncclComm_t comm, cudaStream_t stream, ncclDataType_t type,
+                              ncclRedOp_t op, Collective collective) {
+  if (!visit_type(type, [](auto*, auto*) {}))
+    return refuse(ncclInvalidArgument, "the emulated NCCL can't reduce this type");
   if (op >= ncclNumOps) {
     std::lock_guard lock(premultiplied.mutex);
-    if (!premultiplied.factors.contains(op)) return refuse(ncclInvalidArgument, "unknown reduction operator");
+    if (!premultiplied.factors.contains(op))
+      return refuse(ncclInvalidArgument, "unknown reduction operator");
     collective.factor = premultiplied.factors[op];
   }
   return launch_collective(comm, stream, std::move(collective));
@@ -162,7 +168,9 @@ ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataTyp
 
 ncclResult_t ncclRedOpDestroy(ncclRedOp_t op, ncclComm_t) {
   std::lock_guard lock(premultiplied.mutex);
-  return premultiplied.factors.erase(op) ? ncclSuccess : refuse(ncclInvalidArgument, "unknown reduction operator");
+  return premultiplied.factors.erase(op)
+             ? ncclSuccess
+             : refuse(ncclInvalidArgument, "unknown reduction operator");
 }
 
 ncclResult_t ncclAllReduce(const void* source, void* target, size_t count, ncclDataType_t type,
@@ -185,7 +193,8 @@ ncclResult_t ncclReduceScatter(const void* source, void* target, size_t count, n
                                ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   const size_t bytes = count * element_bytes(type);
   const auto output = [=] { reduce(*comm, target, comm->rank * count, count, type, op); };
-  return launch_reduction(comm, stream, type, op, {__func__, bytes, source, bytes * comm->size, output});
+  return launch_reduction(comm, stream, type, op,
+                          {__func__, bytes, source, bytes * comm->size, output});
 }
 
 ncclResult_t ncclAllGather(const void* source, void* target, size_t count, ncclDataType_t type,
@@ -195,8 +204,8 @@ ncclResult_t ncclAllGather(const void* source, void* target, size_t count, ncclD
   return launch_collective(comm, stream, {__func__, bytes, source, bytes, output});
 }
 
-ncclResult_t ncclGather(const void* source, void* target, size_t count, ncclDataType_t type, int root,
-                        ncclComm_t comm, cudaStream_t stream) {
+ncclResult_t ncclGather(const void* source, void* target, size_t count, ncclDataType_t type,
+                        int root, ncclComm_t comm, cudaStream_t stream) {
   const size_t bytes = count * element_bytes(type);
   const auto output = [=] {
     if (comm->rank == root) concatenate(*comm, target, 0, bytes);
@@ -211,20 +220,25 @@ ncclResult_t ncclAlltoAll(const void* source, void* target, size_t count, ncclDa
   return launch_collective(comm, stream, {__func__, bytes, source, bytes * comm->size, output});
 }
 
-ncclResult_t ncclScatter(const void* source, void* target, size_t count, ncclDataType_t type, int root,
-                         ncclComm_t comm, cudaStream_t stream) {
+ncclResult_t ncclScatter(const void* source, void* target, size_t count, ncclDataType_t type,
+                         int root, ncclComm_t comm, cudaStream_t stream) {
   const size_t bytes = count * element_bytes(type);
-  const auto output = [=] { memcpy(host_address(target), comm->shared->slots[root].data + comm->rank * bytes, bytes); };
-  return launch_collective(comm, stream, {__func__, bytes, source, comm->rank == root ? bytes * comm->size : 0, output});
+  const auto output = [=] {
+    memcpy(host_address(target), comm->shared->slots[root].data + comm->rank * bytes, bytes);
+  };
+  return launch_collective(
+      comm, stream, {__func__, bytes, source, comm->rank == root ? bytes * comm->size : 0, output});
 }
 
-ncclResult_t ncclBroadcast(const void* source, void* target, size_t count, ncclDataType_t type, int root,
-                           ncclComm_t comm, cudaStream_t stream) {
+ncclResult_t ncclBroadcast(const void* source, void* target, size_t count, ncclDataType_t type,
+                           int root, ncclComm_t comm, cudaStream_t stream) {
   const size_t bytes = count * element_bytes(type);
   const auto output = [=] { memcpy(host_address(target), comm->shared->slots[root].data, bytes); };
-  return launch_collective(comm, stream, {__func__, bytes, source, comm->rank == root ? bytes : 0, output});
+  return launch_collective(comm, stream,
+                           {__func__, bytes, source, comm->rank == root ? bytes : 0, output});
 }
 
-ncclResult_t ncclBcast(void* data, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
+ncclResult_t ncclBcast(void* data, size_t count, ncclDataType_t type, int root, ncclComm_t comm,
+                       cudaStream_t stream) {
   return ncclBroadcast(data, data, count, type, root, comm, stream);
 }

@@ -1,7 +1,7 @@
 // Creating, splitting and ending communicators.
 //
-// The shared memory is a deleted file, so a killed job leaves nothing behind. The process that makes
-// a unique ID keeps the file open until all ranks have opened it through /proc.
+// The shared memory is a deleted file, so a killed job leaves nothing behind. The process that
+// makes a unique ID keeps the file open until all ranks have opened it through /proc.
 #include "communicator.h"
 
 #include <fcntl.h>
@@ -31,9 +31,11 @@ struct FileReference {
 static_assert(sizeof(FileReference) <= sizeof(ncclUniqueId));
 
 int open_referenced(const FileReference& file) {
-  const std::string link = "/proc/" + std::to_string(file.owner) + "/fd/" + std::to_string(file.descriptor);
+  const std::string link =
+      "/proc/" + std::to_string(file.owner) + "/fd/" + std::to_string(file.descriptor);
   char target[4096] = {};
-  if (readlink(link.c_str(), target, sizeof target - 1) < 0 || !strstr(target, file.name)) return -1;
+  if (readlink(link.c_str(), target, sizeof target - 1) < 0 || !strstr(target, file.name))
+    return -1;
   return open(link.c_str(), O_RDWR | O_CLOEXEC);
 }
 
@@ -41,16 +43,19 @@ ncclResult_t join(ncclComm_t* result, int size, const ncclUniqueId& id, int rank
   if (size > kMaxRanks) return refuse(ncclInvalidArgument, "the emulated NCCL supports 16 ranks");
   if (rank < 0 || rank >= size) return refuse(ncclInvalidArgument, "invalid rank");
   int device;
-  if (cudaGetDevice(&device) || cudaSetDevice(device)) return refuse(ncclUnhandledCudaError, "no usable GPU");
+  if (cudaGetDevice(&device) || cudaSetDevice(device))
+    return refuse(ncclUnhandledCudaError, "no usable GPU");
   FileReference file;
   memcpy(&file, &id, sizeof file);
   const int descriptor = open_referenced(file);
-  if (descriptor < 0) return refuse(ncclRemoteError, "the process that made the unique ID has exited");
-  void* start = mmap(nullptr, sizeof(SharedMemory), PROT_READ | PROT_WRITE, MAP_SHARED, descriptor, 0);
+  if (descriptor < 0)
+    return refuse(ncclRemoteError, "the process that made the unique ID has exited");
+  void* start =
+      mmap(nullptr, sizeof(SharedMemory), PROT_READ | PROT_WRITE, MAP_SHARED, descriptor, 0);
   close(descriptor);
   if (start == MAP_FAILED) return refuse(ncclSystemError, "can't map the communicator's memory");
 
-  // A communicator is never deleted, because its operations may still be in a stream after an abort.
+  // A communicator is never deleted: after an abort its operations may still be in a stream.
   auto* comm = *result = new ncclComm;
   comm->rank = rank;
   comm->size = size;
@@ -90,9 +95,14 @@ ncclResult_t refuse(ncclResult_t error, const char* reason) {
 
 size_t element_bytes(ncclDataType_t type) {
   switch (type) {
-    case ncclFloat16: case ncclBfloat16: return 2;
-    case ncclInt32: case ncclUint32: case ncclFloat32: return 4;
-    case ncclInt64: case ncclUint64: case ncclFloat64: return 8;
+    case ncclFloat16:
+    case ncclBfloat16: return 2;
+    case ncclInt32:
+    case ncclUint32:
+    case ncclFloat32: return 4;
+    case ncclInt64:
+    case ncclUint64:
+    case ncclFloat64: return 8;
     default: return 1;
   }
 }
@@ -103,7 +113,8 @@ using namespace emulator;
 using namespace emulator::nccl;
 
 bool ncclComm::wait_until(const std::function<bool()>& condition) const {
-  for (int pause_us = kShortestPollUs; !aborted; pause_us = std::min(pause_us * 9 / 8, kLongestPollUs)) {
+  for (int pause_us = kShortestPollUs; !aborted;
+       pause_us = std::min(pause_us * 9 / 8, kLongestPollUs)) {
     if (condition()) return true;
     usleep(pause_us);
   }
@@ -154,7 +165,8 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 }
 
 // Initialization always blocks, also if the configuration asks for a non-blocking communicator.
-ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank, ncclConfig_t*) {
+ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank,
+                                    ncclConfig_t*) {
   return join(comm, size, id, rank);
 }
 
@@ -162,11 +174,12 @@ ncclResult_t ncclCommInitRank(ncclComm_t* comm, int size, ncclUniqueId id, int r
   return join(comm, size, id, rank);
 }
 
-ncclResult_t ncclCommInitRankScalable(ncclComm_t* comm, int size, int rank, int, ncclUniqueId* ids, ncclConfig_t*) {
+ncclResult_t ncclCommInitRankScalable(ncclComm_t* comm, int size, int rank, int, ncclUniqueId* ids,
+                                      ncclConfig_t*) {
   return join(comm, size, ids[0], rank);
 }
 
-// In the first round the ranks learn their groups. In the second, each group's first rank posts an ID.
+// In one round the ranks learn their groups. In another, each group's first rank posts an ID.
 ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* result, ncclConfig_t*) {
   *result = nullptr;
   SplitRequest own = {color, key, {}};
@@ -211,7 +224,8 @@ ncclResult_t ncclCommFinalize(ncclComm_t comm) {
   std::unique_lock lock(comm->launch_mutex);
   const auto last = comm->last_operation;
   lock.unlock();
-  return last && wait_for(*last) ? refuse(ncclUnhandledCudaError, "Cuda failure while finalizing") : ncclSuccess;
+  return last && wait_for(*last) ? refuse(ncclUnhandledCudaError, "Cuda failure while finalizing")
+                                 : ncclSuccess;
 }
 
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
@@ -237,9 +251,11 @@ ncclResult_t ncclCommRegister(const ncclComm_t, void* buffer, size_t, void** han
 ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
 
 ncclResult_t ncclMemAlloc(void** pointer, size_t bytes) {
-  return cudaMalloc(pointer, bytes) ? refuse(ncclUnhandledCudaError, "Cuda failure in cudaMalloc") : ncclSuccess;
+  return cudaMalloc(pointer, bytes) ? refuse(ncclUnhandledCudaError, "Cuda failure in cudaMalloc")
+                                    : ncclSuccess;
 }
 
 ncclResult_t ncclMemFree(void* pointer) {
-  return cudaFree(pointer) ? refuse(ncclUnhandledCudaError, "Cuda failure in cudaFree") : ncclSuccess;
+  return cudaFree(pointer) ? refuse(ncclUnhandledCudaError, "Cuda failure in cudaFree")
+                           : ncclSuccess;
 }

@@ -75,7 +75,8 @@ struct ncclComm {
   // Polls the condition. Returns false if the communicator is aborted first.
   bool wait_until(const std::function<bool()>& condition) const;
   // One round: calls post() when the previous round is over, and read() when all ranks have posted.
-  bool exchange(emulator::nccl::Rounds& rounds, const emulator::Work& post, const emulator::Work& read) const;
+  bool exchange(emulator::nccl::Rounds& rounds, const emulator::Work& post,
+                const emulator::Work& read) const;
   // A communicator's operations run in the order of their launches, also in different streams.
   ncclResult_t launch(cudaStream_t stream, emulator::Work work);
 };

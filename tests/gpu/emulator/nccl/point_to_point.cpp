@@ -37,7 +37,8 @@ bool advance(Transfer& transfer) {
   const size_t filled = pipe.sent - pipe.received;
   std::atomic<uint64_t>& position = transfer.is_send ? pipe.sent : pipe.received;
   const size_t offset = position % kPipeBytes;
-  const size_t bytes = std::min({transfer.bytes, transfer.is_send ? kPipeBytes - filled : filled, kPipeBytes - offset});
+  const size_t bytes = std::min(
+      {transfer.bytes, transfer.is_send ? kPipeBytes - filled : filled, kPipeBytes - offset});
   if (bytes == 0) return false;
   if (transfer.is_send) {
     memcpy(pipe.data + offset, transfer.data, bytes);
@@ -55,7 +56,8 @@ bool advance_any(std::vector<Transfer>& transfers) {
   bool advanced = false;
   for (auto transfer = transfers.begin(); transfer != transfers.end(); ++transfer) {
     const bool is_next = std::none_of(transfers.begin(), transfer, [&](const Transfer& earlier) {
-      return earlier.bytes && earlier.pipe == transfer->pipe && earlier.is_send == transfer->is_send;
+      return earlier.bytes && earlier.pipe == transfer->pipe &&
+             earlier.is_send == transfer->is_send;
     });
     if (is_next) advanced |= advance(*transfer);
   }
@@ -63,7 +65,8 @@ bool advance_any(std::vector<Transfer>& transfers) {
 }
 
 bool is_complete(const Transfer& transfer) {
-  return transfer.bytes == 0 && (!transfer.is_send || transfer.pipe->received == transfer.pipe->sent);
+  return transfer.bytes == 0 &&
+         (!transfer.is_send || transfer.pipe->received == transfer.pipe->sent);
 }
 
 void run(const ncclComm& comm, std::vector<Transfer> transfers) {
@@ -73,12 +76,15 @@ void run(const ncclComm& comm, std::vector<Transfer> transfers) {
   });
 }
 
-ncclResult_t add_transfer(bool is_send, const void* data, size_t bytes, int peer, ncclComm_t comm, cudaStream_t stream) {
+ncclResult_t add_transfer(bool is_send, const void* data, size_t bytes, int peer, ncclComm_t comm,
+                          cudaStream_t stream) {
   if (peer < 0 || peer >= comm->size) return refuse(ncclInvalidArgument, "invalid peer");
   ncclGroupStart();
-  auto batch = std::ranges::find_if(batches, [&](const Batch& one) { return one.comm == comm && one.stream == stream; });
+  auto batch = std::ranges::find_if(
+      batches, [&](const Batch& one) { return one.comm == comm && one.stream == stream; });
   if (batch == batches.end()) batch = batches.insert(batch, {comm, stream, {}});
-  Pipe& pipe = is_send ? comm->shared->pipes[comm->rank][peer] : comm->shared->pipes[peer][comm->rank];
+  Pipe& pipe =
+      is_send ? comm->shared->pipes[comm->rank][peer] : comm->shared->pipes[peer][comm->rank];
   batch->transfers.push_back({is_send, &pipe, host_address(data), bytes});
   return ncclGroupEnd();
 }
@@ -100,10 +106,12 @@ ncclResult_t ncclGroupEnd() {
   return ncclSuccess;
 }
 
-ncclResult_t ncclSend(const void* source, size_t count, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {
+ncclResult_t ncclSend(const void* source, size_t count, ncclDataType_t type, int peer,
+                      ncclComm_t comm, cudaStream_t stream) {
   return add_transfer(true, source, count * element_bytes(type), peer, comm, stream);
 }
 
-ncclResult_t ncclRecv(void* target, size_t count, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {
+ncclResult_t ncclRecv(void* target, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
+                      cudaStream_t stream) {
   return add_transfer(false, target, count * element_bytes(type), peer, comm, stream);
 }

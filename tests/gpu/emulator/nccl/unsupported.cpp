@@ -5,10 +5,10 @@
 
 constexpr int kNcclInvalidUsage = 5;
 
-#define UNSUPPORTED(name)                                           \
-  extern "C" int name() {                                           \
-    fputs("emulated GPU: " #name " is not supported\n", stderr);    \
-    return kNcclInvalidUsage;                                       \
+#define UNSUPPORTED(name)                                        \
+  extern "C" int name() {                                        \
+    fputs("emulated GPU: " #name " is not supported\n", stderr); \
+    return kNcclInvalidUsage;                                    \
   }
 
 UNSUPPORTED(ncclCommGetUniqueId)
