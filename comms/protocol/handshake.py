@@ -33,7 +33,7 @@ from ftrain.comms.errors import (
     RemoteProtocolError,
 )
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4  # raise it in a release that changes a message: peers can't decode each other
 NONCE_BYTES = 32
 
 _MAGIC = b"ftrain"

@@ -16,6 +16,7 @@ from store_run import RELEASES
 
 import ftrain
 from ftrain.comms import errors, wire
+from ftrain.comms.protocol.handshake import ClientHandshake, Identity, ServerHandshake
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.resolve import resolve
@@ -24,6 +25,11 @@ from ftrain.recovery.faults import CATALOGUE, parse_fault
 SURFACES = {
     p.parent.name: json.loads(p.read_text()) for p in sorted(RELEASES.glob("*/surface.json"))
 }
+# The first bytes that both builds of 0.1.0 send on a connection.
+GREETING = bytes.fromhex(
+    "66747261696e03000134000000000000000000000000000000000000000000000000000000000000"
+    "00000001000000010000000000000001720566726f6e74"
+)
 RUNNABLE = (
     "launch.cli",
     "launch.agent",
@@ -132,8 +138,25 @@ def test_events_keep_their_fields_and_types(released):
         assert set(fields.split()) <= set(today[kind].split()), kind
 
 
+def test_a_released_host_is_refused_before_it_sends_a_message():
+    """Its messages may not decode, and a host whose connection is just dropped retries forever."""
+
+    def feed(side, data):
+        answer = b""
+        while count := min(side.needed(), len(data)):
+            answer, data = answer + side.feed(data[:count]), data[count:]
+        return answer
+
+    server = ServerHandshake(Identity("r", "coordinator", -1, 1), b"secret", bytes(32))
+    client = ClientHandshake(Identity("r", "front", 1, 1), b"secret", bytes(32))
+    client.start()
+    feed(client, feed(server, GREETING))
+    assert "speaks protocol version 3" in str(server.error)
+    assert "install the same ftrain on every node" in str(client.error)
+
+
 @each_release("join_request")
-def test_a_host_of_a_release_is_told_that_its_version_differs(released):
+def test_a_join_request_of_another_version_is_refused_with_both_versions(released):
     request = wire.decode(bytes.fromhex(released))
     hosts = HostRegistry(surface.job_with(FtrainConfig(launch=LaunchConfig(nnodes=2))))
     assert asyncio.run(hosts.admit(request, channel=None)) == (
