@@ -145,6 +145,7 @@ def test_wheel_command_and_entry_point(clean_python: Path, tmp_path: Path) -> No
     """``ftrain`` runs, with the configuration files of the wheel; torchrun finds its plug-in."""
     ftrain = clean_python.with_name("ftrain")
     assert "launch" in run(ftrain, "--help", cwd=tmp_path)
+    assert "--json" in run(ftrain, "selftest", "--help", cwd=tmp_path)
     (tmp_path / "empty.py").write_text("")
     assert "snapshot:" in run(ftrain, "launch", "--cfg", "job", "empty.py", cwd=tmp_path)
     code = (
@@ -166,6 +167,7 @@ def test_wheel_and_sdist_hold_the_data_files(dist: Path) -> None:
     assert wanted, "no YAML in configs/"
     wanted |= {f"ftrain/comms/store/etcd/{name}" for name in ("rpc.proto", "kv.proto")}
     wanted.add("ftrain/comms/store/etcd/etcd.protoset")
+    wanted |= {f"ftrain/launch/selftest/{name}.py" for name in ("job", "probe")}
     assert wanted | {"ftrain/py.typed"} <= names
     assert {name.split("/")[0].split("-")[0] for name in names} == {"ftrain"}
     assert any(name.endswith("LICENSE") for name in names)
