@@ -6,7 +6,8 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import ParamSpec, TypeVar
 
-from ftrain.comms.errors import FtrainError
+from ftrain.comms.errors import FtrainError, UsageError
+from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -39,8 +40,19 @@ def recorded(function: Callable[_P, _R]) -> Callable[_P, _R]:
     return call
 
 
-def causes(error: BaseException) -> Iterator[BaseException]:
-    """``error`` and what led to it, outermost first; ftrain's own errors are not looked behind."""
+def cuda_error(error: BaseException) -> BaseException | None:
+    """The first CUDA error that led to ``error``.
+
+    Once a kernel has failed, so does every later call, and ftrain or the script may have taken
+    that for something else, such as a damaged checkpoint.
+    """
+    chain = causes(error, stop_at=UsageError)
+    found = [one for one in chain if classify_exception(one) is ErrorClass.DEVICE]
+    return found[-1] if found else None
+
+
+def causes(error: BaseException, stop_at: type = FtrainError) -> Iterator[BaseException]:
+    """``error`` and what led to it, outermost first; a ``stop_at`` error is not looked behind."""
     waiting: list[BaseException | None] = [error]
     if isinstance(error, SystemExit) and error.__context__ is None:
         waiting.append(_last)
@@ -53,5 +65,5 @@ def causes(error: BaseException) -> Iterator[BaseException]:
         yield one
         if isinstance(one, BaseExceptionGroup):
             waiting += one.exceptions
-        if not isinstance(one, FtrainError):
+        if not isinstance(one, stop_at):
             waiting.append(one.__cause__ or one.__context__)

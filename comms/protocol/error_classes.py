@@ -6,7 +6,6 @@ stderr or from an event log.  The patterns follow the messages of torch, gloo, N
 
 from __future__ import annotations
 
-import builtins
 import re
 from enum import Enum, auto
 from functools import lru_cache
@@ -92,6 +91,11 @@ _BACKEND_TYPES = (
     *("", "RuntimeError", "DistError", "DistBackendError", "CheckpointException"),
     *("Error", "IoException", "runtime_error", "system_error"),  # of C++
 )
+# Types in which no backend reports a failure, whatever their message mentions.
+_SCRIPT_TYPES = (
+    *("ValueError", "TypeError", "AssertionError", "KeyError", "IndexError", "AttributeError"),
+    *("ImportError", "ModuleNotFoundError", "NotImplementedError"),
+)
 _OWN_PORT = "server socket has failed to listen"
 
 _WATCHDOG = re.compile(r"(?:\[PG [^\]]*\] )?Process group watchdog thread terminated with exc")
@@ -115,9 +119,8 @@ def error_type(text: str) -> str:
 def classify(text: str) -> ErrorClass:
     """The class of an error, given as ``"TypeName: message"``."""
     name = error_type(text)
-    builtin = getattr(builtins, name, None)
-    if isinstance(builtin, type) and builtin not in (RuntimeError, Exception):
-        return ErrorClass.OTHER  # such as a script's ValueError, whatever it mentions
+    if name in _SCRIPT_TYPES:
+        return ErrorClass.OTHER
     if _OUT_OF_MEMORY.search(text):
         return ErrorClass.OUT_OF_MEMORY
     if _DEVICE.search(text) or _DEVICE_IN_NCCL.search(text) or name == "AcceleratorError":

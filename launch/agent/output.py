@@ -26,6 +26,7 @@ from ftrain.configs.schema import LaunchConfig
 _PIPE_BYTES = 1 << 20  # what ranks can print while this thread is held up
 _READ_BYTES = 1 << 16
 _LINE_BYTES_MAX = 1 << 16
+_TAIL_BYTES = 1 << 17  # an abort's message is followed by the stacks of all threads
 _ATTEMPT = re.compile(r"attempt_\d{1,18}")
 _FIRST_ATTEMPTS = 3  # kept for ever
 _BITS = {"stdout": 1, "stderr": 2}
@@ -73,6 +74,29 @@ class _Lines:
         return b"".join(self._prefix + line + b"\n" for line in lines if line)
 
 
+class OutputTail:
+    """The end of one output of a rank; safe to use from any thread."""
+
+    def __init__(self) -> None:
+        self._data = bytearray()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+
+    def take(self, data: bytes) -> None:
+        """Add output; empty ``data`` is the end."""
+        with self._lock:
+            self._data += data
+            del self._data[:-_TAIL_BYTES]
+        if not data:
+            self._closed.set()
+
+    def text(self, timeout_s: float) -> str:
+        """The output, once all of it has been read from the pipe or the timeout has passed."""
+        self._closed.wait(timeout_s)
+        with self._lock:
+            return self._data.decode(errors="replace")
+
+
 class _Log:
     """A log file, used in the thread that writes files."""
 
@@ -117,6 +141,7 @@ class _Stream:
     ) -> None:
         self.fd = fd
         self.shown = True  # on the terminal; otherwise only once the log has failed
+        self.tail: OutputTail | None = None
         self._console_fd = console_fd
         self._prefix = prefix
         self._files = files
@@ -137,6 +162,8 @@ class _Stream:
 
     def take(self, data: bytes) -> None:
         """Pass data on; empty ``data``: the rank and its children have closed the stream."""
+        if self.tail is not None:
+            self.tail.take(data)
         log = self._log or (self._filtered[0] if self._filtered else None)
         dropped = log is not None and not self._files.submit(partial(self._store, data), len(data))
         if log is not None and dropped:
@@ -191,18 +218,26 @@ class OutputPump:
         self._thread.start()
 
     def open(
-        self, kind: str, directory: Path, prefix: str, *, redirects: int = 0, tee: int = 3
+        self,
+        kind: str,
+        directory: Path,
+        prefix: str,
+        *,
+        redirects: int = 0,
+        tee: int = 3,
+        tail: OutputTail | None = None,
     ) -> int:
         """A pipe for a rank's ``kind`` ("stdout" or "stderr"); returns the end to write into.
 
         With neither bit set the output goes to the terminal only, as torchrun has it; with
-        ``redirects`` to ``directory`` only; with ``tee`` to both.
+        ``redirects`` to ``directory`` only; with ``tee`` to both.  ``tail`` gets it in any case.
         """
         bit = _BITS[kind]
         reading, writing = os.pipe2(os.O_CLOEXEC)
         with contextlib.suppress(OSError):  # over the user's limit: the default size does
             fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         stream = _Stream(reading, _CONSOLE[kind], prefix.encode(), self.files, self._warn_once)
+        stream.tail = tail
         if (redirects | tee) & bit:
             stream.log_to(directory / f"{kind}.log")
             stream.shown = bool(tee & bit)

@@ -26,6 +26,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.fork_server_client import ForkServerClient
+from ftrain.launch.agent.gpu_memory import GpuMemory, open_gpu_memory
 from ftrain.launch.agent.group_stores import GroupStores
 from ftrain.launch.agent.output import OutputPump, parse_std, prune_attempts
 from ftrain.launch.agent.rank_environment import (
@@ -42,14 +43,15 @@ from ftrain.launch.agent.ranks import (
     RankGroup,
     append_traceback,
 )
-from ftrain.launch.agent.reaper import Reaper
+from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.worker.messages import Forked, ForkRequest, RankSpec
-from ftrain.launch.worker.rank_main import RankError, read_error_file
+from ftrain.launch.worker.rank_main import RankError
 
 _FIRST_STEP_POLL_S = 0.005
 _HOLD_SETTLES_S = 0.005  # a rank that has not seen PAUSE by then has not reached a boundary
 _DRAIN_S = 2.0
+_SLOW_EXIT_S = 2.0  # a longer wait for killed ranks is shown
 _NO_SESSION = (
     "ftrain: the script made no ftrain.Session, so it has no snapshots and resumes only from "
     "checkpoints that it saves and loads itself"
@@ -107,8 +109,11 @@ class RankRunner:
             lost=self._store_lost,
             notify=self._notify,
         )
+        self._gpu_memory = open_gpu_memory(job.config.detection.stop_timeout_s, self._notify)
+        self._freeing: asyncio.Task[None] | None = None  # waits for the dead ranks' GPU memory
         self.group: RankGroup | None = None
         self._killing = False
+        self._killed_s = 0.0
         self._failed_ns = 0  # when the first failure of the epoch was noticed
         self._stopped_ns = 0
         self._total_steps = self._save_step = 0
@@ -123,6 +128,8 @@ class RankRunner:
     def close(self) -> None:
         """Drain the output and free the telemetry pages, once the ranks are dead."""
         self.monitor.end()
+        if self._freeing is not None:
+            self._freeing.cancel()
         self._pump.close(_DRAIN_S)
         self._pages.close()
 
@@ -172,7 +179,10 @@ class RankRunner:
         tee = parse_std(launch.tee, placement.local_rank)
         self._pump.make_directory(placement.directory)
         for kind in ("stdout", "stderr"):
-            out = self._pump.open(kind, placement.directory, prefix, redirects=redirects, tee=tee)
+            tail = rank.stderr if kind == "stderr" else None
+            out = self._pump.open(
+                kind, placement.directory, prefix, redirects=redirects, tee=tee, tail=tail
+            )
             fds.append(out)
         fds.append(os.dup(rank.page_fd))
 
@@ -227,19 +237,32 @@ class RankRunner:
 
     def _stepped(self, group: RankGroup) -> None:
         group.stepped = True
+        if self._gpu_memory is not None:
+            self._gpu_memory.follow(group.pids, lambda: self.running and group.intact)
         self.report_progress()
         self._machine.ranks_stepped(group.epoch, group.phases())
         self._driver.pump()
 
     def _rank_ended(self, group: RankGroup, rank: LocalRank, status: int) -> None:
-        now_ns = time.monotonic_ns()
         rank.status = status = 0 if group.terminated else status  # any exit is the requested one
         if self._manager is not None:
             self._manager.rank_died(group.epoch, rank.rank)
-        if status != 0 and not self._killing:
-            read = partial(read_error_file, rank.placement.error_file)
-            self._error_files.call(read, partial(self._rank_failed, group, rank, now_ns))
+        if status != 0 and not (self._killing or rank.diagnosed):
+            self._diagnose(group, rank)
         self._settle(group)
+
+    def _notice_slow_exits(self, group: RankGroup) -> None:
+        """Report a rank that is slow to die now, or its peers' hang would be taken as the cause."""
+        for rank in group.ranks:
+            if rank.alive and not (rank.diagnosed or group.terminated or self._killing):
+                before, rank.pending_status = rank.pending_status, pending_status(rank.pid)
+                if before and rank.pending_status:
+                    self._diagnose(group, rank)
+
+    def _diagnose(self, group: RankGroup, rank: LocalRank) -> None:
+        rank.diagnosed = True
+        failed = partial(self._rank_failed, group, rank, time.monotonic_ns())
+        self._error_files.call(rank.read_error, failed)
 
     def _rank_failed(
         self, group: RankGroup, rank: LocalRank, now_ns: int, error: RankError
@@ -325,6 +348,8 @@ class RankRunner:
         """Report the failures that the rank monitor finds, until cancelled."""
         while True:
             await asyncio.sleep(self._job.config.detection.poll_s)
+            if self.group is not None:
+                self._notice_slow_exits(self.group)
             if self.running:
                 self.monitor.poll()
 
@@ -341,7 +366,7 @@ class RankRunner:
 
     def kill(self, effect: KillRanks) -> None:
         """Kill every rank, including those that are still being forked."""
-        self._killing = True
+        self._killing, self._killed_s = True, time.monotonic()
         if self.group is None:
             self._snapshots.report_ranks_gone((), ())
             return
@@ -349,11 +374,38 @@ class RankRunner:
             if rank.alive:
                 self._reaper.kill(rank.pid)
         self.fork_server.call_off()
+        self._loop.call_later(_SLOW_EXIT_S, self._report_slow_exits, self.group)
         self._check_all_dead(self.group)
+
+    def _report_slow_exits(self, group: RankGroup) -> None:
+        if left := [f"rank {rank.rank}" for rank in group.ranks if rank.alive]:
+            timeout_s = self._job.config.detection.stop_timeout_s
+            self._notify(
+                "info",
+                f"waiting up to {timeout_s:g} s (detection.stop_timeout_s) for killed ranks to "
+                f"exit: {', '.join(left)}",
+            )
 
     def _check_all_dead(self, group: RankGroup) -> None:
         if group.any_alive or self.fork_server.forking or self._snapshots.taking_inventory:
             return
-        self._stopped_ns = time.monotonic_ns()
         self.monitor.end()
+        if self._gpu_memory is None:
+            self._stopped()
+        elif self._freeing is None:
+            self._freeing = self._loop.create_task(self._await_memory(group, self._gpu_memory))
+            self._freeing.add_done_callback(self._memory_freed)
+
+    async def _await_memory(self, group: RankGroup, memory: GpuMemory) -> None:
+        await self._reaper.kill_strays()  # a rank's forked children keep its GPU memory in use
+        await memory.wait_until_free(group.pids, self._killed_s, lambda: not self._machine.leaving)
+
+    def _memory_freed(self, task: asyncio.Task[None]) -> None:
+        self._freeing = None
+        if not task.cancelled():
+            task.result()
+            self._stopped()
+
+    def _stopped(self) -> None:
+        self._stopped_ns = time.monotonic_ns()
         self._snapshots.take_inventory()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -11,16 +12,24 @@ from ftrain.checkpoint.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.effects import FlushVersion
-from ftrain.comms.membership.protocol.roster import is_consequence
+from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
 from ftrain.comms.process import OomKills, describe_exit, oom_kills
+from ftrain.comms.protocol.error_classes import (
+    ErrorClass,
+    abort_error,
+    classify,
+    gpu_error_line,
+)
 from ftrain.comms.protocol.messages import Formation, Phases, RankFailure
 from ftrain.comms.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
+from ftrain.launch.agent.output import OutputTail
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.worker.rank_main import RankError, read_error_file
 from ftrain.recovery.node_file import NodeRank
 
 _SECOND_NS = 1_000_000_000
 _TRACEBACK_CHARACTERS_MAX = 12_000
+_STDERR_WAIT_S = 0.2  # for the last output of a rank that aborted
 
 
 @dataclass(slots=True)
@@ -33,6 +42,9 @@ class LocalRank:
     pid: int = 0  # 0: not forked yet
     status: int | None = None  # wait status, once it has ended
     blamed: bool = False  # a failure of it was reported
+    pending_status: int = 0  # wait status, if the last poll found it exiting with an error
+    diagnosed: bool = False  # its error was read
+    stderr: OutputTail = field(default_factory=OutputTail)
 
     @property
     def rank(self) -> int:
@@ -43,6 +55,25 @@ class LocalRank:
     def alive(self) -> bool:
         """Whether it has a process."""
         return self.pid != 0 and self.status is None
+
+    @property
+    def aborted(self) -> bool:
+        """Whether it ends with SIGABRT."""
+        status = self.status or self.pending_status
+        return os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGABRT
+
+    def read_error(self) -> RankError:
+        """The error with which it ended; blocks.
+
+        An error in a C++ thread, such as NCCL's watchdog, aborts the process and is only in stderr.
+        """
+        raised = read_error_file(self.placement.error_file)
+        if not self.aborted or (raised.line and classify(raised.line) is not ErrorClass.PEER):
+            return raised
+        line = abort_error(self.stderr.text(_STDERR_WAIT_S))
+        if classify(line) in GPU_KINDS:
+            return RankError(line)
+        return raised if raised.line else RankError(" ".join(line.split()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +156,16 @@ class RankGroup:
     def any_alive(self) -> bool:
         """Whether a rank has a process."""
         return any(rank.alive for rank in self.ranks)
+
+    @property
+    def intact(self) -> bool:
+        """Whether no rank has ended or begun to."""
+        return all(rank.alive and not rank.pending_status for rank in self.ranks)
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        """Of the ranks that were forked, dead or alive."""
+        return tuple(rank.pid for rank in self.ranks if rank.pid)
 
     def of(self, rank: int) -> LocalRank:
         """The rank of that number; KeyError when it is another node's."""
@@ -225,12 +266,13 @@ class RankGroup:
         return min((page[Word.KEPT_STEP] for page in stopped), default=-1)
 
     def failure(self, rank: LocalRank, now_ns: int, error: RankError | None = None) -> RankFailure:
-        """Why a rank ended with another status than 0; ``error``: its error file, if read."""
-        assert rank.status is not None
-        cause = describe_exit(rank.status)
-        kind = "signal" if os.WIFSIGNALED(rank.status) else "exit"
-        error = error or read_error_file(rank.placement.error_file)
-        if kind == "exit" and error.line:
+        """Why a rank ends with another status than 0; ``error``: its error, if that was read."""
+        status, error = rank.status or rank.pending_status, error or rank.read_error()
+        cause = describe_exit(status)
+        kind = "signal" if os.WIFSIGNALED(status) else "exit"
+        if error.kind == "exception" and (gpu_kind := GPU_KINDS.get(classify(error.line))):
+            kind, cause = gpu_kind, gpu_error_line(error.line)
+        elif error.line and (kind == "exit" or rank.aborted):
             kind, cause = error.kind, error.line
         ooms = oom_kills()
         if cause == "SIGKILL" and (how := ooms.explain(self.ooms)):

@@ -21,6 +21,7 @@ OnEnd = Callable[[int], None]  # called with the wait status
 
 _UNCLAIMED_MAX = 1024
 _POLL_S = 0.005
+_EXITING_FLAGS = 0x4 | 0x400  # the kernel's PF_EXITING and PF_SIGNALED
 
 
 class Reaper:
@@ -138,6 +139,18 @@ class Reaper:
     def forget_strays(self) -> None:
         """No child is about to be watched: forget who ended unwatched (their pids come again)."""
         self._unclaimed.clear()
+
+
+def pending_status(pid: int) -> int:
+    """The wait status of a process that has begun to exit; 0 if it has not, or it is not known.
+
+    Dumping core, or releasing pinned and GPU memory, can delay the exit for tens of seconds.
+    """
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        return int(fields[49]) if int(fields[6]) & _EXITING_FLAGS else 0
+    except (OSError, IndexError):
+        return 0
 
 
 def _children() -> list[int]:

@@ -11,7 +11,12 @@ import msgspec
 from ftrain.checkpoint.retention import VersionKey
 from ftrain.comms.membership.protocol.effects import Incident
 from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.membership.protocol.roster import Trouble, is_consequence, name_some
+from ftrain.comms.membership.protocol.roster import (
+    RAISED_KINDS,
+    Trouble,
+    is_consequence,
+    name_some,
+)
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import Phases, RankFailure, RestorePlan, StageRebuild
 from ftrain.launch.common.events import (
@@ -248,12 +253,13 @@ class Tracebacks:
         """
         failures = sorted(self._pending.pop(epoch, {}).values(), key=_root_cause_order)
         nodes = {failure.rank: self._nodes.pop((epoch, failure.rank)) for failure in failures}
-        if not failures or failures[0].kind != "exception":
+        if not failures or failures[0].kind not in RAISED_KINDS:
             return []
         raised: dict[str, list[int]] = {}
         for failure in failures:
             if (
-                failure.kind == "exception"
+                failure.kind in RAISED_KINDS
+                and failure.traceback  # a rank that aborted has printed its error itself
                 and _root_cause_order(failure)[0] == _root_cause_order(failures[0])[0]
             ):
                 raised.setdefault(failure.traceback, []).append(failure.rank)

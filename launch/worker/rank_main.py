@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import faulthandler
 import gc
 import json
 import os
@@ -34,14 +35,16 @@ from ftrain.comms.errors import (
     SuspectError,
     UsageError,
 )
+from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.launch.common.devices import bind_to_numa_node
 from ftrain.launch.worker.shutdown import exit_process
-from ftrain.runtime.failures import causes, record_errors
+from ftrain.runtime.failures import causes, cuda_error, record_errors
 
 _OWN_FILES = os.path.dirname(ftrain.__file__ or "") + os.sep
 # What comes back however often the script is started: nothing but the user can mend it.
 _MISTAKES = (UsageError, StateError, RunDirectoryError, MemoryShortError)
 _BOOTSTRAP_FILES = (__file__, runpy.__file__, "<frozen runpy>")
+_CUDA_ERROR_EXIT_S = 2.0  # below the shortest hang timeout
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +84,14 @@ def _run_guarded(program: Program, error_file: str) -> int:
         code = _exit_code(ended)
         if code:
             cause = _cause(ended)
-            _linger(cause)
             if cause is not ended:
                 describe(cause, error_file)
+            _linger(cause)
         return code or _saved(error_file)
     except BaseException as error:  # the root of the process: nothing may get past it
         cause = _cause(error)
+        describe(error, error_file, cause)  # first: NCCL's watchdog may abort at any moment
         _linger(cause)
-        describe(error, error_file, cause)
         if sys.excepthook is not sys.__excepthook__ and not _is_torchs(sys.excepthook):
             with contextlib.suppress(Exception, SystemExit):  # the user's own hook
                 sys.excepthook(type(error), error, _without_bootstrap(error.__traceback__))
@@ -98,9 +101,11 @@ def _run_guarded(program: Program, error_file: str) -> int:
 
 def _cause(error: BaseException) -> BaseException:
     """The error that decides how the job continues, which a wrapper such as Hydra may hide."""
-    group = sys.modules.get("ftrain.runtime.process_group")
+    if (found := cuda_error(error)) is not None:
+        return found
     for one in causes(error):
-        if isinstance(one, (*_MISTAKES, SuspectError)) or (group and group.peer_failed(one)):
+        decides = isinstance(one, (*_MISTAKES, SuspectError))
+        if decides or classify_exception(one) is not ErrorClass.OTHER:
             return one
     return error
 
@@ -115,9 +120,15 @@ def _saved(error_file: str) -> int:
 
 
 def _linger(error: BaseException) -> None:
-    """Let the script's Session finish its capture before this process and its tensors go."""
+    """Let the script's Session finish its capture before this process and its tensors go.
+
+    After a CUDA error nothing can be copied, and cleanup may wait for the GPU for ever.
+    """
     session = sys.modules.get("ftrain.runtime.session")
-    if session is not None:
+    if classify_exception(error) is ErrorClass.DEVICE:
+        # This timer needs no GIL, and shows where the cleanup was.
+        faulthandler.dump_traceback_later(_CUDA_ERROR_EXIT_S, exit=True, file=2)
+    elif session is not None:
         with contextlib.suppress(Exception):  # the script's own error is the one to report
             session.linger(error)
 
@@ -177,7 +188,9 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
     trimmed = _without_bootstrap(error.__traceback__)
     text = "".join(traceback.format_exception(type(error), error, trimmed))
     error = error if cause is None else cause
-    head = traceback.format_exception_only(error)[-1].strip()
+    summary = traceback.TracebackException(type(error), error, None)
+    summary.__notes__ = None  # type: ignore[assignment]
+    head = list(summary.format_exception_only())[-1].strip()
     kind, step = "exception", -1
     if isinstance(error, RestoreError):
         kind, head = "restore", str(error)

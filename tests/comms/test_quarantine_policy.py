@@ -143,7 +143,7 @@ def test_what_counts_against_no_node(nodes, kind, cause):
 def test_a_peer_that_only_reports_the_loss_is_not_blamed():
     job = Steered()
     for _ in range(2):
-        job.say(0, failures=(RankFailure(0, "exception", "RuntimeError: gloo: closed", 1),))
+        job.say(0, failures=(RankFailure(0, "exception", "RuntimeError: Socket Timeout", 1),))
         job.crash(1)
     assert job.state == ((0, 2), [1])
 
@@ -180,6 +180,27 @@ def test_a_scripts_symptom_blames_no_node_later_but_another_symptom_does():
         job.train()
         job.crash(0, kind="signal", cause="SIGSEGV")
     assert job.state == ((1, 2), [0])
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "later", "quarantined"),
+    [
+        ("cuda", "CUDA error: device-side assert triggered", "CUDA error: misaligned address", []),
+        ("cuda_oom", "CUDA out of memory. 2 GiB", "CUDA out of memory. 20 MiB", []),
+        ("cuda", "CUDA error: uncorrectable ECC error", "CUDA error: misaligned address", [1]),
+        ("cuda", "CUDA error: uncorrectable ECC error", "CUDA error: uncorrectable ECC error", [1]),
+    ],
+)
+def test_a_gpu_error_on_another_node_clears_a_node_unless_it_was_of_the_hardware(
+    kind, first, later, quarantined
+):
+    job = Steered(spares=2)
+    for _ in range(2):
+        job.crash(1, kind=kind, cause=first)
+    assert job.state == ((0, 2), [1])
+    job.train()
+    job.crash(0, kind=kind, cause=later)
+    assert job.state == ((0, 2), quarantined)
 
 
 def test_an_unrelated_failure_of_the_spare_releases_nobody():

@@ -71,7 +71,7 @@ def test_a_job_beyond_the_limits_is_refused(monkeypatch):
 
 
 def test_an_incident_keeps_its_cause_and_stays_small_when_every_rank_fails():
-    lost = [RankFailure(r, "exception", f"gloo: peer {r}", r, "x" * 2000) for r in range(8191)]
+    lost = [RankFailure(r, "exception", f"Broken pipe {r}", r, "x" * 2000) for r in range(8191)]
     killed = RankFailure(8191, "signal", "SIGKILL", 10**6)
     places = formation(1024).places
     incident = OpenIncident(1, 5).joined(Trouble(tuple(lost)), places)

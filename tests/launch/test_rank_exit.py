@@ -105,6 +105,24 @@ def main(config=None): raise {error}
     assert "lingers for why" in rank.out
 
 
+@pytest.mark.parametrize(
+    "later",
+    ["RestoreError('damaged') from None", "RuntimeError('Connection closed by peer')", "error"],
+)
+def test_a_cuda_error_is_the_cause_of_whatever_follows_it(run, tmp_path, later):
+    script = f"""
+from ftrain.comms.errors import *
+try: raise RuntimeError("CUDA error: misaligned address")
+except RuntimeError as error:
+    error.add_note("in layer 3")
+    raise {later}
+"""
+    rank = run(script, tmp_path)
+    assert rank.wait() == 1
+    found = read_error_file(rank.error_file)
+    assert (found.kind, found.line) == ("exception", "RuntimeError: CUDA error: misaligned address")
+
+
 @pytest.mark.parametrize(("code", "kind"), [(1, "usage"), (0, "exception")])
 def test_an_error_that_main_turns_into_its_return_value(run, tmp_path, code, kind):
     script = f"""

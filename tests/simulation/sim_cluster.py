@@ -34,7 +34,9 @@ from ftrain.comms.membership.protocol.effects import (
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.membership.protocol.records import MembershipHard
+from ftrain.comms.membership.protocol.roster import GPU_KINDS
 from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.comms.protocol.error_classes import classify
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
@@ -402,7 +404,7 @@ class Cluster:
         if rank.boundary < 0 or rank.killed or rng.random() > options.step_probability:
             return
         if rank.in_step and (error := self.hardware.error(node.number, rank.rank)):
-            node.kill(rank.rank, "exception", error)
+            node.kill(rank.rank, GPU_KINDS.get(classify(error), "exception"), error)
             return
         if rank.capturing >= 0 and rng.random() < 0.6:
             node.seal(rank)
@@ -571,7 +573,7 @@ class Cluster:
     def _break_hardware(self, fault: Fault, node: SimNode) -> None:
         self.hardware.add(fault, node.number)
 
-    _fault_bad_node = _fault_bad_rank = _fault_bad_script = _break_hardware
+    _fault_bad_node = _fault_bad_rank = _fault_bad_script = _fault_bad_kernel = _break_hardware
     _fault_stuck = _fault_unhealthy = _break_hardware
 
     def _fault_slow(self, fault: Fault, node: SimNode) -> None:

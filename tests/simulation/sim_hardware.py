@@ -16,6 +16,11 @@ if TYPE_CHECKING:
     from sim_cluster import Cluster
     from sim_node import SimNode
 
+KERNEL_ERRORS = (
+    "CUDA error: device-side assert triggered",
+    "CUDA error: CUBLAS_STATUS_EXECUTION_FAILED",
+    "CUDA error: an illegal memory access was encountered",
+)
 FOREVER = 10**9  # as a fault's ticks: fair weather does not end it
 
 
@@ -34,7 +39,7 @@ class Hardware:
     def add(self, fault: Fault, node: int) -> None:
         """A lasting fault begins."""
         rank = fault.other % self._cluster.options.world_size
-        key = fault.kind, {"bad_rank": rank, "bad_script": 0}.get(fault.kind, node)
+        key = fault.kind, {"bad_rank": rank, "bad_script": 0, "bad_kernel": 0}.get(fault.kind, node)
         self._until[key] = self._cluster.now + fault.ticks
         self._unnoticed.add(key)
 
@@ -58,6 +63,8 @@ class Hardware:
             return f"RuntimeError: uncorrectable ECC error at 0x{self._cluster.now:x}"
         if self.has("bad_rank", rank) or self.has("bad_script", 0):
             return "IndexError: label out of range"
+        if self.has("bad_kernel", 0) and self._cluster.rng.random() < 0.02:
+            return self._cluster.rng.choice(KERNEL_ERRORS)
         return ""
 
     def failed(self, node: int, epoch: int) -> None:

@@ -13,12 +13,14 @@ from sim_hardware import FOREVER
 from sim_schedule import Fault, Options, Schedule, draw_steering
 from sim_shrink import failure, shrink
 
+from ftrain.comms.membership.protocol import blame
 from ftrain.comms.membership.protocol.blame import Blame
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
 
 POLICY = QuarantinePolicy(failures_max=2, stop_ticks=30)
+KERNEL_SEEDS = (4, 11)  # in 11, the error comes back on two nodes at once
 KINDS = ("bad node", "bad rank", "bad script", "stuck", "unhealthy", "swap asked", "node drained")
 
 
@@ -88,6 +90,18 @@ def bug_verdict(seed):
 
 def test_a_failure_that_follows_the_rank_costs_one_swap_and_ends_the_job_saved():
     assert [bug_verdict(seed) for seed in range(4)] == [[]] * 4
+
+
+def blamed_for_a_kernel(seed):
+    """The nodes in quarantine, and the swaps, after a job whose kernel fails on random ranks."""
+    options = Options(nodes=3, spares=2, max_restarts=50, quarantine=POLICY)
+    cluster = simulate(Schedule(seed, options, (Fault(1, "bad_kernel", ticks=FOREVER - 1),)))
+    assert len(cluster.incidents) >= 4
+    return len(cluster.disk.quarantine.nodes), len(cluster.disk.quarantine.swaps)
+
+
+def test_a_cuda_error_that_hits_any_rank_costs_one_swap_at_most():
+    assert max(max(blamed_for_a_kernel(seed)) for seed in KERNEL_SEEDS) == 1
 
 
 def test_a_swap_after_the_last_step_still_saves_the_end():
@@ -186,3 +200,13 @@ def test_mistakes_that_only_a_lasting_fault_shows(monkeypatch):
         assert ("ECC" in simulate(schedule, machines).incidents[-1].cause) == rehired
     monkeypatch.setattr(Blame, "refuted", lambda *_: ())
     assert "no progress" in failure(lasting(0, "bad_rank", max_restarts=6))  # it swaps for ever
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "mutant"),
+    [("_weight", lambda symptom: 1), ("_symptom", lambda failure: failure.cause)],
+)
+def test_mistakes_that_quarantine_healthy_nodes_for_a_kernel(monkeypatch, name, mutant):
+    monkeypatch.setattr(blame, name, mutant)
+    assert any(max(blamed_for_a_kernel(seed)) > 1 for seed in KERNEL_SEEDS)

@@ -14,7 +14,13 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ftrain.comms.membership.protocol.roster import Trouble, is_consequence, ranks_to_nodes
+from ftrain.comms.membership.protocol.roster import (
+    GPU_KINDS,
+    Trouble,
+    is_consequence,
+    ranks_to_nodes,
+)
+from ftrain.comms.protocol.error_classes import error_type, is_hardware_error
 from ftrain.comms.protocol.messages import NodePlace, RankFailure
 
 # Failures that are not the node's fault.
@@ -86,6 +92,8 @@ class Blame:
         """The trials whose failure has come back on another node.
 
         Any two of these show that: the same node rank, the same symptom, no progress in between.
+        A GPU error that a script can cause needs only the symptom: it hits whichever rank gets the
+        bad batch, or loses the race.
         """
         return tuple(
             trial
@@ -93,7 +101,7 @@ class Blame:
             if any(
                 fault.node != trial.fault.node
                 and (fault.node_rank == trial.fault.node_rank)
-                + (fault.symptom == trial.fault.symptom)
+                + (fault.symptom == trial.fault.symptom) * _weight(fault.symptom)
                 + (trial.epoch >= row_epoch)
                 >= 2
                 for fault in faults
@@ -114,9 +122,20 @@ class Blame:
         return self.script_epoch >= row_epoch or fault.symptom in dict(self.script_symptoms)
 
 
+def _weight(symptom: str) -> int:
+    return 2 if symptom in GPU_KINDS.values() else 1
+
+
+def _symptom(failure: RankFailure) -> str:
+    # The wording of a faulty kernel's error depends on which library's call notices it.
+    if failure.kind in GPU_KINDS.values() and not is_hardware_error(failure.cause):
+        return failure.kind
+    return f"{failure.kind}: {_NUMBER.sub('#', failure.cause)}"[:_SYMPTOM_CHARACTERS_MAX]
+
+
 def lost_a_peer(failure: RankFailure) -> bool:
-    """Whether ftrain's own code in a rank could not reach another process."""
-    return failure.kind == "exception" and "PeerLostError" in failure.cause
+    """Whether the peer that a rank lost was one of ftrain's own connections, such as a donor."""
+    return is_consequence(failure) and error_type(failure.cause) == "PeerLostError"
 
 
 def faults_of(trouble: Trouble, places: Sequence[NodePlace]) -> tuple[NodeFault, ...]:
@@ -128,7 +147,7 @@ def faults_of(trouble: Trouble, places: Sequence[NodePlace]) -> tuple[NodeFault,
     faults: dict[int, NodeFault] = {}
     for failure in trouble.failures:
         node = node_of.get(failure.rank)
-        if node is not None and not (is_consequence(failure) or lost_a_peer(failure)):
-            symptom = f"{failure.kind}: {_NUMBER.sub('#', failure.cause)}"[:_SYMPTOM_CHARACTERS_MAX]
-            faults.setdefault(node, NodeFault(node, node_ranks[node], symptom, failure.cause))
+        if node is not None and not is_consequence(failure):
+            fault = NodeFault(node, node_ranks[node], _symptom(failure), failure.cause)
+            faults.setdefault(node, fault)
     return tuple(faults.values())

@@ -221,6 +221,11 @@ class NodeMember:
         """The report as of now."""
         return self._report
 
+    @property
+    def leaving(self) -> bool:
+        """Whether it is known that this agent will start no more ranks."""
+        return self._abandoned or self._wanted.order is Order.FINISH or bool(self._report.signals)
+
     # ------------------------------------------------------------------ the machine
 
     def tick(self) -> None:

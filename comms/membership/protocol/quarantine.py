@@ -144,6 +144,8 @@ class Quarantine:
         blame = self.state.blame.since(self._now - self.policy.quarantine_ticks, row_epoch)
         if refuted := blame.refuted(faults, row_epoch):
             blame = replace(blame.without(refuted), script_epoch=epoch)
+            for symptom in sorted({t.fault.symptom for t in refuted} & {f.symptom for f in faults}):
+                blame = blame.with_script_symptom(symptom, self._now)
             self._acquit(refuted, "the failure came back without it, so it is the script's")
         suspect = faults[0] if len(faults) == 1 else None
         if suspect is not None and blame.is_scripts(suspect, row_epoch):

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 
+from ftrain.comms.protocol.error_classes import ErrorClass, classify
 from ftrain.comms.protocol.messages import (
     NodeGone,
     NodePlace,
@@ -16,12 +15,8 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
 )
 
-# What a rank says when another rank has gone: a consequence, not the fault.
-_CONSEQUENCE = re.compile(
-    r"gloo|nccl|Connection (?:reset|closed|refused)|Broken pipe|DistBackendError|DistNetworkError"
-    r"|DistStoreError|TCPStore|process group",
-    re.IGNORECASE,
-)
+GPU_KINDS = {ErrorClass.DEVICE: "cuda", ErrorClass.OUT_OF_MEMORY: "cuda_oom"}  # of a RankFailure
+RAISED_KINDS = ("exception", *GPU_KINDS.values())
 AT_REST = (NodeState.IDLE, NodeState.STOPPED)
 _UNHEARD = "was lost: it did not report to the new coordinator"
 _PATIENCE_LEASES = 5  # how long a graceful stop waits for a silent node's memory
@@ -104,12 +99,7 @@ def name_some(items: Sequence[str], separator: str) -> str:
 
 def is_consequence(failure: RankFailure) -> bool:
     """Whether a rank only says that it lost another one."""
-    return failure.kind == "exception" and _names_a_peer(failure.cause)
-
-
-@lru_cache(maxsize=16384)  # every decision looks at every rank's failure again
-def _names_a_peer(cause: str) -> bool:
-    return bool(_CONSEQUENCE.search(cause))
+    return failure.kind == "exception" and classify(failure.cause) is ErrorClass.PEER
 
 
 def is_at_rest(report: NodeReport, epoch: int) -> bool:
@@ -122,7 +112,7 @@ def _verb(failure: RankFailure) -> str:
         return "died:"
     if failure.kind in ("usage", "unsaved"):
         return "can't continue:" if failure.kind == "usage" else "ended:"
-    return "raised" if failure.kind == "exception" else "failed:"
+    return "raised" if failure.kind in RAISED_KINDS else "failed:"
 
 
 def places_of(reports: Iterable[NodeReport]) -> tuple[NodePlace, ...]:

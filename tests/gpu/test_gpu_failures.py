@@ -1,0 +1,96 @@
+"""CUDA errors and slowly freed GPU memory under ``ftrain launch``, against plain torchrun."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from gpu_controls import EMULATED
+from launching import launched, rows
+
+pytestmark = pytest.mark.gpus(2)
+
+JOB = Path(__file__).with_name("failure_job.py")
+SOURCE = f"import sys\nsys.path.insert(0, {str(JOB.parent)!r})\n{JOB.read_text()}"
+PATIENT = ("detection.hang_s=120", "detection.node_lease_s=60")  # for a busy machine
+TIMEOUT_S = 280
+FAULT = "an illegal memory access was encountered" if EMULATED else "device-side assert triggered"
+
+
+def weights(folder):
+    return [(folder / f"weights-{rank}").read_text() for rank in (0, 1)]
+
+
+def events(launch, kind):
+    return [event for event in rows(launch.run_dir / "events.jsonl") if event["kind"] == kind]
+
+
+def quarantines(launch):
+    return [(e["data"]["node"], e["data"]["released"]) for e in events(launch, "quarantine")]
+
+
+def run(folder, *tokens, code=0, **options):
+    (folder / "failures.json").write_text(json.dumps(options))
+    with launched(folder, SOURCE, *PATIENT, *tokens) as launch:
+        assert launch.wait(TIMEOUT_S) == code
+    return launch
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    (folder / "failures.json").write_text('{"plain": true}')
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
+    command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+    subprocess.run([*command, JOB], cwd=folder, check=True, timeout=TIMEOUT_S)
+    return weights(folder)
+
+
+def test_gpu_errors_are_named_wherever_they_surface(tmp_path, plain):
+    failures = ["watchdog", "python", "backward", "snapshot", "memory"]
+    launch = run(tmp_path, "--nproc-per-node=2", failures=failures)
+    assert weights(tmp_path) == plain
+    incidents = events(launch, "incident")
+    found = [[(f["rank"], f["kind"]) for f in one["failures"]] for one in incidents]
+    assert found == [[(1, "cuda")]] * 4 + [[(1, "cuda_oom")]], launch.shown
+    causes = [one["cause"] for one in incidents]
+    assert causes[:4] == [f"rank 1 (node 0) raised CUDA error: {FAULT}"] * 4
+    assert causes[4].startswith("rank 1 (node 0) raised CUDA out of memory. Tried to allocate")
+    assert all(one["text"] in launch.shown and "\n" not in one["text"] for one in incidents)
+    assert {one["restore"]["level"] for one in incidents} == {"memory"}
+    assert "Process group watchdog thread terminated" in launch.shown
+    assert "in fail_now" in launch.shown
+    assert "GPU memory" not in launch.shown or not EMULATED  # it was free at once
+    command = [sys.executable, "-m", "ftrain.launch.cli", "report", launch.run_dir]
+    assert causes[0] in subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+
+def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
+    launch = run(tmp_path, "--local-nodes=2", "--spares=1", bad_node=1)
+    assert weights(tmp_path) == plain
+    assert quarantines(launch) == [(1, False)]
+    assert f"quarantined: its ranks failed 2 times, last with CUDA error: {FAULT}" in launch.shown
+
+
+def test_a_cuda_error_that_follows_the_rank_leaves_no_node_in_quarantine(tmp_path):
+    launch = run(tmp_path, "--local-nodes=2", "--spares=2", code=1, bad_rank=1)
+    assert quarantines(launch) == [(1, False), (1, True)]
+    assert f"raised CUDA error: {FAULT}: 4 failures in a row" in launch.shown
+
+
+@pytest.mark.emulated_only
+@pytest.mark.parametrize(("timeout_s", "overdue"), [(60, False), (2, True)])
+def test_new_ranks_wait_for_the_old_ones_memory(tmp_path, monkeypatch, plain, timeout_s, overdue):
+    monkeypatch.setenv("EMULATED_GPU_STATE", str(tmp_path / "gpus"))
+    monkeypatch.setenv("EMULATED_GPU_BYTES", str(1 << 30))
+    monkeypatch.setenv("EMULATED_GPU_RELEASE_S", "6")
+    tokens = (f"detection.stop_timeout_s={timeout_s}", "detection.node_lease_s=5")
+    launch = run(tmp_path, "--nproc-per-node=2", *tokens, failures=["kill"], ballast=0.7)
+    assert weights(tmp_path) == plain
+    assert len(events(launch, "formation")) == 2, launch.shown
+    assert re.search(r"GPU memory to be freed: GPU 0 holds \d+ MB", launch.shown)
+    assert "GPU memory is free after" in launch.shown
+    assert ("of ranks that were killed over 2 s ago" in launch.shown) == overdue
+    assert quarantines(launch) == [(0, False), (0, True)] * overdue
