@@ -152,7 +152,7 @@ def structure_of(tree: object, name: str, late: LateTree | None = None) -> objec
 
 
 def pack(structure: object, read: Callable[[Any], object] | None = None) -> bytes:
-    """The encoded tree; ``read`` replaces the placeholders of a :class:`LateTree`."""
+    """The encoded tree; ``read`` gives the number for each tensor that a late :class:`Item` left."""
     return _MAGIC + msgspec.msgpack.encode(structure, enc_hook=read)
 
 
@@ -251,7 +251,7 @@ def _encode(value: Any, depth: int, check: _Check) -> object:
         return _encode_named(value, depth)
     if kind is Item:
         late, tensor = _late.get(), value.tensor
-        return late.fetch_number(tensor) if late is not None and tensor.is_cuda else tensor.item()
+        return late.fetch(tensor) if late is not None and tensor.is_cuda else tensor.item()
     if check is not None and (reason := check(value)):
         raise _RefusedError(reason)
     return _encode_object(value, depth + 1, check)

@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
-
 import torch
 
 from ftrain.checkpoint import codec
 from ftrain.checkpoint.device import StreamEvents
 
 _LONGEST_NUMBER = 2**63  # takes as many bytes as any float or int
-
-
-@dataclass(frozen=True, slots=True)
-class _LateNumber:
-    copy: torch.Tensor
 
 
 class LateTree:
@@ -37,7 +28,7 @@ class LateTree:
         """``encode_tree`` that never waits for a GPU; plain bytes if the tree has nothing there."""
         late = cls()
         late._structure = codec.structure_of(tree, "state", late)
-        encoded = late._pack(lambda number: _LONGEST_NUMBER)
+        encoded = codec.pack(late._structure, lambda tensor: _LONGEST_NUMBER)
         codec.check_size(tree, "state", len(encoded))
         if not late._copies:
             return encoded
@@ -56,19 +47,12 @@ class LateTree:
         self._gpus.add(tensor.device)
         return copy
 
-    def fetch_number(self, tensor: torch.Tensor) -> object:
-        """A placeholder for ``tensor.item()``."""
-        return _LateNumber(self.fetch(tensor))
-
     def __len__(self) -> int:
         return self._nbytes
 
     def __bytes__(self) -> bytes:
         self._arrived.synchronize()
-        return self._pack(lambda number: number.copy.item())
-
-    def _pack(self, read: Callable[[Any], object]) -> bytes:
-        return codec.pack(self._structure, read)
+        return codec.pack(self._structure, torch.Tensor.item)
 
 
 SmallState = bytes | LateTree
