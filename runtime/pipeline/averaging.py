@@ -10,12 +10,20 @@ import torch
 
 def gradient_norm(parameters: Iterable[torch.Tensor]) -> float:
     """The L2 norm of all their gradients together."""
+    return float(gradient_norm_on(parameters, torch.device("cpu")))
+
+
+def gradient_norm_on(parameters: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
+    """:func:`gradient_norm` as a float64 scalar on ``device``."""
     norms = [
         torch.linalg.vector_norm(p.grad, dtype=torch.promote_types(p.grad.dtype, torch.float32))
         for p in parameters
         if p.grad is not None
     ]
-    return float(torch.stack(norms).double().norm()) if norms else 0.0
+    if not norms:
+        return torch.zeros((), dtype=torch.float64, device=device)
+    total: torch.Tensor = torch.stack(norms).double().norm()
+    return total.to(device)
 
 
 def neighbour_weights(norms: Sequence[float], power: float) -> list[float]:

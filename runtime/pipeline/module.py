@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -13,17 +12,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ftrain.checkpoint.device import fork_rng
-from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.runtime.group import ModelPart, is_dtensor
-from ftrain.runtime.pipeline.averaging import gradient_norm, swapped_order
+from ftrain.runtime.pipeline.averaging import gradient_norm_on, swapped_order
+from ftrain.runtime.pipeline.batch_check import BatchCheck, checksum
 from ftrain.runtime.pipeline.partition import Partition, within
 from ftrain.runtime.pipeline.route import SCHEDULES, LossFunction, Route, StageModule, split
 from ftrain.runtime.pipeline.shared import SharedParameters, summing_gradients
-
-_CHECKED_TARGETS = 4096  # elements of each batch that are compared between the stages
 
 
 class Pipeline(ModelPart):
@@ -95,7 +92,9 @@ class Pipeline(ModelPart):
             self.partition.require_rebuildable(model)
         self.module = self.partition.extract(model, self.stage)
         self.device = self._place(device, init_fn)
-        self.gradient_norm = 0.0  # of the blocks in the newest step(); measured for CheckFree only
+        self.gradient_norm: float | Tensor = 0.0
+        """Of the blocks in the newest step(), measured for CheckFree only; a tensor on a GPU."""
+        self.batch_check = BatchCheck(self.stages)
         self._loss_fn = loss_fn
         self._connect()
         orders = [list(range(self.stages)), swapped_order(self.stages)][: 1 + swap]
@@ -109,31 +108,37 @@ class Pipeline(ModelPart):
         All stages of a replica pass the same batch.  ``kwargs`` go to every block; tensors among
         them are split like the batch.
         """
-        parts = split(*self._batch(inputs, targets, kwargs), len(self._routes))
+        batch = self._batch(inputs, targets, kwargs)
+        parts = split(*batch, len(self._routes))
         losses: list[Tensor] = []
         with summing_gradients(self.shared):
             for route, part in zip(self._routes, parts, strict=True):
                 losses += route.run(*part, backward=True)
         if self.recovery.checkfree:
-            self.gradient_norm = gradient_norm(self.block_parameters().values())
-        return self._total(losses, targets)
+            norm = gradient_norm_on(self.block_parameters().values(), self.device)
+            self.gradient_norm = norm if norm.is_cuda else float(norm)
+        return self._total(losses, batch[1])
 
     @torch.no_grad()
     def evaluate(self, inputs: Tensor, targets: Tensor, **kwargs: Any) -> Tensor:
         """The mean loss in evaluation mode, with the stages in their usual order."""
+        batch = self._batch(inputs, targets, kwargs)
         modes = {module: module.training for module in self.modules()}
         self.eval()
         try:
-            losses = self._evaluation.run(*self._batch(inputs, targets, kwargs), backward=False)
+            losses = self._evaluation.run(*batch, backward=False)
         finally:
             for module, training in modes.items():
                 module.training = training
-        return self._total(losses, targets)
+        loss = self._total(losses, batch[1])
+        self.batch_check.verify(wait=True)
+        return loss
 
     def clip_grad_norm_(self, max_norm: float) -> Tensor:
         """Clip by the L2 norm of the whole model's gradient, and return that norm."""
-        own = gradient_norm(p for p, ranks in self.holders() if ranks[0] == self._rank)
-        norm = torch.tensor(math.hypot(*(row[0] for row in self._gather([own]))))
+        own = (p for p, ranks in self.holders() if ranks[0] == self._rank)
+        norms = self._gather(gradient_norm_on(own, self.device))
+        norm = norms.square().sum().sqrt().to(torch.get_default_dtype())
         nn.utils.clip_grads_with_norm_(self.parameters(), max_norm, norm)
         return norm
 
@@ -231,29 +236,31 @@ class Pipeline(ModelPart):
                 f"a batch of {len(inputs)} can't be split into {self.microbatches} equal "
                 "micro-batches: change the batch size, or give the DataLoader drop_last=True"
             )
-        moved = {key: value.to(self.device) for key, value in tensors.items()}
-        return inputs.to(self.device), targets.to(self.device), {**kwargs, **moved}
+        moved = {key: self._moved(value) for key, value in tensors.items()}
+        return self._moved(inputs), self._moved(targets), {**kwargs, **moved}
+
+    def _moved(self, tensor: Tensor) -> Tensor:
+        if not tensor.is_cpu or self.device.type != "cuda" or tensor.requires_grad:
+            return tensor.to(self.device)
+        # Through a pinned copy: nothing waits for the GPU, and the script may reuse its tensor.
+        staged = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
+        return staged.to(self.device, non_blocking=True)
 
     def _total(self, losses: Sequence[Tensor], targets: Tensor) -> Tensor:
-        """The loss of all replicas.  Also checks the batch: one stage reads the inputs, another
-        the targets, and nothing else would show that they don't belong together."""
-        sample = targets.reshape(-1)[:: targets.numel() // _CHECKED_TARGETS + 1]
-        own = sum(float(loss.detach()) for loss in losses)
-        rows = self._gather([own, zlib.crc32(tensor_view(sample))])
-        for rank, (_, checksum) in enumerate(rows):
-            if checksum != rows[rank - rank % self.stages][1]:
-                raise SessionError(
-                    f"stages 0 and {rank % self.stages} were given different batches: use "
-                    "DistributedSampler(dataset, pipeline.replicas, pipeline.replica)"
-                )
-        return torch.tensor(sum(loss for loss, _ in rows))
+        """The loss of all replicas; NaN if the stages' batches differ, which is also raised."""
+        own = checksum(targets)
+        loss = sum((one.detach().double().sum() for one in losses), torch.zeros_like(own))
+        rows = self._gather(torch.stack([loss, own]))
+        total = rows[:, 0].sum().to(torch.get_default_dtype())
+        return total.masked_fill(self.batch_check.add(rows[:, 1]), math.nan)
 
-    def _gather(self, values: Sequence[float]) -> list[list[float]]:
-        own = torch.tensor(values, dtype=torch.float64, device=self.device)
-        rows = [own.clone() for _ in range(self._world_size)]
-        if len(rows) > 1:
-            dist.all_gather(rows, own)
-        return torch.stack(rows).tolist()
+    def _gather(self, own: Tensor) -> Tensor:
+        """Every rank's tensor, stacked."""
+        if self._world_size == 1:
+            return own[None]
+        rows = own.new_empty((self._world_size, *own.shape))
+        dist.all_gather(list(rows), own)
+        return rows
 
 
 def _names(value: Any) -> list[str]:

@@ -35,10 +35,12 @@ class SharedParameters:
         """Sum over the ranks.  A parameter that no rank used keeps no gradient."""
         for bucket in _buckets([p for p in self.parameters if p.requires_grad]):
             own = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in bucket]
-            used = own[0].new_tensor([p.grad is not None for p in bucket])
+            has = [p.grad is not None for p in bucket]
+            # Only a rank with an unused parameter waits for its GPU, to learn who else used it.
+            used = own[0].new_ones(len(has)) if all(has) else own[0].new_tensor(has)
             flat = torch.cat([*(gradient.reshape(-1) for gradient in own), used])
             dist.all_reduce(flat, group=self.group)
-            users = flat[-len(bucket) :].tolist()
+            users = has if all(has) else flat[-len(bucket) :].tolist()
             for p, gradient, part, n in zip(bucket, own, _parts(flat, bucket), users, strict=True):
                 p.grad = gradient.copy_(part) if n else None
 

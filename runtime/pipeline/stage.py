@@ -64,7 +64,7 @@ class StageState:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a saved state."""
-        self.pipeline.gradient_norm = state["gradient_norm"]
+        self.pipeline.gradient_norm = float(state["gradient_norm"])
         self.lr_scales, self.first_weight = dict(state["lr_scales"]), state["first_weight"]
 
     # ---- CheckFree
@@ -115,8 +115,8 @@ class StageState:
         self._fresh = {}
 
     def _norm(self) -> torch.Tensor:
-        pipeline = self.pipeline
-        return torch.tensor([pipeline.gradient_norm], dtype=torch.float64, device=pipeline.device)
+        norm = float(self.pipeline.gradient_norm)
+        return torch.tensor([norm], dtype=torch.float64, device=self.pipeline.device)
 
     def _receive(self, sources: Sequence[int]) -> None:
         pipeline, config = self.pipeline, self.pipeline.recovery

@@ -1,0 +1,58 @@
+"""Checks that the stages of a replica were given the same batch.
+
+One stage reads the inputs and another the targets, so nothing else would show that they don't
+belong together.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+import torch
+from torch import Tensor
+
+from ftrain.checkpoint.device import StreamEvents, gpus_of
+from ftrain.comms.errors import SessionError
+
+_CHECKED_TARGETS = 4096  # elements of each batch
+_MULTIPLIER, _MODULUS = 165_902_207, 268_435_399  # small enough for a sum that float64 holds
+
+
+def checksum(targets: Tensor) -> Tensor:
+    """A float64 scalar that depends on a sample of the targets, computed on their device."""
+    sample = targets.detach().reshape(-1)[:: targets.numel() // _CHECKED_TARGETS + 1]
+    data = sample.clone(memory_format=torch.contiguous_format).view(torch.uint8).long()
+    positions = torch.arange(1, len(data) + 1, device=data.device)
+    return ((data + 1) * (positions * positions * _MULTIPLIER % _MODULUS)).sum().double()
+
+
+class BatchCheck:
+    """Compares the ranks' checksums.  It waits for a GPU only in the first step, and later raises
+    in the first call after the GPU has finished the wrong step."""
+
+    def __init__(self, stages: int) -> None:
+        self._stages = stages
+        self._pending: deque[tuple[Tensor, StreamEvents]] = deque()
+        self._first = True
+
+    def add(self, checksums: Tensor) -> Tensor:
+        """Take one checksum for each rank.  Returns whether any differ, on their device."""
+        by_replica = checksums.reshape(-1, self._stages)
+        differs = (by_replica != by_replica[:, :1]).any(0)
+        on_host = differs.to("cpu", non_blocking=True)
+        self._pending.append((on_host, StreamEvents(gpus_of([differs]))))
+        first, self._first = self._first, False
+        self.verify(wait=first)
+        return differs.any()
+
+    def verify(self, *, wait: bool) -> None:
+        """Raise SessionError for a wrong batch; ``wait``: also in steps that the GPU still runs."""
+        while self._pending and (wait or self._pending[0][1].query()):
+            differs, copied = self._pending.popleft()
+            if wait:
+                copied.synchronize()
+            if differs.any():
+                raise SessionError(
+                    f"stages 0 and {int(differs.nonzero()[0])} were given different batches: use "
+                    "DistributedSampler(dataset, pipeline.replicas, pipeline.replica)"
+                )
