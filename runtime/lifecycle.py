@@ -390,6 +390,8 @@ class StepLifecycle:
             return
         if self._steps_done == self.run.step < _UNSTEPPED_WARNING:
             self._warn_if_never_stepped()
+        if self._pipeline_stage is not None:
+            self._pipeline_stage.pipeline.batch_check.verify(wait=True)
         self.keep_last()
         if complete:
             self.keeper.drain()
