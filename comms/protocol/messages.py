@@ -101,7 +101,7 @@ class RankFailure:
 
     rank: int  # global rank
     # signal | exit | exception | usage | unsaved | restore | loss | oom | stopped | gil | desync
-    # | stall | fork | memory
+    # | stall | fork | memory | cuda | cuda_oom
     kind: str
     cause: str  # plain words: "SIGKILL", "exit code 3", "ValueError: bad shape"
     noticed_ns: int  # CLOCK_MONOTONIC on that node

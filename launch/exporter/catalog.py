@@ -21,6 +21,7 @@ HELP = {
     "goodput_seconds": "Elapsed time that was not lost.",
     "lost_seconds": "Time lost, by cause.",
     "incidents_total": "Failures that the job recovered from, by root cause.",
+    "gpu_errors_total": "CUDA errors in those failures, by rank and message.",
     "restores_total": "Recoveries, by the source of the restored state.",
     "failed_starts_total": "Starts that failed before every rank had completed a step.",
     "recomputed_steps_total": "Steps that were repeated after a restore.",

@@ -10,7 +10,7 @@ import math
 import sys
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 
 import ftrain
 from ftrain.comms.job import JobSpec, read_job
-from ftrain.comms.membership.protocol.roster import is_consequence
+from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.launch.common.events import (
     EVENTS_FILE,
@@ -48,7 +48,7 @@ _CACHE_S = 0.1  # bounds the work that eager scrapers can cause
 # Every label value is exported from 0: Prometheus misses the first increase of a new series.
 _CAUSES = (
     *("signal", "exit", "exception", "oom", "stopped", "gil", "desync", "stall"),
-    *("restore", "loss", "node", "other"),
+    *("restore", "loss", "cuda", "cuda_oom", "node", "other"),
 )
 _SOURCES = ("memory", "parity", "disk", "checkfree", "fleet", "fresh")
 
@@ -221,10 +221,22 @@ def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
             phases_s[name] += end_s - begin_s
             begin_s = end_s
     yield from (("incidents_total", {"cause": name}, n) for name, n in causes.items())
+    yield from _gpu_error_samples(launch.incidents)
     yield from (("restores_total", {"source": name}, n) for name, n in sources.items())
     yield from (
         ("recovery_phase_seconds_total", {"phase": name}, s) for name, s in phases_s.items()
     )
+
+
+def _gpu_error_samples(incidents: Sequence[IncidentEvent]) -> Iterator[Sample]:
+    counts = Counter(
+        (failure.rank, failure.cause if failure.kind == "cuda" else "CUDA out of memory")
+        for incident in incidents
+        for failure in incident.failures
+        if failure.kind in GPU_KINDS.values()
+    )
+    for (rank, error), count in list(counts.items())[-CULPRITS_MAX:]:
+        yield "gpu_errors_total", {"rank": str(rank), "error": error}, count
 
 
 def _diagnosis_samples(found: DiagnosisSummary, now_s: float) -> Iterator[Sample]:
