@@ -94,7 +94,7 @@ _BACKEND_TYPES = (
 # Types in which no backend reports a failure, whatever their message mentions.
 _SCRIPT_TYPES = (
     *("ValueError", "TypeError", "AssertionError", "KeyError", "IndexError", "AttributeError"),
-    *("ImportError", "ModuleNotFoundError", "NotImplementedError"),
+    *("ImportError", "ModuleNotFoundError"),
 )
 _OWN_PORT = "server socket has failed to listen"
 
@@ -148,7 +148,7 @@ def gpu_error_line(text: str) -> str:
     """A CUDA or out-of-memory error in one line, the same whichever thread has noticed it."""
     found = _OUT_OF_MEMORY.search(text) or _DEVICE.search(text) or _DEVICE_IN_NCCL.search(text)
     line = text[found.start() if found else 0 :].partition("\n")[0]
-    line = _ADVICE.split(line)[0].strip()[:_LINE_CHARACTERS_MAX]
+    line = _ADVICE.split(line)[0].strip(". ")[:_LINE_CHARACTERS_MAX]
     if not line.startswith(("CUDA", "HIP")):
         memory = classify(text) is ErrorClass.OUT_OF_MEMORY
         line = f"{'CUDA out of memory' if memory else 'CUDA error'}: {line}"

@@ -26,6 +26,7 @@ from ftrain.launch.common.formatting import size_text
 _POLL_S = 0.05
 _NOTICE_S = 1.0  # a longer wait is shown
 _SAMPLE_S = 10.0  # between two samples while the ranks train
+_NO_ANSWER = "the NVIDIA driver does not answer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +111,7 @@ class GpuMemory:
             return  # the driver had stopped answering before
         began_s, shown, warned = time.monotonic(), False, False
         certain: dict[int, int] = {}
-        what, query = "the NVIDIA driver does not answer", self._submit()
+        what, query = _NO_ANSWER, self._submit()
         while needed():
             await asyncio.wait([asyncio.wrap_future(query)], timeout=_NOTICE_S)
             if query.done():
@@ -123,7 +124,8 @@ class GpuMemory:
                 query = self._submit()
             now_s = time.monotonic()
             if not certain and now_s - killed_s > self._timeout_s / 2:
-                self._notify("warning", f"{what}, perhaps for another job: not waiting any longer")
+                doubt = "" if what is _NO_ANSWER else ", perhaps for another job"
+                self._notify("warning", f"not waiting any longer for GPU memory: {what}{doubt}")
                 shown = False
                 break
             if not shown and now_s - began_s >= _NOTICE_S:
@@ -139,8 +141,8 @@ class GpuMemory:
 
     def _overdue(self, what: str) -> str:
         return (
-            f"{what} of ranks that were killed over {self._timeout_s:g} s ago, so no ranks start "
-            "here until that is freed: check nvidia-smi, or raise detection.stop_timeout_s"
+            f"the old ranks' GPU memory is not free after {self._timeout_s:g} s ({what}), and no "
+            "ranks start here until it is: check nvidia-smi, or raise detection.stop_timeout_s"
         )
 
     def _known(self) -> Footprint:

@@ -19,7 +19,7 @@ from ftrain.comms.membership.protocol.effects import (
     ReleaseRanks,
     UpdatePeers,
 )
-from ftrain.comms.membership.protocol.node import NodeMember
+from ftrain.comms.membership.protocol.node import NodeMember, Phase
 from ftrain.comms.protocol.messages import (
     NodeState,
     RankFailure,
@@ -392,7 +392,7 @@ class RankRunner:
         self.monitor.end()
         if self._gpu_memory is None:
             self._stopped()
-        elif self._freeing is None:
+        elif self._freeing is None and self._machine.phase is Phase.KILLING:
             self._freeing = self._loop.create_task(self._await_memory(group, self._gpu_memory))
             self._freeing.add_done_callback(self._memory_freed)
 

@@ -189,7 +189,7 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
     text = "".join(traceback.format_exception(type(error), error, trimmed))
     error = error if cause is None else cause
     summary = traceback.TracebackException(type(error), error, None)
-    summary.__notes__ = None  # type: ignore[assignment]
+    summary.__notes__ = None  # else the last note would be taken for the message
     head = list(summary.format_exception_only())[-1].strip()
     kind, step = "exception", -1
     if isinstance(error, RestoreError):

@@ -156,7 +156,7 @@ def test_a_gpu_error_keeps_its_meaning_in_one_line():
         assert classify(line) is classify(text)
         assert is_hardware_error(line) == (text in HARDWARE), text
     assert {gpu_error_line(text) for text in KERNEL if ILLEGAL in text} == {ILLEGAL}
-    assert gpu_error_line(OUT_OF_MEMORY[0]) == OOM
+    assert gpu_error_line(OUT_OF_MEMORY[0]) == OOM.rstrip(".")
 
 
 def test_exceptions():

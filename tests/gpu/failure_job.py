@@ -69,6 +69,7 @@ for step in steps:
     elif now == "memory":
         torch.empty(1 << 42, device=device)
     elif now == "kill":
+        time.sleep(1)  # the agent samples the GPUs after the first step
         os.kill(os.getpid(), signal.SIGKILL)
     loss.backward()
     optimizer.step()

@@ -4,11 +4,15 @@ import json
 import re
 import subprocess
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from gpu_controls import EMULATED
 from launching import launched, rows
+
+from ftrain.launch.exporter.collector import JobSource
 
 pytestmark = pytest.mark.gpus(2)
 
@@ -63,6 +67,11 @@ def test_gpu_errors_are_named_wherever_they_surface(tmp_path, plain):
     assert "Process group watchdog thread terminated" in launch.shown
     assert "in fail_now" in launch.shown
     assert "GPU memory" not in launch.shown or not EMULATED  # it was free at once
+    with closing(JobSource(launch.run_dir / "job.json", 0)) as source:
+        samples = list(source.samples(time.time()))
+    assert ("incidents_total", {"cause": "cuda"}, 4) in samples
+    assert ("gpu_errors_total", {"rank": "1", "error": f"CUDA error: {FAULT}"}, 4) in samples
+    assert ("gpu_errors_total", {"rank": "1", "error": "CUDA out of memory"}, 1) in samples
     command = [sys.executable, "-m", "ftrain.launch.cli", "report", launch.run_dir]
     assert causes[0] in subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
@@ -81,16 +90,18 @@ def test_a_cuda_error_that_follows_the_rank_leaves_no_node_in_quarantine(tmp_pat
 
 
 @pytest.mark.emulated_only
-@pytest.mark.parametrize(("timeout_s", "overdue"), [(60, False), (2, True)])
-def test_new_ranks_wait_for_the_old_ones_memory(tmp_path, monkeypatch, plain, timeout_s, overdue):
-    monkeypatch.setenv("EMULATED_GPU_STATE", str(tmp_path / "gpus"))
+@pytest.mark.parametrize("case", ["host", "container", "overdue"])
+def test_new_ranks_wait_for_the_old_ones_memory(tmp_path, monkeypatch, plain, case):
+    """Without the wait, the first restart would run out of memory."""
+    overdue = case == "overdue"
+    monkeypatch.setenv("EMULATED_GPU_PID_OFFSET", str(1 << 22) if case == "container" else "0")
     monkeypatch.setenv("EMULATED_GPU_BYTES", str(1 << 30))
     monkeypatch.setenv("EMULATED_GPU_RELEASE_S", "6")
-    tokens = (f"detection.stop_timeout_s={timeout_s}", "detection.node_lease_s=5")
+    tokens = (f"detection.stop_timeout_s={2 if overdue else 60}", "detection.node_lease_s=5")
     launch = run(tmp_path, "--nproc-per-node=2", *tokens, failures=["kill"], ballast=0.7)
     assert weights(tmp_path) == plain
     assert len(events(launch, "formation")) == 2, launch.shown
     assert re.search(r"GPU memory to be freed: GPU 0 holds \d+ MB", launch.shown)
     assert "GPU memory is free after" in launch.shown
-    assert ("of ranks that were killed over 2 s ago" in launch.shown) == overdue
+    assert ("is not free after 2 s (GPU 0 holds" in launch.shown) == overdue
     assert quarantines(launch) == [(0, False), (0, True)] * overdue

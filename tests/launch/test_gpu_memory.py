@@ -84,7 +84,7 @@ def wait(driver, after_kill, killed_ago_s, needed=lambda said: True):
 
 def test_weak_signs_end_the_wait_before_the_node_would_be_quarantined():
     (said,) = wait(Driver(), lambda: None, killed_ago_s=31)
-    assert said == "GPU 0 holds 60 GB, perhaps for another job: not waiting any longer"
+    assert said.endswith("any longer for GPU memory: GPU 0 holds 60 GB, perhaps for another job")
 
 
 def test_a_driver_that_does_not_answer_blocks_neither_the_loop_nor_the_restart():
@@ -95,4 +95,4 @@ def test_a_driver_that_does_not_answer_blocks_neither_the_loop_nor_the_restart()
 def test_listed_memory_is_waited_for_until_the_agent_leaves():
     driver = Driver()
     said = wait(driver, lambda: setattr(driver, "now", usage({A: 30})), 61, lambda said: not said)
-    assert said[-1].startswith("GPU 0 holds 30 GB of ranks that were killed over 60 s ago")
+    assert "is not free after 60 s (GPU 0 holds 30 GB)" in said[-1]
