@@ -89,7 +89,7 @@ def synchronise(
 
     Raises UsageError for tensors that can't be shared, StateError (the same on all members) for
     offers that do not go together, PeerLostError when nobody has any more what was elected or it
-    can't be had, FleetLeftError.
+    can't be had, FleetLeftError, CorruptionError when a tensor does not hold what was written.
     """
     fleet.begin_round()
     offered: dict[str, Snapshot] = {}

@@ -8,7 +8,7 @@ import torch
 import xxhash
 
 from ftrain.comms import wire
-from ftrain.comms.errors import UsageError
+from ftrain.comms.errors import CorruptionError, UsageError
 from ftrain.comms.fleet.protocol import state_messages
 from ftrain.comms.fleet.protocol.shared_state import BLOCK_BYTES, BlockId, Plan, TensorEntry
 from ftrain.comms.fleet.protocol.state_messages import StateContent
@@ -65,6 +65,10 @@ class TensorMemory:
         """All that was written is the tensor's now."""
         if self._plain.data_ptr() != self._tensor.data_ptr():
             self._tensor.copy_(self._plain)
+
+    def reopened(self, key: str) -> TensorMemory:
+        """The bytes that the tensor itself holds now, not those of an earlier copy."""
+        return TensorMemory(key, self._tensor)
 
 
 class Snapshot:
@@ -151,16 +155,29 @@ class Landing:
         return block in self._beside and self._beside[block][0] == digest
 
     def commit(self, plan: Plan, member: int) -> None:
-        """All that a member lacked has arrived: it is the tensors' now."""
-        numbers = set()
+        """All that a member lacked has arrived: put it into the tensors, and read it back.
+
+        Raises CorruptionError if a tensor does not hold what was written to it.
+        """
+        written: dict[int, list[BlockId]] = {}
         for blocks in plan.fetches.get(member, {}).values():
             for block in blocks:
-                numbers.add(block[0])
+                written.setdefault(block[0], []).append(block)
                 if not self._in_place:
                     start, _ = plan.content[block[0]].span(block[1])
                     self._memories[block[0]].write(start, self._beside.pop(block)[1])
-        for number in numbers:
+        for number in written:
             self._memories[number].close()
+        for number, landed in written.items():
+            entry = plan.content[number]
+            live = self._memories[number].reopened(entry.key)
+            for block in landed:
+                if xxhash.xxh3_128_digest(live.read(*entry.span(block[1]))) != plan.digest(block):
+                    raise CorruptionError(
+                        f"tensor {entry.key!r} does not hold the bytes that were received for it: "
+                        "check that it shares no memory with another tensor, that nothing changes "
+                        "it during the transfer, and that the device's memory is sound"
+                    )
 
 
 def _sorted(tensors: Mapping[str, torch.Tensor]) -> list[str]:

@@ -162,9 +162,10 @@ class Gradients:
         number, now.sent = now.sent, now.sent + 1
         bucket = self._buckets[number]
         last = number == len(self._buckets) - 1
+        # Not in make(), which holds the fleet's lock: heartbeats would stop while the GPU works.
+        now.marks.wait(number)
 
         def make(rank: int, ranks: int) -> Work:
-            now.marks.wait(number)
             bucket.pack(now.reduced)
             if last:
                 self._say(now, bucket.words)

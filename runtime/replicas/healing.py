@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import FleetLeftError, FtrainError, PeerLostError
 from ftrain.comms.fleet.access import Access
@@ -64,11 +65,15 @@ class Healing:
         Of what is frozen only that travels which differs.
 
         Raises PeerLostError when not all is to be had: then there is anything in the tensors;
-        StateError when the donors have other tensors.
+        StateError when the donors have other tensors; CorruptionError when a tensor does not hold
+        what was written to it.
         """
         moving = {one.name for one in tensors if one.changes is not Changes.NEVER}
         live = {one.name: one.tensor for one in tensors}
-        self._fetcher.everything(self._donors, self._name, Snapshot(live, -1, unknown=moving))
+        snapshot = Snapshot(live, -1, unknown=moving)
+        # Other threads write the blocks, and must come after the kernels that initialise them.
+        StreamEvents(gpus_of(live.values())).synchronize()
+        self._fetcher.everything(self._donors, self._name, snapshot)
         return sum(self._fetcher.received.values())
 
     def _is_first(self, came: dict[int, int]) -> bool:

@@ -10,8 +10,8 @@ from ftrain.checkpoint.device import Stream, StreamEvents, current_stream
 class Marks:
     """For each bucket, one event in every stream that has made gradients of it.
 
-    What packs a bucket runs in any thread, whose own stream knows nothing of backward's, nor of the
-    one in which NCCL averages.
+    A bucket is packed in any thread, whose own stream is ordered neither after backward's nor after
+    the one in which NCCL averages.
     """
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class Marks:
             self._events[bucket, current_stream(gpu)] = StreamEvents([gpu])
 
     def wait(self, bucket: int) -> None:
-        """Have the present stream of each GPU wait for what was marked of a bucket."""
+        """Block until the GPUs have done what was marked of a bucket."""
         for (number, _), events in list(self._events.items()):
             if number == bucket:
-                events.hold_back()
+                events.synchronize()

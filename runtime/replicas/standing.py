@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass
 
+from ftrain.checkpoint.device import StreamEvents, cuda_in_use, gpus_of, rank_gpu, use_in_thread
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.protocol.state_messages import StateAnswer
@@ -28,6 +29,7 @@ class _Boundary:
     step: int
     tensors: tuple[StateTensor, ...]
     small: bytes
+    updated: StreamEvents  # after the kernels that produce this state
     reader: threading.Thread | None = None
     snapshot: Snapshot | None = None
 
@@ -42,6 +44,7 @@ class Standing:
         self._came_at = 0
         self._settled = False
         self._closed = False
+        self._gpu = rank_gpu() if cuda_in_use() else None
         self.find_other: Find = lambda name: None  # serves the names that are not numbers
         self._server = StateServer(access, self._find, _IDLE_S)
         self.address = self._server.address
@@ -64,8 +67,9 @@ class Standing:
 
     def stand(self, op: int, step: int, tensors: tuple[StateTensor, ...], small: bytes) -> None:
         """This rank has come to a boundary."""
+        updated = StreamEvents(gpus_of(one.tensor for one in tensors) if self._gpu else ())
         with self._changed:
-            self._here, self._newest = _Boundary(op, step, tensors, small), op
+            self._here, self._newest = _Boundary(op, step, tensors, small, updated), op
             self._changed.notify_all()
 
     def move(self) -> None:
@@ -87,6 +91,8 @@ class Standing:
 
     def _find(self, name: str) -> Snapshot | StateAnswer | None:
         """The state at the boundary before an average, if this rank comes there soon."""
+        if self._gpu is not None:  # this thread goes on to read what it finds
+            use_in_thread(self._gpu)
         if not name.isdecimal():
             return self.find_other(name) if self._settled else StateAnswer(found=False, new=True)
         op = int(name)
@@ -109,6 +115,9 @@ class Standing:
 
     def _read(self, here: _Boundary) -> None:
         """Hash everything, which may take longer than a newcomer waits for an answer."""
+        if self._gpu is not None:
+            use_in_thread(self._gpu)
+        here.updated.synchronize()  # the script's stream need not be this thread's
         live = {tensor.name: tensor.tensor for tensor in here.tensors}
         snapshot = Snapshot(live, here.step, small=here.small)
         with self._changed:  # what was read is of one step only if `here` is still where it stands

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from ftrain.checkpoint.tensors import Changes, StateTensor
-from ftrain.comms.errors import FleetLeftError, PeerLostError, StateError
+from ftrain.comms.errors import CorruptionError, FleetLeftError, PeerLostError, StateError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.place import Place
@@ -69,6 +69,18 @@ def stand(there: Sequence[Standing], states: Sequence[State], op: int = 7) -> No
 
 def healing(places: Sequence[Place], op: int = 7) -> Healing:
     return Healing(access(places[-1].node), places, op)
+
+
+def test_a_tensor_that_does_not_hold_what_was_received_is_noticed() -> None:
+    def state(first: torch.Tensor, second: torch.Tensor) -> State:
+        return StateTensor.whole("a", first, "all"), StateTensor.whole("b", second, "all")
+
+    with members(1) as (there, places):
+        stand(there, [state(torch.rand(8), torch.rand(8))])
+        one, flat = healing(places), torch.zeros(12)
+        one.find(0, goes_on=lambda: True)
+        with pytest.raises(CorruptionError, match="tensor 'a' does not hold the bytes"):
+            one.fetch(state(flat[:8], flat[4:]))
 
 
 def test_everything_comes_from_all_and_what_is_frozen_stays() -> None:
