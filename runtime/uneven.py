@@ -10,12 +10,14 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
+
+from ftrain.checkpoint.device import cuda_in_use, new_stream, on_stream, rank_gpu
 
 _current: weakref.ref[JoinWatch] | None = None
 
@@ -53,7 +55,7 @@ class JoinWatch:
         active, self._active = self._active, None
         if active is not None and not self.uneven:
             work, ranks = active
-            if work.get_future().wait()[0].item() < ranks:
+            if _count_of(work) < ranks:
                 self._set_uneven()
 
     def enter(self, original: Callable[[Any], Any], join: Any) -> Any:
@@ -94,6 +96,13 @@ class JoinWatch:
 
     def _leave(self) -> None:
         self.inside, self._active, self.when_all_joined = False, None, None
+
+
+def _count_of(work: Any) -> float:
+    """The result of the all-reduce before a forward pass.  On a GPU it is read in another stream,
+    which does not wait for the kernels of that step."""
+    with on_stream(new_stream(rank_gpu())) if cuda_in_use() else nullcontext():
+        return float(work.get_future().wait()[0].item())
 
 
 def _counts_differ(join: Any, counts: tuple[int, int] | None) -> bool:
