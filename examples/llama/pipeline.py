@@ -46,6 +46,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=200, help="optimizer steps in all")
     parser.add_argument("--seq", type=int, default=64, help="bytes per window")
     parser.add_argument("--lr", type=float, default=1e-3, help="highest learning rate")
+    parser.add_argument("--device", choices=("auto", "cpu", "cuda"), default="auto")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--eval-every", type=int, default=20, help="steps between evaluations")
     cache = Path(tempfile.gettempdir()) / f"llama-corpus-{os.getuid()}"
@@ -56,7 +57,7 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> None:
     """Train, and print the validation loss now and then."""
     args = parse_arguments()
-    place = join()
+    place = join(args.device)
     torch.manual_seed(args.seed)
 
     preset, stages = PRESETS[args.preset], args.stages or place.world_size

@@ -189,13 +189,19 @@ class Place:
     device: torch.device
 
 
-def join() -> Place:
-    """Form the process group, if there is one."""
+def join(device_type: str = "auto") -> Place:
+    """Form the process group, if there is one: on GPUs if each rank can have its own."""
     rank, world_size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+    gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    index, needed = int(os.environ.get("LOCAL_RANK", 0)), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    if device_type == "auto" and os.environ.get("MASTER_ADDR") in ("127.0.0.1", "localhost"):
+        index, needed = rank, world_size  # all nodes are on this host, as with --local-nodes
     device = torch.device("cpu")
-    if torch.cuda.is_available():
-        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)))
+    if device_type == "cuda" or (device_type == "auto" and gpus >= needed):
+        device = torch.device("cuda", index)
         torch.cuda.set_device(device)
+    elif device_type == "auto" and gpus and rank == 0:  # NCCL refuses ranks that share a GPU
+        print(f"training on the CPU: {needed} ranks need a GPU each, and see {gpus}", flush=True)
     if world_size > 1:
         dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     return Place(rank, world_size, device)
@@ -242,6 +248,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--eval-every", type=int, default=100, help="steps between evaluations")
     parser.add_argument("--workers", type=int, default=0, help="DataLoader processes per rank")
+    parser.add_argument("--device", choices=("auto", "cpu", "cuda"), default="auto")
     parser.add_argument("--fsdp", action="store_true", help="shard with FSDP2 instead of DDP")
     parser.add_argument(
         "--replicas", choices=("sync", "diloco"), default="sync", help="between replica groups"
@@ -254,7 +261,7 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> None:
     """Train, and print the validation loss at the beginning, now and then, and at the end."""
     args = parse_arguments()
-    place = join()
+    place = join(args.device)
     torch.manual_seed(args.seed)
 
     training = Windows(read_corpus("training", args.cache), args.seq)
