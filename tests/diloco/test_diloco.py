@@ -90,14 +90,6 @@ def test_epochs_without_total_steps_cover_the_data_and_end_in_sync(tmp_path):
     assert sorted(drawn) == sorted([*range(56)] * 2)
 
 
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-@pytest.mark.parametrize("mode", ["default", "streaming", "async"])
-def test_a_model_on_the_gpu_matches_the_reference(tmp_path, mode):
-    found = train(tmp_path, settings(mode), steps=15, device="cuda")
-    expected = Reference(settings(mode), (4, 4)).train(15)
-    torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
-
-
 def stop(folder, config, stops, **options):
     with fleet_in(folder, 2, diloco=config, steps=19, save_every=1000, **options) as fleet:
         for group, step in enumerate(stops):

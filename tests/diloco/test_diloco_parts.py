@@ -98,17 +98,3 @@ def test_no_arithmetic_mixes_the_host_with_another_device():
     assert parameter.grad.device == parameter.device
     for tensor in (bucket.flat, outer.total(0), outer.weights[0], outer.momentum[0]):
         assert tensor.device.type == "cpu"
-
-
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-def test_gradients_on_a_gpu_pass_through_pinned_memory():
-    parameter = torch.zeros(1 << 20, device="cuda")
-    parameter.grad = torch.full_like(parameter, 6.0)
-    bucket = Bucket([parameter])
-    bucket.pack({})
-    assert bucket.flat.is_pinned()
-    assert (bucket.flat == 6).all()
-    bucket.unpack(3, [True])
-    bucket.flat.zero_()
-    assert (parameter.grad == 2).all()
-    assert outer_state([parameter], DilocoConfig()).total(0).is_pinned()

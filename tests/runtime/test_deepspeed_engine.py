@@ -174,22 +174,6 @@ def test_an_optimizer_that_steps_without_a_commit_waits_too(
     assert moments(engine, tmp_path, "a") == 1.0
 
 
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-def test_a_copy_from_a_device_is_ordered_behind_its_kernels(
-    engine: DurableEngine, tmp_path: Path
-) -> None:
-    content = {"optimizer_state_dict": {"moments": torch.zeros(1 << 24, device="cuda")}}
-    live = content["optimizer_state_dict"]["moments"]
-    factor = torch.randn(4096, 4096, device="cuda")
-    for _ in range(50):  # so that the save comes long before the value is there
-        factor = factor @ factor
-    live.add_(1 + 0 * factor.nan_to_num(0.0, 0.0, 0.0)[0, 0])
-    save(engine, tmp_path, "a", content)
-    commit(engine)
-    live.fill_(2.0)
-    assert moments(engine, tmp_path, "a") == 1.0
-
-
 def test_a_commit_is_due_once_after_a_save(engine: DurableEngine, tmp_path: Path) -> None:
     assert not commit(engine)
     save(engine, tmp_path, "a", state())

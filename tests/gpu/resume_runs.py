@@ -1,0 +1,145 @@
+"""Runs a job script without ftrain under torchrun, and under ``ftrain launch`` with a SIGKILL."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from unittest import mock
+
+from launching import Launch, rows, wait_for
+
+HERE = Path(__file__).parent
+# DDP waits for the GPU in a process's first 10 steps, to time them. The last three come later.
+STEPS, FAULT_AT, CHECKPOINT_AT = 20, 6, 4
+TIMEOUT_S = 280
+PATIENT = ("detection.hang_s=120", "detection.node_lease_s=60")  # for a busy machine
+# Emulated streams lag at random under ftrain, and not in the reference.
+DELAYS = {"EMULATED_GPU_DELAY_SEED": os.environ.get("EMULATED_GPU_DELAY_SEED", "1")}
+
+
+def write_options(folder, **options):
+    folder.mkdir(exist_ok=True)
+    (folder / "options.json").write_text(json.dumps({"steps": STEPS, **options}))
+
+
+def results(folder, case, ranks):
+    return [json.loads((folder / f"{case}-{rank}.json").read_text()) for rank in range(ranks)]
+
+
+def torchrun(folder, script, cases, ranks=2, **options):
+    """Each case's results without ftrain. One launch runs them all."""
+    write_options(folder, ftrain=False, cases=cases, **options)
+    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
+    command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+    with (
+        (folder / "torchrun.log").open("w") as log,
+        subprocess.Popen([*command, HERE / script], cwd=folder, stdout=log, stderr=log) as process,
+    ):
+        try:
+            assert process.wait(TIMEOUT_S) == 0, (folder / "torchrun.log").read_text()
+        finally:
+            process.terminate()
+    return {case: results(folder, case, ranks) for case in cases}
+
+
+@contextmanager
+def launching(folder, script, *tokens):
+    with mock.patch.dict(os.environ, DELAYS):
+        launch = Launch(folder, *PATIENT, *tokens, script=str(HERE / script))
+    try:
+        yield launch
+    except BaseException as error:
+        error.add_note(f"the launch showed:\n{launch.shown}")
+        raise
+    finally:
+        kill_all(launch)
+
+
+def kill_all(launch):
+    """As a power cut: no process gets to react to the death of another."""
+    pids = [*launch.processes(), *([launch.popen.pid] if launch.popen.poll() is None else [])]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+    launch.popen.wait()
+    assert launch.gone_after(60)
+
+
+def events(launch, kind):
+    return [event for event in rows(launch.run_dir / "events.jsonl") if event["kind"] == kind]
+
+
+def until(launch, condition):
+    """The first true value of ``condition()``, while the launch runs."""
+
+    def question():
+        assert launch.popen.poll() is None, "the launch has ended"
+        return condition()
+
+    return wait_for(question, TIMEOUT_S)
+
+
+def waiting(launch, rank):
+    """The pids of a rank and of its agent, once the rank is in the step of the fault."""
+    path = launch.folder / f"waiting-{rank}"
+    return [int(pid) for pid in until(launch, lambda: path.exists() and path.read_text()).split()]
+
+
+def finish(launch, level, steps):
+    """The launch must end well, after one restore of one of these steps from this source."""
+    assert launch.wait(TIMEOUT_S) == 0
+    plans = [event["formation"]["restore"] for event in events(launch, "formation")]
+    assert [plan["level"] for plan in plans] == ["fresh", level]
+    assert plans[1]["version"]["step"] in steps
+    for complaint in ("could not reproduce", "may differ", "is not saved"):
+        assert complaint not in launch.shown
+
+
+def crash(folder, script, case):
+    """Train on two ranks to beyond a checkpoint, and kill every process of the launch."""
+    write_options(folder, ftrain=True, cases=[case], fault_at=FAULT_AT)
+    every = f"checkpoint.durable_every_steps={CHECKPOINT_AT}"
+    with launching(folder, script, "--nproc-per-node=2", every) as launch:
+        for rank in (0, 1):
+            waiting(launch, rank)
+        until(launch, lambda: events(launch, "published"))
+
+
+def resume(folder, script, case, ranks=2):
+    """The results of a launch that continues what :func:`crash` left."""
+    write_options(folder, ftrain=True, cases=[case])
+    with launching(folder, script, f"--nproc-per-node={ranks}") as launch:
+        finish(launch, "durable", [CHECKPOINT_AT])
+    return results(folder, case, ranks)
+
+
+def killed(folder, script, case, source):
+    """The results of two ranks after a SIGKILL of rank 1 ("memory"), of its node's agent
+    ("parity") or of the whole launch ("disk")."""
+    if source == "disk":
+        crash(folder, script, case)
+        return resume(folder, script, case)
+    write_options(folder, ftrain=True, cases=[case], fault_at=FAULT_AT)
+    layout = "--nproc-per-node=2" if source == "memory" else "--local-nodes=2"
+    with launching(folder, script, layout) as launch:
+        waiting(launch, 0)
+        rank, agent = waiting(launch, 1)
+        if source == "parity":
+            until(launch, lambda: {one["data"]["node"] for one in events(launch, "parity")} >= {0})
+        os.kill(rank if source == "memory" else agent, signal.SIGKILL)
+        finish(launch, source, range(FAULT_AT - 2 if source == "memory" else 1, FAULT_AT + 1))
+    return results(folder, case, 2)
+
+
+def assert_same(found, expected):
+    """Equal bits, no more waits for the GPU in the last steps, and no context on another GPU."""
+    for rank, (ours, plain) in enumerate(zip(found, expected, strict=True)):
+        assert ours["state"] == plain["state"]
+        assert ours["contexts"] == [rank]
+        for step in map(str, range(STEPS - 3, STEPS)):
+            waits = ours["synchronizations"][step], plain["synchronizations"][step]
+            assert waits[0] <= waits[1], f"rank {rank}, step {step}: {waits}"

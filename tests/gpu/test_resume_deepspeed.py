@@ -1,0 +1,62 @@
+"""DeepSpeed ZeRO under NCCL: after a SIGKILL, the bits of a run without ftrain."""
+
+import os
+import signal
+
+import gpu_controls
+import pytest
+import test_deepspeed_engine as on_cpu
+import torch
+from resume_runs import (
+    FAULT_AT,
+    TIMEOUT_S,
+    assert_same,
+    killed,
+    launching,
+    results,
+    torchrun,
+    until,
+    waiting,
+    write_options,
+)
+
+SCRIPT = "resume_deepspeed_job.py"
+
+pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
+group, engine = on_cpu.group, on_cpu.engine  # fixtures
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    return torchrun(tmp_path_factory.mktemp("plain"), SCRIPT, ["zero1", "zero2", "zero3", "engine"])
+
+
+@pytest.mark.parametrize(
+    ("case", "source"),
+    [("zero1", "memory"), ("zero2", "parity"), ("zero3", "memory"), ("zero3", "disk")],
+)
+def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
+    found = killed(tmp_path, SCRIPT, case, source)
+    assert_same(found, plain[case])
+    assert found[0]["state"]["skipped"] == (2 if case == "zero1" else 0)  # which is in float16
+
+
+def test_the_checkpoint_engine_resumes_a_killed_job(tmp_path, plain):
+    write_options(tmp_path, ftrain=True, cases=["engine"], fault_at=FAULT_AT)
+    with launching(tmp_path, SCRIPT, "--nproc-per-node=2") as launch:
+        waiting(launch, 0)
+        until(launch, (tmp_path / "checkpoints" / "latest").exists)
+        os.kill(waiting(launch, 1)[0], signal.SIGKILL)
+        assert launch.wait(TIMEOUT_S) == 0
+    assert (tmp_path / "started-1").read_text().split() == ["0", "4"]
+    assert_same(results(tmp_path, "engine", 2), plain["engine"])
+
+
+def test_the_checkpoint_engine_copies_after_the_kernels_before_the_save(engine, tmp_path):
+    live = torch.zeros(1 << 20, device="cuda")[1000:]
+    gpu_controls.busy(0.5)
+    live.add_(1)
+    on_cpu.save(engine, tmp_path, "a", {"optimizer_state_dict": {"moments": live}})
+    on_cpu.commit(engine)
+    live.fill_(2.0)
+    assert on_cpu.moments(engine, tmp_path, "a") == 1.0

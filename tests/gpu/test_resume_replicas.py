@@ -1,0 +1,101 @@
+"""Replica groups and DiLoCo on GPUs: a killed group rejoins, and all groups end equal."""
+
+import os
+import re
+import signal
+import sys
+
+import gpu_controls
+import pytest
+import test_healing as on_cpu
+import torch
+from resume_runs import HERE, TIMEOUT_S, launching, results, waiting, write_options
+
+from ftrain.checkpoint.tensors import StateTensor
+from ftrain.configs.schema import DilocoConfig
+from ftrain.runtime.replicas.buckets import Bucket
+
+sys.path.append(str(HERE.parent / "diloco"))
+from diloco_fleet import Reference, fleet_in, settings
+from test_diloco_parts import outer_state
+
+STEPS, SILENCE_S = 48, 5
+FLEET = ("--replica-groups=2", "--nproc-per-node=2", "fleet.gather_s=200")
+TIMEOUTS = (f"fleet.silence_s={SILENCE_S}", f"fleet.patience_s={SILENCE_S}")
+STREAMING = ("diloco=streaming", "diloco.inner_steps=4", "diloco.fragments=2")
+
+pytestmark = pytest.mark.gpus(1)
+
+
+@pytest.mark.gpus(2)
+@pytest.mark.parametrize(
+    ("case", "tokens", "long_kernel_s"),
+    [("sync", (), SILENCE_S + 2), ("diloco", (*STREAMING, "diloco.overlap_steps=1"), 0)],
+    ids=["sync", "diloco"],
+)
+def test_a_killed_group_rejoins_and_all_end_equal(tmp_path, case, tokens, long_kernel_s):
+    """Group 0 must also stay in the fleet while its GPUs are busy for longer than the timeout."""
+    options = {"steps": STEPS, "fault_at": 6, "long_kernel_s": long_kernel_s}
+    write_options(tmp_path, ftrain=True, cases=[case], **options)
+    with launching(tmp_path, "resume_replicas_job.py", *FLEET, *TIMEOUTS, *tokens) as launch:
+        waiting(launch, 0)
+        os.kill(waiting(launch, 1)[0], signal.SIGKILL)
+        assert launch.wait(TIMEOUT_S) == 0
+        joined_at = re.search(r"took the fleet's (?:outer )?state of step (\d+)", launch.shown)[1]
+        assert 6 < int(joined_at) < STEPS
+        sizes = (tmp_path / "groups-0-0").read_text().split()
+        assert len(sizes) == STEPS, "group 0 was restarted"
+        assert re.fullmatch("2+1+2+", "".join(sizes))
+    found = [*results(tmp_path, "group0", 2), *results(tmp_path, "group1", 2)]
+    assert [one["state"] for one in found] == [found[0]["state"]] * 4
+    assert [one["contexts"] for one in found] == [[0], [1], [0], [1]]
+
+
+@pytest.mark.parametrize("mode", ["default", "streaming", "async"])
+def test_diloco_matches_the_reference(tmp_path, mode):
+    with fleet_in(tmp_path, 2, diloco=settings(mode), steps=15, device="cuda") as fleet:
+        for group in (0, 1):
+            fleet.start(group, batch=4)
+        found = fleet.finish()
+    expected = Reference(settings(mode), (4, 4)).train(15)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
+
+
+def views_of(flat):
+    """A view with an offset, and one that is not contiguous either."""
+    views = {"slice": flat[8:1000], "transposed": flat[1000:1600].view(20, 30).t()}
+    return tuple(StateTensor.whole(name, view, "all") for name, view in views.items())
+
+
+@pytest.mark.parametrize("late", ["donor", "newcomer"])
+def test_a_transfer_into_views_comes_after_the_kernels_of_both_sides(late):
+    values = torch.arange(2000.0, device="cuda")
+    theirs, own = torch.zeros_like(values), torch.zeros_like(values)
+    torch.cuda.synchronize()
+    with on_cpu.members(1) as (there, places):
+        with torch.cuda.stream(torch.cuda.Stream()):
+            gpu_controls.busy(0.5 * (late == "donor"))
+            theirs.copy_(values)
+            on_cpu.stand(there, [views_of(theirs)])
+        healing = on_cpu.healing(places)
+        healing.find(0, goes_on=lambda: True)
+        with torch.cuda.stream(torch.cuda.Stream()):
+            gpu_controls.busy(0.5 * (late == "newcomer"))
+            own.fill_(-1)
+            healing.fetch(views_of(own))
+    torch.cuda.synchronize()
+    values[:8] = values[1600:] = -1
+    assert torch.equal(own, values)
+
+
+def test_gradients_pass_through_pinned_memory():
+    parameter = torch.zeros(1 << 20, device="cuda")
+    parameter.grad = torch.full_like(parameter, 6.0)
+    bucket = Bucket([parameter])
+    bucket.pack({})
+    assert bucket.flat.is_pinned()
+    assert (bucket.flat == 6).all()
+    bucket.unpack(3, [True])
+    bucket.flat.zero_()
+    assert (parameter.grad == 2).all()
+    assert outer_state([parameter], DilocoConfig()).total(0).is_pinned()

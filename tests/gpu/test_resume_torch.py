@@ -1,0 +1,125 @@
+"""PyTorch's kinds of parallelism under NCCL: after a SIGKILL, the bits of a run without ftrain."""
+
+import os
+import shutil
+import signal
+from contextlib import nullcontext
+
+import gpu_controls
+import pytest
+import torch
+import torch.distributed as dist
+from resume_runs import (
+    CHECKPOINT_AT,
+    FAULT_AT,
+    STEPS,
+    assert_same,
+    crash,
+    events,
+    finish,
+    killed,
+    launching,
+    results,
+    resume,
+    torchrun,
+    waiting,
+    write_options,
+)
+
+from ftrain.runtime.uneven import JoinWatch
+
+SCRIPT = "resume_torch_job.py"
+CASES = ["ddp", "fp16", "fsdp", "offload", "tp", "pipeline", "fsdp_without_dropout", "tp_resharded"]
+
+pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    """Where plain PyTorch saves the state of the checkpoint's step, to change its layout."""
+    return str(tmp_path_factory.mktemp("whole") / "state.pt")
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory, whole):
+    folder = tmp_path_factory.mktemp("plain")
+    return torchrun(folder, SCRIPT, CASES, whole=whole, whole_at=CHECKPOINT_AT)
+
+
+@pytest.fixture(scope="module")
+def crashed_fsdp(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("crashed")
+    crash(folder, SCRIPT, "fsdp_without_dropout")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("case", "source"),
+    [
+        ("ddp", "memory"),
+        ("ddp", "disk"),
+        ("fsdp", "memory"),
+        ("fsdp", "parity"),
+        ("offload", "memory"),
+        ("tp", "memory"),
+        ("pipeline", "memory"),
+        ("pipeline", "parity"),
+    ],
+)
+def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
+    assert_same(killed(tmp_path, SCRIPT, case, source), plain[case])
+
+
+def test_fp16_skips_the_same_steps_before_and_after_the_kill(tmp_path, plain):
+    found = killed(tmp_path, SCRIPT, "fp16", "memory")
+    assert_same(found, plain["fp16"])
+    assert found[0]["state"]["updates"] == STEPS - 2
+
+
+def test_a_checkpoint_of_fsdp2_resumes_with_tensor_parallelism(tmp_path, plain, crashed_fsdp):
+    shutil.copytree(crashed_fsdp / "run", tmp_path / "run")
+    assert_same(resume(tmp_path, SCRIPT, "tp_resharded"), plain["tp_resharded"])
+
+
+@pytest.mark.gpus(3)
+@pytest.mark.usefixtures("plain")
+def test_a_checkpoint_of_two_gpus_resumes_on_three(tmp_path, whole, crashed_fsdp):
+    case = "fsdp_without_dropout_resharded"
+    expected = torchrun(tmp_path / "plain", SCRIPT, [case], ranks=3, whole=whole)
+    shutil.copytree(crashed_fsdp / "run", tmp_path / "run")
+    assert_same(resume(tmp_path, SCRIPT, case, ranks=3), expected[case])
+
+
+@pytest.mark.gpus(3)
+def test_checkfree_averages_the_neighbours_and_a_step_never_waits_for_the_gpu(tmp_path):
+    write_options(tmp_path, ftrain=True, fault_at=FAULT_AT)
+    tokens = "--local-nodes=3", "recovery=checkfree"
+    with launching(tmp_path, "resume_checkfree_job.py", *tokens) as launch:
+        agents = [waiting(launch, rank)[1] for rank in range(3)]
+        os.kill(agents[1], signal.SIGKILL)
+        finish(launch, "checkfree", range(1, FAULT_AT + 1))
+    found = results(tmp_path, "checkfree", 3)
+    before, rebuilt, after = (torch.tensor(one["state"]["restored"]) for one in found)
+    (stage,) = events(launch, "incident")[0]["restore"]["stages"]
+    first, second = stage["weights"]
+    assert first != second
+    torch.testing.assert_close(rebuilt, first * before + second * after, rtol=0, atol=1e-3)
+    for rank, one in enumerate(found):
+        assert one["contexts"] == [rank]
+        assert [one["synchronizations"][str(STEPS - back)] for back in (1, 2, 3)] == [0, 0, 0]
+
+
+@pytest.mark.may_leak("NCCL keeps its bootstrap sockets")
+def test_counting_the_ranks_under_join_does_not_wait_for_the_kernels_of_the_step():
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4).cuda())
+        watch = JoinWatch([model], lambda: (0, 0), nullcontext, lambda: None)
+        with model.join():
+            model(torch.ones(4, device="cuda")).sum().backward()
+            with gpu_controls.held(at_most_s=5):
+                watch.end_step()
+                assert not torch.cuda.current_stream().query()
+        assert not watch.uneven
+    finally:
+        dist.destroy_process_group()
