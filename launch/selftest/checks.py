@@ -19,7 +19,7 @@ from ftrain.launch.common.events import (
     WarningEvent,
     read_log,
 )
-from ftrain.launch.selftest.results import REFERENCE, Check, StateDigest
+from ftrain.launch.selftest.results import DIGESTS, REFERENCE, Check, StateDigest
 from ftrain.launch.selftest.scenarios import Scenario
 from ftrain.recovery.injection.injector import FAULTS_FILE
 
@@ -41,22 +41,22 @@ class Evidence(Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
 
 
-def read_digests(folder: Path) -> tuple[StateDigest, ...]:
+def read_digests(run_dir: Path) -> tuple[StateDigest, ...]:
     """What this host's ranks have recorded so far."""
     digests = []
-    for path in sorted(folder.glob("rank*.jsonl")):
+    for path in sorted(run_dir.glob(f"{DIGESTS}/rank*.jsonl")):
         for line in path.read_bytes().splitlines():
             with suppress(msgspec.DecodeError):  # torn by a kill, and written again
                 digests.append(msgspec.json.decode(line, type=StateDigest))
     return tuple(digests)
 
 
-def read_evidence(digests: Path, run_dir: Path) -> Evidence:
+def read_evidence(run_dir: Path) -> Evidence:
     """This host's part."""
     events = list(read_log(run_dir / EVENTS_FILE))
     formations = [event.formation for event in events if isinstance(event, FormationEvent)]
     return Evidence(
-        digests=read_digests(digests),
+        digests=read_digests(run_dir),
         faults=tuple(
             (record["fault"], record["epoch"])
             for record in read_events(run_dir / FAULTS_FILE)

@@ -37,12 +37,11 @@ class Directories:
         own = self._runs / name / f"node-{node}"
         try:
             own.mkdir(parents=True)
-            self._own = own
-            self.digests.mkdir()
         except OSError as error:
             raise RunDirectoryError(
                 f"{own} can't be created ({error.strerror}): choose another --run-dir"
             ) from None
+        self._own = own
         self._new += [own.parent, self._checkpoints / name]
 
     @property
@@ -56,11 +55,6 @@ class Directories:
         """The launches' run directory.  Each host has its own, so that its injector sees no other
         host's processes."""
         return self.own / "run"
-
-    @property
-    def digests(self) -> Path:
-        """Where this host's ranks record their digests."""
-        return self.own / "digests"
 
     @property
     def checkpoints(self) -> Path:

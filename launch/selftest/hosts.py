@@ -122,7 +122,8 @@ class Hosts:
 
     def _share(self, value: _Result, kind: type[_Result]) -> _Result:
         if not self.first:
-            return self._receive(*self._channels.values(), kind=kind)
+            (channel,) = self._channels.values()
+            return self._receive(channel, kind)
         message = SelftestMessage(msgspec.json.encode(value))
         for channel in self._channels.values():
             with suppress(PeerLostError):  # reported when its next value is missing

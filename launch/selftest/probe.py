@@ -104,6 +104,7 @@ def main() -> None:
     gpus = device.gpu_names()
     host = saved(replace(host, gpus=gpus, backend="nccl" if gpus else "gloo"))
 
+    torch.set_num_threads(1)  # as a snapshot's copy
     data = torch.frombuffer(bytearray(np.random.default_rng(0).bytes(_BYTES)), dtype=torch.uint8)
     slot = Region.create("ftrain-selftest", _BYTES).view
     places = [torch.device("cuda", index) for index in range(len(gpus))][: options.gpus]

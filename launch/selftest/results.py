@@ -6,6 +6,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+DIGESTS = "digests"  # in the run directory: a file for each rank
 REFERENCE = -1  # in place of a generation: plain PyTorch, without a Session
 
 

@@ -187,7 +187,7 @@ class Selftest:
             found = (checks.judge(s, evidence, world_size(config)) for s in (scenarios[0], *later))
             return tuple(found), checks.warnings_of(evidence)
 
-        own = checks.read_evidence(self._directories.digests, self._directories.run)
+        own = checks.read_evidence(self._directories.run)
         found, warnings = self._hosts.combine(own, judge, tuple[tuple[Check, ...], tuple[str, ...]])
         passed = not errors and all(check.state != "failed" for check in found)
         self._update(passed=passed, checks=found, warnings=warnings)
@@ -199,15 +199,14 @@ class Selftest:
         hosts, directories = self._hosts, self._directories
         here = [one for one in scenarios if one.node == hosts.node or not self._spread]
         config = launch_config(config, [one.fault for one in here if one.fault])
-        run = {"run_dir": str(directories.run), "run_id": f"selftest-{hosts.token}"}
+        run_dir, run_id = str(directories.run), f"selftest-{hosts.token}"
         config = replace(
             config,
-            launch=replace(config.launch, node_rank=0, **run),
+            launch=replace(config.launch, node_rank=0, run_dir=run_dir, run_id=run_id),
             checkpoint=replace(config.checkpoint, dir=str(directories.checkpoints)),
         )
         options = [*to_overrides(config), *[f"--node-rank={hosts.node}"] * self._spread]
-        job = [_JOB, f"--backend={self._report.hosts[0].backend}", f"--every={STEPS}"]
-        job += [f"--digests={directories.digests}", *arguments]
+        job = [_JOB, f"--backend={self._report.hosts[0].backend}", f"--every={STEPS}", *arguments]
         phase = Phase(
             title=f"launch {number}",
             command=[*python_command(), "-m", "ftrain.launch.cli", "launch", *options, *job],
@@ -235,7 +234,7 @@ class Selftest:
         return inherited | {name: value for name, value in own.items() if value}
 
     def _step(self) -> int:
-        digests = checks.read_digests(self._directories.digests)
+        digests = checks.read_digests(self._directories.run)
         return max((one.step for one in digests if one.generation != REFERENCE), default=0)
 
     def _announce(self, scenarios: Sequence[Scenario], step: int) -> None:

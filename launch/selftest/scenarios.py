@@ -119,6 +119,7 @@ def launch_config(config: FtrainConfig, faults: Sequence[FaultConfig]) -> Ftrain
             min_nodes=0,
             max_restarts=max(config.launch.max_restarts, default.launch.max_restarts),
             drain=False,
+            threads_per_rank=1,  # the model is tiny, and hosts may have different cores
             log_dir="",
         ),
         snapshot=replace(config.snapshot, every_steps=1),

@@ -73,6 +73,7 @@ def test_two_hosts_pass_and_leave_the_users_directories_as_they_were(tmp_path):
     }
     assert "from parity" in text
     assert "PASSED" in text
+    assert "other arguments" not in text
     assert "[3/3]" in progress
     assert [host["node"] for host in report["hosts"]] == [0, 1]
     for name, slowest in report["slowest"].items():
