@@ -166,6 +166,7 @@ DIAGNOSIS = Feature(
         *_each("torch:ops.c10d.", "alltoall_ alltoall_base_ send recv_ recv_any_source_"),
         *_each("torch:", "ops._c10d_functional.wait_tensor library.Library._destroy"),
         _CALLBACKS,
+        "torch.distributed:ProcessGroup._start_coalescing",
         _END_COALESCING,
     ),
     "slow ranks and hangs across nodes are not diagnosed",

@@ -48,7 +48,6 @@ class GpuOperation:
     work: Any = None  # only until the script waits, since it keeps GPU memory allocated
     storage: int = 0  # the address of its result, by which functional collectives are waited for
     in_backward: bool = False
-    coalesced: bool = False  # launched later, together with others
 
     @property
     def holding_span(self) -> Span | None:

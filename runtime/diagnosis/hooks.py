@@ -62,6 +62,7 @@ class CollectiveHooks:
         self._watched_backward = -1
         self._gpu: torch.device | None = None  # of the newest collective on one
         self._times_stream_waits = False
+        self._coalesced: list[GpuOperation] | None = None  # to be launched together, as one Work
         core: Any = torch._C
         self._graph_task: Callable[[], int] = core._current_graph_task_id
         self._queue_callback = torch.autograd.Variable._execution_engine.queue_callback
@@ -75,7 +76,8 @@ class CollectiveHooks:
             kernel = _never_compiled(self._wait_tensor_kernel())
             _library("_c10d_functional", undo).impl("wait_tensor", kernel, _KEY, with_keyset=True)
             _wrap(dist.Work, "wait", self._timed_wait, undo)
-            _wrap(dist.ProcessGroup, "_end_coalescing", self._coalescing, undo)
+            _wrap(dist.ProcessGroup, "_start_coalescing", self._start_coalescing, undo)
+            _wrap(dist.ProcessGroup, "_end_coalescing", self._end_coalescing, undo)
             _never_compiled(self._gradients_computed)
             _never_compiled(self._end_wait)
             self._undo = undo.pop_all()
@@ -147,10 +149,11 @@ class CollectiveHooks:
             span.begin.opaque = True
         try:
             result = call()
-            work, transfer = _work_of(result), OPERATIONS[operation] in ("send", "recv")
-            in_backward = self._watch_backward()
-            if recorded is not None and (work is not None or transfer):
-                recorded.wait, recorded.work, recorded.coalesced = None, work, work is None
+            work, in_backward = _work_of(result), self._watch_backward()
+            if recorded is not None and self._coalesced is not None:
+                self._coalesced.append(recorded)
+            if recorded is not None and (work is not None or self._coalesced):
+                recorded.wait, recorded.work = None, work
                 recorded.storage, recorded.in_backward = _storage_of(tensor), in_backward
                 self._recorder.expect_wait(recorded)
             return result
@@ -195,12 +198,24 @@ class CollectiveHooks:
 
         return timed
 
-    def _coalescing(self, end: Callable[..., Any]) -> Callable[..., Any]:
+    def _start_coalescing(self, start: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(start)
+        def started(*args: Any, **kwargs: Any) -> Any:
+            if self._in_training_thread():
+                self._coalesced = []
+            return start(*args, **kwargs)
+
+        return started
+
+    def _end_coalescing(self, end: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(end)
         def ended(*args: Any, **kwargs: Any) -> Any:
+            if not self._in_training_thread():
+                return end(*args, **kwargs)
+            operations, self._coalesced = self._coalesced or [], None
             work = end(*args, **kwargs)
-            if self._in_training_thread():
-                self._recorder.end_coalescing(work)
+            for operation in operations:
+                operation.work = work
             return work
 
         return ended
@@ -270,7 +285,7 @@ def _wrap(
 
 
 def _work_of(result: Any) -> Any:
-    """None after a synchronous call that ran in the current stream, or a coalesced one."""
+    """None after a synchronous call that ran in the current stream."""
     return dist.Work.unbox(result[-1] if isinstance(result, tuple) else result)
 
 

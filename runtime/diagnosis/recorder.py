@@ -169,13 +169,6 @@ class CollectiveRecorder:
         with self._lock:
             self._unwaited.append(operation)
 
-    def end_coalescing(self, work: Any) -> None:
-        """The transfers that returned no ``Work`` of their own are launched as ``work``."""
-        with self._lock:
-            for operation in self._unwaited:
-                if operation.coalesced:
-                    operation.work, operation.coalesced = work, False
-
     def take_unwaited(self, wanted: Callable[[GpuOperation], bool]) -> list[GpuOperation]:
         """The asynchronous operations that the script is about to wait for."""
         with self._lock:

@@ -1,8 +1,10 @@
 """Two ranks that check the recorder on real operations.  Arguments: BACKEND STORE RANK."""
 
+import os
 import sys
 import threading
 import time
+import traceback
 from dataclasses import replace
 
 import torch
@@ -18,6 +20,14 @@ from ftrain.runtime.diagnosis.recorder import parse_counts
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.heartbeat import collectives_enqueued
 
+
+def exit_at_once(*error):
+    """An orderly exit would wait for the collectives that are pending."""
+    traceback.print_exception(*error, file=sys.__stderr__)
+    os._exit(1)
+
+
+sys.excepthook = exit_at_once
 backend, path, rank = sys.argv[1], sys.argv[2], int(sys.argv[3])
 device = torch.device("cuda", rank) if backend != "gloo" else torch.device("cpu")
 if backend != "gloo":

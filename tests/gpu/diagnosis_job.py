@@ -1,0 +1,77 @@
+"""A job with few launches, so its host runs ahead. Options are in ``diagnosis.json``."""
+
+import hashlib
+import json
+import os
+import time
+from pathlib import Path
+
+import gpu_controls
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+options = json.loads(Path("diagnosis.json").read_text())
+rank = int(os.environ["RANK"])
+device = torch.device("cuda", rank)  # also where each rank has a local node of its own
+torch.cuda.set_device(device)
+dist.init_process_group(options.get("backend", "nccl"))
+torch.manual_seed(3)
+net = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(2))).to(device)
+if options.get("fsdp"):
+    for layer in net:
+        fully_shard(layer)
+    model = fully_shard(net)
+else:
+    model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.SGD(model.parameters(), 1e-2, momentum=0.9)
+session, steps, faulty = None, range(options["steps"]), False
+if not options.get("plain"):
+    import ftrain
+    from ftrain.comms.environment import launch_context
+
+    session = ftrain.Session(model=model, optimizer=optimizer, total_steps=len(steps))
+    steps = (step for step, _ in session.steps())
+    faulty = launch_context().node == 1
+
+
+def kernel_s(step):
+    if faulty and step >= options.get("fault_at", 10**6):
+        return options["faulty_s"]
+    return options.get("gpu_s", 0) * (1 + options.get("uneven", 0) * rank)
+
+
+def capture_a_graph():
+    graph, counter = torch.cuda.CUDAGraph(), torch.zeros(1, device=device)
+    with torch.cuda.graph(graph):
+        counter += 1
+        time.sleep(0.6)  # ftrain's threads query and record events meanwhile
+    graph.replay()
+    assert counter.item() == 1
+
+
+synchronizations = []
+for step in steps:
+    if step == options.get("graph_at"):
+        capture_a_graph()
+    if step == options.get("evaluation_at") and rank == 0:
+        with session.phase("evaluate"):
+            gpu_controls.busy(options["evaluation_s"])
+    if gpu_controls.EMULATED:
+        synchronizations.append(gpu_controls.synchronizations())
+    loss = model(torch.randn(4, 8, device=device) + rank).square().mean()
+    gpu_controls.busy(kernel_s(step))
+    if options.get("item"):
+        loss.item()
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if session and options.get("log"):
+        session.log(loss=loss)
+digest = hashlib.sha256()
+for parameter in net.parameters():
+    local = parameter.to_local() if options.get("fsdp") else parameter
+    digest.update(local.detach().cpu().numpy().tobytes())
+result = {"weights": digest.hexdigest(), "synchronizations": synchronizations}
+Path(f"result-{rank}.json").write_text(json.dumps(result))
+dist.destroy_process_group()

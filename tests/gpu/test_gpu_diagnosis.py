@@ -1,0 +1,121 @@
+"""Step times, hangs and slow GPUs under ``ftrain launch``, while the host runs ahead."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from statistics import median
+
+import pytest
+from gpu_controls import EMULATED
+from launching import launched, rows
+
+from ftrain.launch.cli import commands
+
+pytestmark = pytest.mark.gpus(2)
+
+JOB = Path(__file__).with_name("diagnosis_job.py")
+SOURCE = f"import sys\nsys.path.insert(0, {str(JOB.parent)!r})\n{JOB.read_text()}"
+WITH_A_SPARE = "--local-nodes=2", "--spares=1"
+TIMEOUT_S = 280
+CLOCK = 0.8  # a real GPU's sleep may be this much shorter than asked for
+
+
+def run(folder, *tokens, **options):
+    (folder / "diagnosis.json").write_text(json.dumps(options))
+    with launched(folder, SOURCE, "detection.node_lease_s=60", *tokens) as launch:
+        assert launch.wait(TIMEOUT_S) == 0
+    return launch
+
+
+def events(launch, kind):
+    return [event for event in rows(launch.run_dir / "events.jsonl") if event["kind"] == kind]
+
+
+def results(folder, name):
+    return [json.loads((folder / f"result-{rank}.json").read_text())[name] for rank in (0, 1)]
+
+
+def quarantined(launch):
+    return [one["data"]["node"] for one in events(launch, "quarantine")]
+
+
+def step_records(launch, rank=0):
+    records = rows(launch.run_dir / "steps" / f"rank{rank}.jsonl")
+    return [record for record in records if record["kind"] == "step"]
+
+
+@pytest.mark.parametrize(
+    ("tokens", "options"),
+    [((), {}), (("snapshot=off",), {"fsdp": True}), ((), {"fsdp": True, "log": True})],
+    ids=["snapshots", "nothing holds the host back", "log"],
+)
+def test_steps_longer_than_hang_s_are_no_hang_and_are_timed(tmp_path, tokens, options):
+    tokens += "--nproc-per-node=2", "detection.hang_s=2"
+    launch = run(tmp_path, *tokens, steps=4, gpu_s=2.2, **options)
+    assert events(launch, "incident") + events(launch, "verdict") == []
+    assert "can't follow" not in launch.shown
+    for rank in (0, 1):
+        records = step_records(launch, rank)
+        assert [record["step"] for record in records] == [0, 1, 2, 3]
+        durations = [record["step_s"] for record in records]
+        assert min(durations) > CLOCK * 2.2
+        # No time is counted twice: the records are written when the GPU ends each step.
+        assert sum(durations[1:]) < records[-1]["wall_s"] - records[0]["wall_s"] + 3
+    reports = rows(launch.run_dir / "telemetry.jsonl")
+    medians = {line["message"]["step_s"] for line in reports if line["kind"] == "report"} - {0}
+    assert min(medians) > CLOCK * 2.2
+
+
+@pytest.fixture(scope="module")
+def plain_weights(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    (folder / "diagnosis.json").write_text('{"plain": true, "steps": 12}')
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
+    command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+    subprocess.run([*command, JOB], cwd=folder, check=True, timeout=TIMEOUT_S)
+    return results(folder, "weights")
+
+
+def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, capsys):
+    options = {"steps": 12, "fault_at": 6, "faulty_s": 3600, "log": True}
+    launch = run(tmp_path, *WITH_A_SPARE, "detection.node_failures_max=1", **options)
+    assert results(tmp_path, "weights") == plain_weights
+    [verdict] = [one for one in events(launch, "verdict") if one["action"] == "restart"]
+    assert (verdict["syndrome"], verdict["ranks"]) == ("noncommunication_hang", [1])
+    assert verdict["text"].startswith("the GPU of rank 1 (node 1) is stuck")
+    assert verdict["text"] in launch.shown
+    assert quarantined(launch) == [1]
+    assert commands.main(["diagnose", str(launch.run_dir)]) == 0
+    assert verdict["text"] in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"backend": "nccl2", "fsdp": True}, {"item": True}],
+    ids=["nccl2", "the host is blocked before the collective"],
+)
+def test_a_stuck_gpu_is_told_from_an_evaluation(tmp_path, options):
+    options |= {"steps": 12, "graph_at": 2, "evaluation_at": 4, "evaluation_s": 5}
+    tokens = "detection.node_failures_max=1", "detection.user_warn_s=4"
+    launch = run(tmp_path, *WITH_A_SPARE, *tokens, fault_at=9, faulty_s=3600, **options)
+    [incident] = events(launch, "incident")
+    assert incident["cause"].startswith("the GPU of rank 1 (node 1) is stuck")
+    assert quarantined(launch) == [1]
+    assert "can't follow" not in launch.shown
+
+
+@pytest.mark.parametrize("fsdp", [False, True], ids=["DDP is swapped", "FSDP is reported"])
+def test_a_slow_gpu_is_named(tmp_path, fsdp):
+    tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")
+    options = {"gpu_s": 0.2, "uneven": 0.05, "fault_at": 15, "faulty_s": 0.8, "fsdp": fsdp}
+    tokens += "detection.hang_s=30", "detection.digest_every_steps=1"
+    launch = run(tmp_path, *tokens, steps=27 if fsdp else 54, **options)
+    first, *_ = verdicts = events(launch, "verdict")
+    assert {(one["syndrome"], *one["ranks"]) for one in verdicts} == {("noncommunication_slow", 1)}
+    assert (first["evidence"]["section"], first["action"]) == ("compute", "report")
+    assert first["step"] >= 13  # a busy machine may have made the steps before it late too
+    assert median(record["step_s"] for record in step_records(launch)[16:25]) > CLOCK * 0.8
+    assert quarantined(launch) == ([] if fsdp else [1])
+    if EMULATED:  # DDP itself synchronizes in its first ten steps
+        assert all(counts[-2] == counts[-1] for counts in results(tmp_path, "synchronizations"))

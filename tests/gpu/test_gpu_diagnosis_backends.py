@@ -1,0 +1,53 @@
+"""The recorder under torch's NCCL backends, and the private interfaces of the CUDA build."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import gpu_controls
+import pytest
+import torch
+
+from ftrain.checkpoint import device
+from ftrain.runtime import torch_interfaces
+
+JOB = str(Path(__file__).parents[1] / "runtime" / "recorder_job.py")
+
+
+def test_torch_has_every_private_interface_that_ftrain_uses():
+    assert not any(torch_interfaces.survey(["torch"]).values())
+
+
+@pytest.mark.gpus(2)
+@pytest.mark.parametrize("backend", ["nccl", "nccl2"])
+def test_collectives_are_recorded_without_the_flight_recorder(tmp_path, backend):
+    if backend == "nccl2" and not hasattr(torch.distributed, "ProcessGroupNCCL2"):
+        pytest.skip("needs torch 2.14")
+    command = [sys.executable, JOB, backend, str(tmp_path / "store")]
+    environment = os.environ | {"TORCH_FR_BUFFER_SIZE": "0"}
+    with (
+        subprocess.Popen([*command, "0"], env=environment) as first,
+        subprocess.Popen([*command, "1"], env=environment) as second,
+    ):
+        try:
+            assert first.wait(280) == 0
+            assert second.wait(60) == 0
+        finally:
+            first.kill()
+            second.kill()
+
+
+@pytest.mark.gpus(1)
+def test_events_are_read_through_the_driver_as_torch_reads_them(monkeypatch):
+    if gpu_controls.EMULATED:  # its runtime's functions take the same arguments
+        find = device._driver_function
+        monkeypatch.setattr(device, "_driver_function", lambda name: find(f"cuda{name[2:]}"))
+    assert device._driver_function("cuEventQuery") is not None
+    start = device.timing_event()
+    with gpu_controls.held():
+        end = device.timing_event()
+        assert not device.has_passed(end)
+    end.synchronize()
+    assert device.has_passed(end)
+    assert device.seconds_between(start, end) == pytest.approx(start.elapsed_time(end) / 1e3)
