@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -62,6 +63,7 @@ class CollectiveHooks:
         self._watched_backward = -1
         self._gpu: torch.device | None = None  # of the newest collective on one
         self._times_stream_waits = False
+        self._newest: GpuOperation | None = None  # of the asynchronous ones
         self._coalesced: list[GpuOperation] | None = None  # to be launched together, as one Work
         core: Any = torch._C
         self._graph_task: Callable[[], int] = core._current_graph_task_id
@@ -76,6 +78,7 @@ class CollectiveHooks:
             kernel = _never_compiled(self._wait_tensor_kernel())
             _library("_c10d_functional", undo).impl("wait_tensor", kernel, _KEY, with_keyset=True)
             _wrap(dist.Work, "wait", self._timed_wait, undo)
+            _wrap(dist.Work, "get_future", self._timed_future, undo)
             _wrap(dist.ProcessGroup, "_start_coalescing", self._start_coalescing, undo)
             _wrap(dist.ProcessGroup, "_end_coalescing", self._end_coalescing, undo)
             _never_compiled(self._gradients_computed)
@@ -102,6 +105,8 @@ class CollectiveHooks:
                 peer = args[2] if name in _WITH_PEER else -1
                 if tensors[0].is_cuda:
                     call = functools.partial(redispatch, keys & self._below, *args, **kwargs)
+                    if name == "allreduce_" and self._graph_task() >= 0 and _called_by_autograd():
+                        call = functools.partial(_with_future, call)
                     return self._call_on_gpu(call, group, tensors[0], operation, nbytes, peer)
                 recorded = recorder.enqueue(
                     group, tensors[0].device, operation, nbytes, peer, tracked
@@ -156,6 +161,7 @@ class CollectiveHooks:
                 recorded.wait, recorded.work = None, work
                 recorded.storage, recorded.in_backward = _storage_of(tensor), in_backward
                 self._recorder.expect_wait(recorded)
+                self._newest = recorded
             return result
         finally:
             self._end_wait(span)
@@ -195,6 +201,24 @@ class CollectiveHooks:
                 return wait_event(stream, event)
             finally:
                 self._timer.end_wait()
+
+        return timed
+
+    def _timed_future(self, get_future: Callable[..., Any]) -> Callable[..., Any]:
+        """With nccl2, asking for the future already makes the current stream wait."""
+
+        @functools.wraps(get_future)
+        def timed(work: Any) -> Any:
+            newest = self._newest
+            if newest is None or newest.work is not work or not self._in_training_thread():
+                return get_future(work)
+            span = self._begin_wait()
+            try:
+                return get_future(work)
+            finally:
+                self._end_wait(span)
+                if span is not None and newest.call is not None:
+                    newest.call.end = span.end
 
         return timed
 
@@ -282,6 +306,21 @@ def _wrap(
 ) -> None:
     undo.callback(setattr, owner, name, vars(owner)[name])
     setattr(owner, name, _never_compiled(wrapper(getattr(owner, name))))
+
+
+def _called_by_autograd() -> bool:
+    """Whether the kernel that asks was called by C++ code in a backward pass, as DDP's is."""
+    caller = sys._getframe(1).f_back
+    return caller is None or caller.f_code.co_name == "_engine_run_backward"
+
+
+def _with_future(call: Callable[[], Any]) -> Any:
+    """Ask for the future as DDP is about to, so that nccl2's wait for it is a part of the call."""
+    result = call()
+    if (work := _work_of(result)) is not None:
+        with contextlib.suppress(RuntimeError):  # a backend without futures
+            work.get_future()
+    return result
 
 
 def _work_of(result: Any) -> Any:

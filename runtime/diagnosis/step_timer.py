@@ -159,5 +159,5 @@ class StepTimer:
 
 
 def _gpu_ns(begin: Mark, end: Mark) -> int:
-    milliseconds: float = begin.event.elapsed_time(end.event)  # type: ignore[no-untyped-call]
+    milliseconds: float = begin.event.elapsed_time(end.event)
     return max(0, round(milliseconds * 1e6))

@@ -60,7 +60,8 @@ class RankTelemetry:
             self._timer.close()
             raise
         device = training_gpu() or torch.device("cpu")
-        if device.type in backends() and not is_observable(world := dist.group.WORLD, device):
+        world = dist.group.WORLD
+        if world is not None and device.type in backends() and not is_observable(world, device):
             self._warn_of_backend(world, device)
 
     @staticmethod

@@ -10,6 +10,7 @@ from dataclasses import replace
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.fsdp import fully_shard
 
 from ftrain.comms.environment import rank_environment
@@ -179,6 +180,10 @@ else:
     batched_transfers_are_pending_while_the_gpu_waits_for_them()
 ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=device))
 the_wait_for_a_late_rank_is_not_compute(ddp, 62)
+if backend != "gloo":
+    hooked = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=device))
+    hooked.register_comm_hook(None, default_hooks.allreduce_hook)
+    the_wait_for_a_late_rank_is_not_compute(hooked, 94)
 mesh = dist.device_mesh.init_device_mesh(device.type, (2,))
 the_wait_for_a_late_rank_is_not_compute(fully_shard(torch.nn.Linear(4, 4), mesh=mesh), 126)
 compiled_code_is_recorded_and_the_hooks_are_not_compiled()
