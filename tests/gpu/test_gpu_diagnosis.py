@@ -79,15 +79,18 @@ def plain_weights(tmp_path_factory):
 
 def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, capsys):
     options = {"steps": 12, "fault_at": 6, "faulty_s": 3600, "log": True}
-    launch = run(tmp_path, *WITH_A_SPARE, "detection.node_failures_max=1", **options)
+    launch = run(tmp_path, *WITH_A_SPARE, "detection.user_warn_s=4", **options)
     assert results(tmp_path, "weights") == plain_weights
-    [verdict] = [one for one in events(launch, "verdict") if one["action"] == "restart"]
-    assert (verdict["syndrome"], verdict["ranks"]) == ("noncommunication_hang", [1])
-    assert verdict["text"].startswith("the GPU of rank 1 (node 1) is stuck")
-    assert verdict["text"] in launch.shown
+    verdicts = [one for one in events(launch, "verdict") if one["action"] == "restart"]
+    assert len(verdicts) == 2  # detection.node_failures_max
     assert quarantined(launch) == [1]
     assert commands.main(["diagnose", str(launch.run_dir)]) == 0
-    assert verdict["text"] in capsys.readouterr().out
+    replayed = capsys.readouterr().out
+    for verdict in verdicts:
+        assert (verdict["syndrome"], verdict["ranks"]) == ("noncommunication_hang", [1])
+        assert verdict["text"].startswith("the GPU of rank 1 (node 1) is stuck")
+        assert verdict["text"] in replayed
+    assert verdicts[0]["text"] in launch.shown
 
 
 @pytest.mark.parametrize(

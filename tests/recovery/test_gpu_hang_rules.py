@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from test_diagnosis_rules import Job, stalled
@@ -9,7 +10,8 @@ from test_diagnosis_rules import Job, stalled
 from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
-from ftrain.recovery.protocol.diagnosis import hangs
+from ftrain.launch.common.telemetry_log import TELEMETRY_FILE, read_telemetry
+from ftrain.recovery.protocol.diagnosis import hangs, rules
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
 from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph
 from ftrain.recovery.protocol.watchdog import RankSample, Watchdog
@@ -72,6 +74,13 @@ def a_gpu_whose_host_has_not_enqueued_the_collective_gets_longer(seed):
     assert job.restarts_between(7, 9, job.behind(group={"ahead": 0})).ranks == (job.odd,)
 
 
+def a_gpu_that_is_stuck_again_in_its_first_step_is_not_given_ten_minutes(seed):
+    job = GpuJob(seed, user_warn_s=5)
+    job.restarts_between(2, 3, job.behind())
+    job.epoch, job.verdicts = 2, []
+    assert job.restarts_between(4, 6, job.behind(first_step=True)).ranks == (job.odd,)
+
+
 def a_gpu_that_others_wait_for_is_not_always_stuck(seed):
     for reason in (
         {"first_step": True},
@@ -79,7 +88,7 @@ def a_gpu_that_others_wait_for_is_not_always_stuck(seed):
         {"gpu_opaque": True},
         {"gpu_stalled_s": 0},
     ):
-        job = GpuJob(seed)
+        job = GpuJob(seed, user_warn_s=4)
         job.is_left_alone(job.behind(**reason))
 
 
@@ -156,6 +165,7 @@ def a_host_that_waits_for_a_working_gpu_has_not_stalled(seed):
 SCENARIOS = [
     a_stuck_gpu_is_the_only_suspect,
     a_gpu_whose_host_has_not_enqueued_the_collective_gets_longer,
+    a_gpu_that_is_stuck_again_in_its_first_step_is_not_given_ten_minutes,
     a_gpu_that_others_wait_for_is_not_always_stuck,
     a_long_kernel_on_all_gpus_is_restarted_only_as_a_last_resort,
     a_gpu_may_wait_unseen_for_a_rank_that_evaluates,
@@ -173,6 +183,13 @@ def test_scenario(scenario):
         scenario(seed)
 
 
+def test_telemetry_without_the_gpu_fields_still_replays():
+    run_dir = Path(__file__).parents[1] / "compat/releases/ddce29c/frozen/run"
+    messages, replay = list(read_telemetry(run_dir)), rules.DiagnosisRules(DetectionConfig())
+    assert len(messages) == len((run_dir / TELEMETRY_FILE).read_text().splitlines()) > 0
+    assert [output for message in messages for output in replay.receive(*message)] == []
+
+
 def ignoring(**defaults):
     """A watchdog that does not see these fields of a sample."""
     take = Watchdog._take
@@ -187,6 +204,11 @@ def groups_without(**defaults):
 BROKEN = {
     "enqueued is entered": (GroupProgress, "entered", property(lambda self: self.enqueued)),
     "no stuck GPU rule": (HangRules, "_stuck_gpu", lambda self: None),
+    "a restart forgets the step time": (
+        rules._Generation,
+        "step_s",
+        property(lambda self: 0.0, lambda self, value: None),
+    ),
     "no last resort": (HangRules, "_stalled_gpus", lambda self: None),
     "every absent rank is stuck": (HangRules, "_is_stuck", lambda *_: True),
     "an evaluation's backlog is a hang": (HangRules, "_has_enqueued", lambda *_: True),
@@ -203,6 +225,6 @@ BROKEN = {
 
 @pytest.mark.parametrize("name", BROKEN)
 def test_a_broken_variant_is_caught(name, monkeypatch):
-    monkeypatch.setattr(*BROKEN[name])
+    monkeypatch.setattr(*BROKEN[name], raising=False)
     with pytest.raises(AssertionError):
         [scenario(seed) for scenario in SCENARIOS for seed in (0, 1)]

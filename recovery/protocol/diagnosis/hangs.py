@@ -42,6 +42,7 @@ class HangRules:
     link_fault: LinkFault | None = None  # by a probe during this stall
     probed: bool = True  # False: a probe's result is worth waiting for
     restarted_loaders: Collection[int] = field(default_factory=set)  # at these steps
+    earlier_step_s: float = 0.0  # the median step before the restart; 0: unknown
 
     def judge(self) -> Diagnosis | None:
         """The hang that the evidence proves, if any."""
@@ -116,8 +117,9 @@ class HangRules:
         if state.exited or state.gpu_opaque or state.phase not in _LOOP_PHASES:
             return False
         timeout_s = HANG_SHARE * self.timeout_s
-        if state.first_step:  # how long a step takes is not known yet
-            timeout_s = self.config.user_stall_s
+        if state.first_step:  # only the ranks before a restart can tell how long a step takes
+            earlier_s = self.config.hang_steps * self.earlier_step_s or self.config.user_stall_s
+            timeout_s = max(timeout_s, earlier_s, self.config.user_warn_s)
         elif state.gpu_stalled_s > timeout_s and not self._has_enqueued(rank, wait):
             timeout_s = max(timeout_s, self.config.user_warn_s)  # the host may be evaluating
         if min(state.gpu_stalled_s, state.stalled_s) <= timeout_s:

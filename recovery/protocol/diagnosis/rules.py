@@ -78,7 +78,8 @@ class DiagnosisRules:
         outputs: list[Output] = []
         if message.epoch > self.epoch and isinstance(message, TelemetryReport):
             outputs += self.close()
-            self._generation = _Generation(self._config, message, self._restarted_loaders)
+            step_s = 0.0 if self._generation is None else self._generation.step_s
+            self._generation = _Generation(self._config, message, self._restarted_loaders, step_s)
         generation = self._generation
         if generation is not None and message.epoch == generation.epoch and not generation.over:
             outputs += generation.receive(now_s, message)
@@ -93,10 +94,15 @@ class _Generation:
     """The rules' state for one start of the ranks."""
 
     def __init__(
-        self, config: DetectionConfig, first: TelemetryReport, restarted_loaders: set[int]
+        self,
+        config: DetectionConfig,
+        first: TelemetryReport,
+        restarted_loaders: set[int],
+        earlier_step_s: float,
     ) -> None:
         self.epoch = first.epoch
         self.over = False
+        self.step_s = self._earlier_step_s = earlier_step_s  # the newest median
         self.node_of: dict[int, int] = {}
         self._config = config
         self._world_size = first.world_size
@@ -143,6 +149,7 @@ class _Generation:
             ranks = range(report.first_rank, report.first_rank + report.local_world)
             self.node_of.update(dict.fromkeys(ranks, report.node))
         self._reports[report.node] = now_s, report
+        self.step_s = report.step_s or self.step_s
         (self._stalled_nodes.add if report.stalled else self._stalled_nodes.discard)(report.node)
         for digest in report.digests:
             if found := self._corruption.digest(digest):
@@ -187,6 +194,7 @@ class _Generation:
             self._probes.fault if fresh else None,
             fresh or len(self._reports) < 2,
             self._restarted_loaders,
+            self._earlier_step_s,
         )
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:
