@@ -61,6 +61,7 @@ SESSION = Feature(
         *_each("torch.optim:Optimizer#", "hooked _optimizer_step_pre_hooks"),
         "torch.optim:Optimizer#_optimizer_state_dict_post_hooks",
         *_each("torch.optim.lr_scheduler:LRScheduler#", "_step_count _last_lr"),
+        *_each("torch.amp:GradScaler#", "_scale _growth_tracker"),
         f"{_JOIN}:Join._get_num_nonjoined_procs",
         *_each(f"{_JOIN}:Join#", "_enable _device _process_group _throw_on_early_termination"),
         f"{_JOIN}:Joinable#_join_config",

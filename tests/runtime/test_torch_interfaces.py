@@ -115,6 +115,12 @@ def private_names(tree):
             used.update(node.module.split("."), (alias.name for alias in node.names))
         elif isinstance(node, ast.FunctionDef):
             defined.add(node.name)
+        elif (
+            isinstance(node, ast.Name)
+            and isinstance(node.ctx, ast.Store)
+            and node.id[1:2].isupper()
+        ):
+            defined.add(node.id)  # as a TypeVar, whose name is also a string
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             used.add(node.value.removesuffix("."))
     return {name for name in used if re.fullmatch("_[a-z]\\w+|_[A-Z][a-z]\\w+", name)}, defined
