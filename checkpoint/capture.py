@@ -278,8 +278,6 @@ class CaptureEngine:
                 job = self._job
                 self._filling = job is not None
             try:
-                if self._gpu is not None:
-                    use_in_thread(self._gpu)
                 self._capture_next(job, fetched)
                 self._make_room()
                 request = self._poll()
@@ -290,6 +288,8 @@ class CaptureEngine:
 
     def _capture_next(self, job: _Job | None, fetched: tuple[_Job, Fetched] | None) -> None:
         try:
+            if self._gpu is not None:
+                use_in_thread(self._gpu)
             if fetched is not None:
                 self._look_at(*fetched)
             if job is None:
@@ -506,6 +506,7 @@ class CaptureEngine:
             self._note(f"can't hand in rank {request.rank}'s capture: {error}")
 
     def _skip(self, reason: str, *, told: bool = False) -> None:
+        reason = reason.partition("\n")[0]  # a CUDA error goes on with debugging advice
         self._statistics.skipped += 1
         self._statistics.skip_reason = reason
         count = self._statistics.skipped

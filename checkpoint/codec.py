@@ -152,7 +152,7 @@ def structure_of(tree: object, name: str, late: LateTree | None = None) -> objec
 
 
 def pack(structure: object, read: Callable[[Any], object] | None = None) -> bytes:
-    """The encoded tree; ``read`` gives the number for each tensor that a late :class:`Item` left."""
+    """The encoded tree; ``read`` gives the number for the tensor of each late :class:`Item`."""
     return _MAGIC + msgspec.msgpack.encode(structure, enc_hook=read)
 
 

@@ -72,6 +72,7 @@ class GpuStreams:
 
         def work() -> None:
             try:
+                use_in_thread(self.gpus[0])
                 while (chunk := next(remaining, None)) is not None:  # whoever comes first
                     landed[chunk].synchronize()
                     finish_chunk(chunk)
@@ -101,7 +102,6 @@ class GpuStreams:
 
     def _hash(self) -> None:
         let_others_run_on()
-        use_in_thread(self.gpus[0])
         while (work := self._works.get()) is not None:
             work()
 

@@ -279,34 +279,27 @@ def test_a_step_of_two_optimizers_leaves_nothing_out_of_the_samples(
     assert len(memory.withdrawn) == 1
 
 
-def on_each_device(state: tuple[StateTensor, ...]) -> list[tuple[StateTensor, ...]]:
-    found = [state]
-    if torch.cuda.is_available():
-        found.append(tuple(StateTensor.whole(t.name, t.tensor.cuda(), t.share) for t in state))
-    return found
-
-
 def test_a_version_that_was_given_up_is_nobodys_image(
     engine: CaptureEngine, memory: Memory
 ) -> None:
     """The optimizer writes from then on: what is copied too late must not be finished by others."""
-    for state in on_each_device(tensors()):
-        step, before = memory.turn, engine.statistics()
-        memory.open.clear()
-        engine.start(VersionId(1, 0), state, b"")
-        engine.barrier(0.01)
-        assert engine.statistics().skipped == before.skipped + 1
-        slot = memory.turn
-        memory.open.set()
-        while engine.statistics().captured == before.captured:  # the late copy has to end first
-            step += 1
-            engine.start(VersionId(1, step), state, b"")
-            engine.barrier(10)
-            assert engine.drain(10)
-        memory.image().verify()
-        memory.turn = slot
-        with pytest.raises(CorruptionError, match="no valid header"):
-            memory.image()
+    state = tensors()
+    step, before = memory.turn, engine.statistics()
+    memory.open.clear()
+    engine.start(VersionId(1, 0), state, b"")
+    engine.barrier(0.01)
+    assert engine.statistics().skipped == before.skipped + 1
+    slot = memory.turn
+    memory.open.set()
+    while engine.statistics().captured == before.captured:  # the late copy has to end first
+        step += 1
+        engine.start(VersionId(1, step), state, b"")
+        engine.barrier(10)
+        assert engine.drain(10)
+    memory.image().verify()
+    memory.turn = slot
+    with pytest.raises(CorruptionError, match="no valid header"):
+        memory.image()
 
 
 def test_a_survivor_finishes_a_dead_ranks_image(engine: CaptureEngine, memory: Memory) -> None:

@@ -72,7 +72,8 @@ def held(stream=None, at_most_s=2.0):
             busy(at_most_s)
         yield
         return
-    gate = _driver().emulator_hold(_handle(stream), ctypes.c_double(at_most_s))
+    with torch.cuda.stream(stream):  # the default stream's handle means the current device's
+        gate = _driver().emulator_hold(_handle(), ctypes.c_double(at_most_s))
     try:
         yield
     finally:

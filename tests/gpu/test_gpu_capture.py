@@ -1,7 +1,4 @@
-"""Capture from a GPU: behind its kernels, ahead of the next ones, and the host waits for neither.
-
-Run on a machine that has one; everything here is skipped elsewhere.
-"""
+"""Capture from a GPU: after its kernels, before the next ones, and the host waits for neither."""
 
 from __future__ import annotations
 
@@ -11,19 +8,19 @@ from dataclasses import replace
 import pytest
 import torch
 from capture_samples import Finish, Memory, capturing, contents, identity, share_of, unfinished
+from gpu_controls import busy
 
 from ftrain.checkpoint.capture import CaptureEngine
+from ftrain.checkpoint.codec import Item, encode_tree
 from ftrain.checkpoint.copying import bytes_of
 from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.header import ImageState
 from ftrain.checkpoint.image import ImageReader
+from ftrain.checkpoint.late_tree import LateTree
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.protocol.messages import Share, VersionId
 
-pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-
 CHUNK_BYTES = 1024 * 1024
-LONG = 10_000_000_000  # clock cycles of a kernel that does nothing else: about five seconds
 
 
 @pytest.fixture
@@ -43,6 +40,7 @@ def notes() -> list[str]:
 def engine(memory: Memory, notes: list[str]) -> Iterator[CaptureEngine]:
     with capturing(memory, lambda key: Share(key, 0, 0, 1), CHUNK_BYTES, notes) as found:
         yield found
+        memory.open.set()
 
 
 def state() -> tuple[StateTensor, ...]:
@@ -109,31 +107,33 @@ def test_a_version_is_what_the_state_was_at_its_boundary(
 
 
 def test_the_host_waits_for_no_kernel(engine: CaptureEngine, memory: Memory) -> None:
-    # What lies on a GPU and has to be made contiguous is waited for.
-    tensors = tuple(t for t in state() if t.tensor.is_contiguous())
+    tensors = state()
     engine.start(VersionId(1, 0), tensors, b"")  # memory is locked, and frozen tensors are known
     engine.barrier(10)
     assert engine.drain(10)
     change(tensors, Changes.IN_STEP)
     expected = raw(tensors)
+    small = {"image": tensors[2].tensor, "number": Item(tensors[4].tensor)}
+    encoded = encode_tree(small)
     torch.cuda.synchronize()
-    torch.cuda._sleep(LONG)
+    busy(3)
     asleep = torch.cuda.Event()
     asleep.record()
-    engine.start(VersionId(1, 1), tensors, b"")
+    engine.start(VersionId(1, 1), tensors, LateTree.encode(small))
     change(tensors, Changes.ANYTIME)
     engine.barrier(10)
     change(tensors, Changes.IN_STEP)
     assert not asleep.query()
     assert engine.drain(10)
     expect(memory, expected)
+    assert memory.image().small == encoded
 
 
 def test_kernels_that_are_still_to_run_belong_to_the_version(
     engine: CaptureEngine, memory: Memory
 ) -> None:
     tensors = state()
-    torch.cuda._sleep(LONG)
+    busy(0.5)
     change(tensors, Changes.IN_STEP, Changes.ANYTIME)
     engine.start(VersionId(1, 0), tensors, b"")
     engine.barrier(10)
@@ -187,7 +187,7 @@ def test_a_step_in_a_cuda_graph_comes_behind_the_copies(
     """Replays call no hook: from the recording on, everything is copied at the boundary."""
     tensors = tuple(t for t in state() if t.name in ("weight", "half"))
     engine.start(VersionId(1, 0), tensors, b"")
-    assert engine.drain(10)  # what another thread does to a GPU can spoil a recording
+    assert engine.drain(10)
     graph = torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph):
         engine.barrier(10)
@@ -204,6 +204,26 @@ def test_a_step_in_a_cuda_graph_comes_behind_the_copies(
             expect(memory, expected)
     assert engine.statistics().captured
     assert raw(tensors) != expected
+
+
+def test_a_snapshot_in_progress_does_not_break_the_capture_of_a_graph(
+    engine: CaptureEngine, memory: Memory, notes: list[str]
+) -> None:
+    """In torch.cuda.graph's default mode, another thread's wait for an event invalidates it."""
+    tensors = tuple(t for t in state() if t.name in ("weight", "half"))
+    expected, result = raw(tensors), torch.zeros(4, device="cuda")
+    memory.open.clear()
+    engine.start(VersionId(1, 0), tensors, b"")
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        result.add_(1)
+        memory.open.set()  # the slots are pinned, copied to and hashed during the capture
+        assert engine.drain(10)
+        result.add_(1)
+    graph.replay()
+    assert result.tolist() == [2] * 4
+    assert notes == []
+    expect(memory, expected)
 
 
 @pytest.mark.parametrize("unseen", [False, True])
@@ -282,10 +302,12 @@ def test_the_version_behind_a_withdrawn_one_is_right_or_there_is_none(
     for step in range(5):
         at_boundary = (replace(tensors[0], tensor=tensors[0].tensor.clone()),)
         engine.start(VersionId(1, step), tensors, b"")
+        if step == 0:  # a write that comes before the copy can't be seen by comparing
+            assert engine.drain(10)
         change(tensors, Changes.IN_STEP)  # outside
         assert engine.drain(10)
         if step == 0:
-            torch.cuda._sleep(LONG)
+            busy(0.5)
         engine.barrier(10)
         if step and memory.handed_in[-1][0] == VersionId(1, step):
             expect(memory, raw(at_boundary))

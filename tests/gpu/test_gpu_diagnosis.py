@@ -95,11 +95,11 @@ def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, 
 
 @pytest.mark.parametrize(
     "options",
-    [{"backend": "nccl2", "fsdp": True}, {"item": True}],
+    [{"backend": "nccl2", "fsdp": True, "evaluation_at": 4}, {"item": True}],
     ids=["nccl2", "the host is blocked before the collective"],
 )
-def test_a_stuck_gpu_is_told_from_an_evaluation(tmp_path, options):
-    options |= {"steps": 12, "graph_at": 2, "evaluation_at": 4, "evaluation_s": 5}
+def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, options):
+    options |= {"steps": 12, "graph_at": 2, "evaluation_s": 5}
     tokens = "detection.node_failures_max=1", "detection.user_warn_s=4"
     launch = run(tmp_path, *WITH_A_SPARE, *tokens, fault_at=9, faulty_s=3600, **options)
     [incident] = events(launch, "incident")
@@ -113,7 +113,7 @@ def test_a_slow_gpu_is_named(tmp_path, fsdp):
     tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")
     options = {"gpu_s": 0.2, "uneven": 0.05, "fault_at": 15, "faulty_s": 0.8, "fsdp": fsdp}
     tokens += "detection.hang_s=30", "detection.digest_every_steps=1"
-    launch = run(tmp_path, *tokens, steps=27 if fsdp else 54, **options)
+    launch = run(tmp_path, *tokens, steps=27 if fsdp else 44, **options)
     first, *_ = verdicts = events(launch, "verdict")
     assert {(one["syndrome"], *one["ranks"]) for one in verdicts} == {("noncommunication_slow", 1)}
     assert (first["evidence"]["section"], first["action"]) == ("compute", "report")

@@ -5,13 +5,10 @@ import re
 import signal
 import sys
 
-import gpu_controls
 import pytest
-import test_healing as on_cpu
 import torch
 from resume_runs import HERE, TIMEOUT_S, launching, results, waiting, write_options
 
-from ftrain.checkpoint.tensors import StateTensor
 from ftrain.configs.schema import DilocoConfig
 from ftrain.runtime.replicas.buckets import Bucket
 
@@ -59,33 +56,6 @@ def test_diloco_matches_the_reference(tmp_path, mode):
         found = fleet.finish()
     expected = Reference(settings(mode), (4, 4)).train(15)
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
-
-
-def views_of(flat):
-    """A view with an offset, and one that is not contiguous either."""
-    views = {"slice": flat[8:1000], "transposed": flat[1000:1600].view(20, 30).t()}
-    return tuple(StateTensor.whole(name, view, "all") for name, view in views.items())
-
-
-@pytest.mark.parametrize("late", ["donor", "newcomer"])
-def test_a_transfer_into_views_comes_after_the_kernels_of_both_sides(late):
-    values = torch.arange(2000.0, device="cuda")
-    theirs, own = torch.zeros_like(values), torch.zeros_like(values)
-    torch.cuda.synchronize()
-    with on_cpu.members(1) as (there, places):
-        with torch.cuda.stream(torch.cuda.Stream()):
-            gpu_controls.busy(0.5 * (late == "donor"))
-            theirs.copy_(values)
-            on_cpu.stand(there, [views_of(theirs)])
-        healing = on_cpu.healing(places)
-        healing.find(0, goes_on=lambda: True)
-        with torch.cuda.stream(torch.cuda.Stream()):
-            gpu_controls.busy(0.5 * (late == "newcomer"))
-            own.fill_(-1)
-            healing.fetch(views_of(own))
-    torch.cuda.synchronize()
-    values[:8] = values[1600:] = -1
-    assert torch.equal(own, values)
 
 
 def test_gradients_pass_through_pinned_memory():

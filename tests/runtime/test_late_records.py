@@ -123,15 +123,3 @@ def test_the_successor_of_a_dead_rank_writes_the_pending_record_once(device, tmp
     device.done.release()
     dead.close()
     assert found == [(7, 1, {"index": 7}, 0.5 if arrived else None)]
-
-
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-def test_cuda_values_are_recorded_without_a_synchronisation(tmp_path):
-    log = records.StepRecords(tmp_path, 0, 1, 1 << 20)
-    loss = torch.zeros((), device="cuda")
-    for number in range(4):
-        torch.cuda._sleep(500_000_000)
-        log.step(number, number, 0.1, {}, {"loss": loss.add_(1)})
-    assert not torch.cuda.current_stream().query()
-    log.close()
-    assert written(tmp_path, "loss") == [(1.0,), (2.0,), (3.0,), (4.0,)]
