@@ -22,7 +22,7 @@ import torch
 import xxhash
 
 from ftrain.checkpoint.device import PageLock
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import VersionId
 
 PART_BYTES = 16 * 1024 * 1024

@@ -26,7 +26,7 @@ from common import Record, print_table, write_results
 from torch import nn
 from torch.utils.data import DataLoader
 
-from ftrain.checkpoint.codecs import PlaneCodec
+from ftrain.checkpoint.formats.codecs import PlaneCodec
 from ftrain.configs.schema import SnapshotConfig
 
 Pack = Callable[[memoryview, int], bytes]

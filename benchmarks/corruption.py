@@ -32,11 +32,11 @@ from common import FTRAIN, launched, print_table, write_results
 from corruption_job import objects
 from safetensors.torch import load_file, save_file
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import open_files
+from ftrain.checkpoint.formats.manifest import open_files
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError
-from ftrain.runtime.restore import Restoration, restore
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.restore.restorer import Restoration, restore
+from ftrain.runtime.state.training_state import TrainingState
 
 JOB = Path(__file__).with_name("corruption_job.py")
 KINDS = ("bit", "byte", "hole", "cut", "swap")
@@ -216,7 +216,7 @@ class Ours:
         self._check_reference(reference)
 
     def load(self) -> tuple[bool, Digests | None]:
-        """As runtime/alone.py and the ranks of a launch do it: the newest that verifies."""
+        """As the ranks do it, with or without a launch: the newest that verifies."""
         try:
             survey = self._store.survey()
         except FtrainError:

@@ -29,12 +29,12 @@ import reedsolo
 from common import Record, print_table, write_results
 from summaries import condensed
 
-from ftrain.checkpoint.files import page_buffer
-from ftrain.checkpoint.header import PAGE_BYTES
+from ftrain.checkpoint.formats.header import PAGE_BYTES
+from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.snapshot.erasure.code import ErasureCode
 from ftrain.snapshot.erasure.engines import Engine, Numpy, engine
-from ftrain.snapshot.parity import BLOCK_BYTES
-from ftrain.snapshot.stripes import RowChunk, Summer, Term
+from ftrain.snapshot.parity.layout import BLOCK_BYTES
+from ftrain.snapshot.parity.stripes import RowChunk, Summer, Term
 
 MEMCPY, OURS, REEDSOLO = "memcpy", "ours", "reedsolo (extrapolated)"
 PIECE_BYTES = 2048  # of each chunk, for reedsolo

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import AutoModelForCausalLM
 
 import ftrain
-from ftrain.checkpoint import change_detector
+from ftrain.checkpoint.capture import change_detector
 from ftrain.comms.environment import rank_environment
 from ftrain.recovery.node_file import node_file_path, read_node_file
 

@@ -28,9 +28,9 @@ import torch
 from common import Record, print_table, write_results
 from summaries import condensed
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import open_files
-from ftrain.runtime.restore import Restoration, file_readers, restore
+from ftrain.checkpoint.formats.manifest import open_files
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.runtime.restore.restorer import Restoration, file_readers, restore
 
 State = dict[str, dict[str, torch.Tensor]]
 OURS, UNVERIFIED, FRESH = "ours, verified", "ours, not verified", "ours, verified, new moments"

@@ -17,9 +17,9 @@ from typing import Any
 import numpy as np
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter, held_of
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter, held_of
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.comms import local
 from ftrain.comms.protocol.messages import Notice, Rebuild, RoundId, Share, VersionId
 from ftrain.snapshot.client import SnapshotClient

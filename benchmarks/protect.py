@@ -31,7 +31,7 @@ from common import Columns, Record, print_records, write_results
 from nodes import GROUP_SLOTS, Group
 from summaries import condensed
 
-from ftrain.checkpoint.digest import digest_of
+from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.comms.bulk import WINDOW_BYTES
 from ftrain.snapshot.erasure.engines import engine
 

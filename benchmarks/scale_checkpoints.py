@@ -26,21 +26,21 @@ from pathlib import Path
 import torch
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.files import LocalFile, Seen, unseen
-from ftrain.checkpoint.header import PAGE_BYTES, ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan
-from ftrain.checkpoint.lazy_files import LazyFiles
-from ftrain.checkpoint.manifest import DurableVersion, file_name, stated_version
-from ftrain.checkpoint.segment import ChunkRow, cut, footer_of, tail_of
-from ftrain.checkpoint.striping import StripeCutter, Writers
-from ftrain.checkpoint.summary import PartRow
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan
+from ftrain.checkpoint.formats.manifest import DurableVersion, file_name, stated_version
+from ftrain.checkpoint.formats.segment import ChunkRow, cut, footer_of, tail_of
+from ftrain.checkpoint.formats.summary import PartRow
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.files import LocalFile, Seen, unseen
+from ftrain.checkpoint.storage.lazy_files import LazyFiles
+from ftrain.checkpoint.storage.striping import StripeCutter, Writers
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.file_restore import FileRestoration
-from ftrain.runtime.group import GroupView, key_of
+from ftrain.runtime.restore.from_files import FileRestoration
+from ftrain.runtime.state.sharding import GroupView, key_of
 
 LOCAL = 8  # ranks of a node
 LAYERS = 80

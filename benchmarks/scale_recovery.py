@@ -20,9 +20,9 @@ from functools import cache, lru_cache
 
 import msgspec
 
-from ftrain.checkpoint.header import PAGE_BYTES, ImageIdentity
-from ftrain.checkpoint.image import ImageWriter
-from ftrain.checkpoint.image_plan import ImagePlan
+from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.protocol.commit import Committed, VersionCommit
 from ftrain.checkpoint.protocol.rank_sets import key_of
 from ftrain.comms import wire

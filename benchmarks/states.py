@@ -7,16 +7,16 @@ from pathlib import Path
 
 import torch
 
-from ftrain.checkpoint.capture import CaptureEngine
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.header import ImageIdentity
+from ftrain.checkpoint.capture.engine import CaptureEngine
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import SnapshotConfig
-from ftrain.runtime.alone import LocalSlots
-from ftrain.runtime.group import GroupView
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.backends.standalone import LocalSlots
+from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.training_state import TrainingState
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "examples" / "llama"))
 import train as example

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from math import prod
 
 from ftrain.checkpoint.boxes import Box, disjoint
-from ftrain.checkpoint.dtypes import item_bytes
-from ftrain.checkpoint.image_plan import Segment
-from ftrain.checkpoint.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.dtypes import item_bytes
+from ftrain.checkpoint.formats.image_plan import Segment
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.comms.errors import CorruptionError
 
 

@@ -10,8 +10,8 @@ from math import prod
 import torch
 
 from ftrain.checkpoint.boxes import Box, Placement
-from ftrain.checkpoint.dtypes import item_bytes
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.dtypes import item_bytes
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.comms.protocol.messages import Share
 
 _PART_ALIGNMENT_BYTES = 4096

@@ -9,8 +9,8 @@
     dcp.load({"model": model, "optimizer": optimizer}, storage_reader=FtrainReader("checkpoints"))
 
 ``checkpoint_id`` is the step.  Nothing is pickled: what is no tensor is kept as plain values
-(checkpoint/codec.py), and refused by name if it is anything else.  The reader reads what a Session
-saved as well, under the names that ``torch.distributed.checkpoint.state_dict`` uses.
+(checkpoint/formats/codec.py), and refused by name if it is anything else.  The reader reads
+what a Session saved as well, under the names that ``torch.distributed.checkpoint.state_dict`` uses.
 
 What DCP raises, ``CheckpointException``, is a BaseException: ``except Exception`` does not see it.
 """
@@ -54,23 +54,23 @@ from torch.futures import Future
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.catalogue import SavedTensor
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.dtypes import item_bytes
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.lazy_files import LazyFiles
-from ftrain.checkpoint.manifest import DurableVersion, FileRecord
-from ftrain.checkpoint.publisher import Contents, Publisher
-from ftrain.checkpoint.retention import Retention
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.dtypes import item_bytes
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.manifest import DurableVersion, FileRecord
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.lazy_files import LazyFiles
+from ftrain.checkpoint.storage.publisher import Contents, Publisher
+from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.storage.versions import all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_view
-from ftrain.checkpoint.versions import all_readable
 from ftrain.comms.errors import RestoreError, StateError, UsageError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
-from ftrain.runtime.file_restore import FileRestoration
 from ftrain.runtime.interop.outline import DCP, all_items
 from ftrain.runtime.interop.whole import WholeVersion, fill_tied
+from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.torch_interfaces import DCP_READER, check
 
 _log = logging.getLogger("ftrain.dcp")

@@ -27,25 +27,25 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import WEIGHT_ONE, TelemetryPage, Word
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
-from ftrain.runtime.boundary import Boundary, RunState
+from ftrain.runtime.backends.snapshots import Keeper, open_keeper
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.failures import recorded
-from ftrain.runtime.heartbeat import Heartbeat, collectives_enqueued, telemetry_page
-from ftrain.runtime.keeper import Keeper, open_keeper
-from ftrain.runtime.late_records import FLUSH_TIMEOUT_S
+from ftrain.runtime.monitor.heartbeat import Heartbeat, collectives_enqueued, telemetry_page
+from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
+from ftrain.runtime.monitor.records import StepRecords
+from ftrain.runtime.monitor.step_clock import StepClock
+from ftrain.runtime.monitor.step_counter import stop_counting
+from ftrain.runtime.monitor.step_trace import StepTrace
+from ftrain.runtime.monitor.uneven import JoinWatch
 from ftrain.runtime.pipeline.stage import StageState
-from ftrain.runtime.random_state import set_random_state
-from ftrain.runtime.records import StepRecords
 from ftrain.runtime.replicas.batch import Batch
 from ftrain.runtime.replicas.diloco.strategy import DilocoStrategy
 from ftrain.runtime.replicas.place import fleet_place
 from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
 from ftrain.runtime.replicas.sync import SyncStrategy
-from ftrain.runtime.restore import collector_paused
-from ftrain.runtime.step_clock import StepClock
-from ftrain.runtime.step_counter import stop_counting
-from ftrain.runtime.step_trace import StepTrace
-from ftrain.runtime.uneven import JoinWatch
+from ftrain.runtime.restore.restorer import collector_paused
+from ftrain.runtime.state.random_state import set_random_state
+from ftrain.runtime.state.run_state import Boundary, RunState
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
 _unsaved = ""  # outlives the lifecycle

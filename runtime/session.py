@@ -13,26 +13,26 @@ from typing import Any, NoReturn, Self
 import torch
 import torch.distributed as dist
 
-from ftrain.checkpoint.capture import CaptureStatistics
+from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.boundary import RunState
-from ftrain.runtime.data import open_data
+from ftrain.runtime.data.epochs import EpochLoop
+from ftrain.runtime.data.position import open_data
 from ftrain.runtime.deepspeed.state import optimizer_types, state_type
-from ftrain.runtime.epochs import EpochLoop
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.integrations.accelerate import open_prepared, scaler_of, unwrapped
 from ftrain.runtime.lifecycle import Stage, StepLifecycle, note, unsaved
-from ftrain.runtime.loss_watch import LossWatch
+from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.pipeline.stage import STAGE, find_stage
 from ftrain.runtime.process_group import peer_failed
 from ftrain.runtime.replicas.batch import Batch
 from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
 from ftrain.runtime.session_features import features_of
-from ftrain.runtime.state import named
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.training_state import named
 from ftrain.runtime.torch_interfaces import check
 
 __all__ = ["Session", "linger", "unsaved"]

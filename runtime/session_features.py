@@ -8,9 +8,9 @@ import torch
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime import torch_interfaces as private
-from ftrain.runtime.ddp import modules_of
 from ftrain.runtime.deepspeed.support import engines_in
-from ftrain.runtime.group import is_dtensor
+from ftrain.runtime.state.ddp import modules_of
+from ftrain.runtime.state.sharding import is_dtensor
 
 
 def features_of(

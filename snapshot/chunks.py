@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TypeVar
 
-from ftrain.checkpoint.header import sealed_header
-from ftrain.checkpoint.image import ImageReader
+from ftrain.checkpoint.formats.header import sealed_header
+from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.channel import Channel, Identity, connect_blocking
 from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import (
@@ -21,9 +21,9 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.process import run_in_background
 from ftrain.comms.protocol.messages import RoundId, VersionId
-from ftrain.snapshot.bundle import Bundle
 from ftrain.snapshot.digest_index import DigestIndex
-from ftrain.snapshot.parity import (
+from ftrain.snapshot.parity.bundle import Bundle
+from ftrain.snapshot.parity.layout import (
     BLOCK_BYTES,
     ImageRow,
     NodeRow,
@@ -31,7 +31,7 @@ from ftrain.snapshot.parity import (
     ParityRecord,
     encode_record,
 )
-from ftrain.snapshot.parity_slots import ParitySlots
+from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.progress import SILENCE_S_MAX, heartbeats
 from ftrain.snapshot.protocol.messages import (
     BundleAnswer,
@@ -396,5 +396,5 @@ class RemoteChunk:
         self._channel = channel
 
     def read_into(self, buffer: memoryview) -> None:
-        """See :class:`~ftrain.snapshot.stripes.Chunk`."""
+        """See :class:`~ftrain.snapshot.parity.stripes.Chunk`."""
         self._channel.receive_into(buffer)

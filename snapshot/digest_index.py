@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ftrain.checkpoint.digest import DIGEST_BYTES
-from ftrain.checkpoint.header import sealed_header
+from ftrain.checkpoint.formats.digest import DIGEST_BYTES
+from ftrain.checkpoint.formats.header import sealed_header
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.snapshot.protocol.messages import ChunkId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ftrain.checkpoint.header import PAGE_BYTES, sealed_header
+from ftrain.checkpoint.formats.header import PAGE_BYTES, sealed_header
 from ftrain.comms.channel import Channel, Identity, connect_blocking
 from ftrain.comms.errors import CorruptionError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import VersionId

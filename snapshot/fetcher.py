@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
-from ftrain.checkpoint.digest import digest_of
+from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import Notice, VersionId

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import file_name
-from ftrain.checkpoint.pace import Pace
-from ftrain.checkpoint.striping import Writers
+from ftrain.checkpoint.formats.manifest import file_name
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.striping import Writers
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.process import run_in_background
 from ftrain.comms.protocol.messages import VersionId

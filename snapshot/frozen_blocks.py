@@ -1,13 +1,14 @@
 """A node's frozen blocks, and which slot's image each one completes.
 
-See :mod:`ftrain.checkpoint.frozen_block`. Everything here can be rebuilt from the memory itself.
+See :mod:`ftrain.checkpoint.formats.frozen_block`.
+Everything here can be rebuilt from the memory itself.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ftrain.checkpoint.frozen_block import block_offset
+from ftrain.checkpoint.formats.frozen_block import block_offset
 from ftrain.comms.errors import StateError
 from ftrain.snapshot.memory import Region, map_image
 

@@ -13,17 +13,19 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.image import ImageReader, small_image
-from ftrain.checkpoint.manifest import file_name
-from ftrain.checkpoint.pace import Pace
-from ftrain.checkpoint.striping import Writers
+from ftrain.checkpoint.formats.image import ImageReader, small_image
+from ftrain.checkpoint.formats.manifest import file_name
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.striping import Writers
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Rebuild, VersionId, WriteTask
 from ftrain.snapshot.chunks import Source
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.flush import Written, report_progress
+from ftrain.snapshot.parity.stripes import Summer
+from ftrain.snapshot.parity.survivors import Remains
 from ftrain.snapshot.protocol.messages import (
     Flush,
     Flushed,
@@ -32,9 +34,7 @@ from ftrain.snapshot.protocol.messages import (
     FlushRefused,
     SoundAnswer,
 )
-from ftrain.snapshot.remains import Remains
 from ftrain.snapshot.store import Image, SlotStore, places_of
-from ftrain.snapshot.stripes import Summer
 
 
 class HandoverWriter:

@@ -36,8 +36,10 @@ from ftrain.snapshot.flush import Flusher, Written
 from ftrain.snapshot.gossip import Gossip
 from ftrain.snapshot.handover import HandoverWriter
 from ftrain.snapshot.lean import LeanMode
-from ftrain.snapshot.parity_slots import ParitySlots
-from ftrain.snapshot.protector import Made, Protector
+from ftrain.snapshot.parity.protector import Made, Protector
+from ftrain.snapshot.parity.rebuilder import Rebuilder, Rebuilt
+from ftrain.snapshot.parity.scrubber import Scrubber
+from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.protocol.messages import (
     PARITY,
     AskInventory,
@@ -67,9 +69,7 @@ from ftrain.snapshot.protocol.messages import (
 )
 from ftrain.snapshot.protocol.rescue import RescueRequest
 from ftrain.snapshot.ranks import RankServer
-from ftrain.snapshot.rebuilder import Rebuilder, Rebuilt
 from ftrain.snapshot.rescue import RescueServer
-from ftrain.snapshot.scrubber import Scrubber
 from ftrain.snapshot.store import SlotStore
 
 _SETUP_S_MAX = 30.0

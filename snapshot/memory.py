@@ -13,7 +13,7 @@ import os
 import threading
 from collections.abc import Callable
 
-from ftrain.checkpoint.frozen_block import LABEL_BYTES
+from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.process import available_memory_bytes
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS

@@ -10,8 +10,8 @@ import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from ftrain.checkpoint.header import RECORD_BYTES, ImageState, read_record, sealed_header
-from ftrain.checkpoint.image import ImageReader, held_of, small_image
+from ftrain.checkpoint.formats.header import RECORD_BYTES, ImageState, read_record, sealed_header
+from ftrain.checkpoint.formats.image import ImageReader, held_of, small_image
 from ftrain.comms.errors import CorruptionError, MemoryShortError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import Held, Sealed, Share, VersionId
 from ftrain.snapshot.frozen_blocks import FrozenBlocks

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageWriter
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.comms.protocol.messages import Share, VersionId
 
 CHUNK_BYTES = 4096

@@ -8,10 +8,10 @@ from pathlib import Path
 from image_samples import content, make_identity
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.image import ImageWriter
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import Share, VersionId
 
 SMALL = b"random numbers and counters" * 10

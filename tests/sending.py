@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import DurableVersion
+from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
+from ftrain.checkpoint.storage.durable import DurableStore
 
 
 def send(remote: RemoteStore, version: DurableVersion) -> RemoteVersion:

@@ -399,7 +399,7 @@ ALLOWED: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (
         import_direction,
         "snapshot/x.py",
-        "from ftrain.checkpoint import codec\nimport ftrain.configs",
+        "from ftrain.checkpoint import device\nimport ftrain.configs",
     ),
     (import_direction, "launch/x.py", "from ftrain.comms.errors import FtrainError\nimport torch"),
     (protocol_purity, PROTOCOL, "import hmac\nfrom collections.abc import Iterator"),

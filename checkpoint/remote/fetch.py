@@ -7,17 +7,17 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from ftrain.checkpoint.directory import explained, fresh_name, make_folders, put_once
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.files import LocalFile, NewFile, sync_folder
-from ftrain.checkpoint.header import PAGE_BYTES
-from ftrain.checkpoint.manifest import FileRecord, decode_manifest
-from ftrain.checkpoint.read_errors import exists
+from ftrain.checkpoint.formats.header import PAGE_BYTES
+from ftrain.checkpoint.formats.manifest import FileRecord, decode_manifest
+from ftrain.checkpoint.formats.segment import HEADER, padded
+from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
+from ftrain.checkpoint.formats.segment_writer import RawCopy, plan_copy
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
 from ftrain.checkpoint.remote.upload import object_name
-from ftrain.checkpoint.segment import HEADER, padded
-from ftrain.checkpoint.segment_reader import Scratch, SegmentReader
-from ftrain.checkpoint.segment_writer import RawCopy, plan_copy
+from ftrain.checkpoint.storage.directory import explained, fresh_name, make_folders, put_once
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.files import LocalFile, NewFile, sync_folder
+from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.comms.errors import CorruptionError, StateError
 
 

@@ -12,9 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ftrain.checkpoint.directory import make_folders
-from ftrain.checkpoint.files import sync_folder
-from ftrain.checkpoint.manifest import MANIFEST_BYTES_MAX
+from ftrain.checkpoint.formats.manifest import MANIFEST_BYTES_MAX
 from ftrain.checkpoint.remote.filesystems import (
     Filesystem,
     open_filesystem,
@@ -23,6 +21,8 @@ from ftrain.checkpoint.remote.filesystems import (
 )
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.trouble import Retrying, WrongRegionError, explained
+from ftrain.checkpoint.storage.directory import make_folders
+from ftrain.checkpoint.storage.files import sync_folder
 from ftrain.comms.errors import CorruptionError, StoreMissingError
 
 Write = Callable[[memoryview | bytes], object]

@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from ftrain.checkpoint.files import Seen, unseen
 from ftrain.checkpoint.remote.pieces import piece_names
 from ftrain.checkpoint.remote.place import Place
+from ftrain.checkpoint.storage.files import Seen, unseen
 from ftrain.comms.errors import CorruptionError
 
 _RANGE_BYTES = 4 * 1024 * 1024  # of one request: each is a copy in pyarrow's memory
 
 
 class RemoteFile:
-    """A :class:`~ftrain.checkpoint.files.ReadableFile` over ranged reads; thread-safe.
+    """A :class:`~ftrain.checkpoint.storage.files.ReadableFile` over ranged reads; thread-safe.
 
     Raises CorruptionError when there is no such object, ObjectStoreError for all that is the
     store's fault, both here and when it is read.
@@ -39,7 +39,7 @@ class RemoteFile:
             raise CorruptionError(f"{self.where} is missing: take another copy")
 
     def read_into(self, offset: int, parts: Sequence[memoryview], seen: Seen = unseen) -> None:
-        """See :class:`~ftrain.checkpoint.files.ReadableFile`."""
+        """See :class:`~ftrain.checkpoint.storage.files.ReadableFile`."""
         if offset + sum(map(len, parts)) > self.nbytes:
             raise CorruptionError(f"{self.where} ends too early: it is cut off")
         for whole in parts:

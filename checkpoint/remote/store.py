@@ -1,4 +1,4 @@
-"""The durable level in an object store: what :class:`~ftrain.checkpoint.durable.DurableStore` is
+"""The durable level in an object store: what :class:`DurableStore` is
 on a file system.
 
 The layout is the same, under a URI.  Segments are compressed copies, so a manifest names other
@@ -15,8 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from ftrain.checkpoint.listing import NEW_SEGMENT_NAMES
-from ftrain.checkpoint.manifest import (
+from ftrain.checkpoint.formats.manifest import (
     FenceFile,
     FileRecord,
     Manifest,
@@ -25,15 +24,16 @@ from ftrain.checkpoint.manifest import (
     parse_manifest,
     require_place,
 )
-from ftrain.checkpoint.pace import Pace
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol.lineage import Fence, completed, newest
 from ftrain.checkpoint.remote.pieces import OBJECT_NAMES, stored_bytes
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.upload import object_name, require_object, upload
-from ftrain.checkpoint.retention import Retention, VersionKey
-from ftrain.checkpoint.segment_reader import SegmentReader
-from ftrain.checkpoint.versions import Files, Survey, find_version, survey_of
+from ftrain.checkpoint.storage.listing import NEW_SEGMENT_NAMES
+from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.retention import Retention, VersionKey
+from ftrain.checkpoint.storage.versions import Files, Survey, find_version, survey_of
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import VersionId
 

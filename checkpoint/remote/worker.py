@@ -19,8 +19,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import FileRecord, stated_version
+from ftrain.checkpoint.formats.manifest import FileRecord, stated_version
 from ftrain.checkpoint.remote.fetch import fetch, fetch_fences, fetch_files
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.messages import (
@@ -44,7 +43,8 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreVersions,
 )
 from ftrain.checkpoint.remote.store import RemoteStore, RemoteVersion
-from ftrain.checkpoint.retention import Retention
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.local import LocalSocket, close_all, from_descriptor
 from ftrain.comms.process import (

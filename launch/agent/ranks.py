@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.effects import FlushVersion

@@ -12,8 +12,8 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.publisher import Publisher
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.comms.background import off_loop
 from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.errors import FtrainError, IncompleteError, StateError

@@ -16,7 +16,7 @@ from importlib import metadata
 from pathlib import Path
 
 import ftrain
-from ftrain.checkpoint.files import takes_direct_io
+from ftrain.checkpoint.storage.files import takes_direct_io
 from ftrain.comms.errors import StateError
 from ftrain.comms.process import available_memory_bytes, become_subreaper
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles

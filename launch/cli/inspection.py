@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from ftrain.checkpoint.catalogue import SavedTensor, catalogue
-from ftrain.checkpoint.manifest import PublishedVersion
-from ftrain.checkpoint.segment_reader import SegmentReader
-from ftrain.checkpoint.versions import VersionStore, all_readable
+from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, UsageError
 from ftrain.launch.common.checkpoint_location import copies_of, open_place, place_text
 from ftrain.launch.common.formatting import age_text, print_table, progress_bar, size_text

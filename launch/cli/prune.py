@@ -6,9 +6,9 @@ import json
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from ftrain.checkpoint.manifest import PublishedVersion
-from ftrain.checkpoint.retention import Retention, VersionKey
-from ftrain.checkpoint.versions import Survey, VersionStore, find_version
+from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.storage.retention import Retention, VersionKey
+from ftrain.checkpoint.storage.versions import Survey, VersionStore, find_version
 from ftrain.comms.errors import UsageError
 from ftrain.launch.common.checkpoint_location import open_place
 from ftrain.launch.common.formatting import size_text

@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ftrain.checkpoint.dtypes import ITEM_BYTES
-from ftrain.checkpoint.lock import held_versions
+from ftrain.checkpoint.formats.dtypes import ITEM_BYTES
+from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.launch.common.checkpoint_location import is_address, new_place, open_place
 from ftrain.launch.common.formatting import parse_size, progress_bar, size_text

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ftrain.checkpoint.directory import numbered
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.versions import VersionStore
+from ftrain.checkpoint.storage.directory import numbered
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.versions import VersionStore
 from ftrain.comms.errors import RunDirectoryError, UsageError
 from ftrain.comms.job import read_job
 from ftrain.launch.common.run_directory import group_directories

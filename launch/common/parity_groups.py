@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodePlace
 from ftrain.configs.schema import SnapshotConfig
+from ftrain.snapshot.parity.loss_probability import loss_per_day, racks_that_may_fail
 from ftrain.snapshot.protocol.placement import ParityGroup, groups_of
-from ftrain.snapshot.survival import loss_per_day, racks_that_may_fail
 
 _WINDOW_S = 60.0  # from the loss of a node until what it held is protected again
 _HOUR_S = 3600.0

@@ -20,9 +20,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import DurableVersion
-from ftrain.checkpoint.read_errors import exists
+from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.remote.client import StoreClient, Watch
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.remote.protocol.limits import Limits
@@ -43,7 +41,9 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreVersion,
     StoreVersions,
 )
-from ftrain.checkpoint.retention import VersionKey
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.read_errors import exists
+from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.background import off_loop
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError, StateError
 from ftrain.comms.events import EventLog

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.checkpoint.directory import try_operations
-from ftrain.checkpoint.files import sync_folder
-from ftrain.checkpoint.lock import hold, hold_versions, is_locked
+from ftrain.checkpoint.storage.directory import try_operations
+from ftrain.checkpoint.storage.files import sync_folder
+from ftrain.checkpoint.storage.lock import hold, hold_versions, is_locked
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.script import Script

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.checkpoint.directory import fresh_name
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
+from ftrain.checkpoint.storage.directory import fresh_name
 from ftrain.comms.background import off_loop
 from ftrain.comms.wire import BAD_INPUT
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ftrain.checkpoint.interval import best_interval_s, lost_share
-from ftrain.checkpoint.retention import VersionKey
+from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.launch.common.events import (
     parse_event,

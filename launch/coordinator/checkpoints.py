@@ -6,13 +6,13 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from ftrain.checkpoint.directory import names_in
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.listing import SEGMENT_NAMES, list_manifests
-from ftrain.checkpoint.manifest import PublishedVersion
-from ftrain.checkpoint.publisher import Publisher
-from ftrain.checkpoint.retention import Retention, VersionKey
-from ftrain.checkpoint.versions import Survey
+from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.storage.directory import names_in
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.listing import SEGMENT_NAMES, list_manifests
+from ftrain.checkpoint.storage.publisher import Publisher
+from ftrain.checkpoint.storage.retention import Retention, VersionKey
+from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec

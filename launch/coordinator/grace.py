@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from ftrain.checkpoint.files import NewFile, page_buffer
+from ftrain.checkpoint.storage.files import NewFile, page_buffer
 from ftrain.comms.background import off_loop
 from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.memory import in_words

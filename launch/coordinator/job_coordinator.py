@@ -22,9 +22,9 @@ from typing import Any
 
 import msgspec
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.retention import VersionKey
-from ftrain.checkpoint.versions import none_usable_text, not_all_usable_text
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
 from ftrain.comms.background import FileQueue, off_loop
 from ftrain.comms.channel import Channel, Identity, serve
 from ftrain.comms.disk_faults import obey_disk_faults

@@ -22,9 +22,9 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain.checkpoint.directory import replace_file
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.retention import VersionKey
+from ftrain.checkpoint.storage.directory import replace_file
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.disk_faults import before_write
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.membership.protocol.records import MembershipHard

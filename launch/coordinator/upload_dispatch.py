@@ -11,7 +11,7 @@ import heapq
 import secrets
 from collections.abc import Callable, Sequence
 
-from ftrain.checkpoint.manifest import DurableVersion, FileRecord
+from ftrain.checkpoint.formats.manifest import DurableVersion, FileRecord
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.job import JobSpec
 from ftrain.launch.common.shared_transfer import COORDINATOR, FilesByNode, Move

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
-from ftrain.checkpoint.retention import VersionKey
+from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.membership.protocol.effects import Incident
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.roster import (

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from ftrain.checkpoint.retention import VersionKey
+from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.background import FileQueue
 from ftrain.comms.events import EventLog
 from ftrain.comms.protocol.messages import VersionId

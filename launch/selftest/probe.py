@@ -16,8 +16,8 @@ import torch
 from msgspec.structs import replace
 
 from ftrain.checkpoint import device
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.files import LocalFile, NewFile
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.storage.files import LocalFile, NewFile
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.launch.selftest.results import Host
 from ftrain.snapshot.memory import Region

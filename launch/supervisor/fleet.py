@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from textwrap import indent
 
-from ftrain.checkpoint.lock import hold
+from ftrain.checkpoint.storage.lock import hold
 from ftrain.comms.addresses import bound_address, check_bind, format_address, listen_tcp
 from ftrain.comms.environment import (
     SECRET_VARIABLE,

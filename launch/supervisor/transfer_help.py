@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ftrain.checkpoint.listing import list_manifests
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
+from ftrain.checkpoint.storage.listing import list_manifests
 from ftrain.comms.background import briefly, off_loop
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, RunDirectoryError, StateError
 from ftrain.configs.schema import CheckpointConfig

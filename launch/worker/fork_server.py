@@ -359,7 +359,7 @@ def _on_stop_signal(number: int, frame: types.FrameType | None) -> None:
 
     A script without a Session loop has no boundaries: the agent sends it SIGTERM, as torchrun does.
     """
-    counter = sys.modules.get("ftrain.runtime.step_counter")
+    counter = sys.modules.get("ftrain.runtime.monitor.step_counter")
     # A script's own handler may call this one, and then decides itself when to exit.
     unhandled = number == signal.SIGTERM and signal.getsignal(number) is _on_stop_signal
     if unhandled and counter is not None and counter.stop_requested():

@@ -62,10 +62,12 @@ def run(program: Program, error_file: str) -> NoReturn:
     context = launch_context()
     if context is not None:
         obey_disk_faults(Path(context.run_dir, "state"))
-    counter = sys.modules.get("ftrain.runtime.step_counter")  # missing if torch can't be imported
+    counter = sys.modules.get(
+        "ftrain.runtime.monitor.step_counter"
+    )  # missing if torch can't be imported
     if counter is not None and context is not None:
         counter.start_counting(context, rank_environment().rank)
-    if (worker_signals := sys.modules.get("ftrain.runtime.worker_signals")) is not None:
+    if (worker_signals := sys.modules.get("ftrain.runtime.data.worker_signals")) is not None:
         worker_signals.protect_forked_workers()
     code = _run_guarded(program, error_file)
     if context is not None and context.config.launch.preload:

@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
+from ftrain.checkpoint.formats.segment import CHUNK_BYTES_MAX
 from ftrain.checkpoint.remote.filesystems import place_name
-from ftrain.checkpoint.segment import CHUNK_BYTES_MAX
 from ftrain.comms.errors import ConfigError
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig
 from ftrain.recovery.injection.faults import CATALOGUE, PHASES

@@ -20,7 +20,7 @@ from ftrain.comms.errors import RestoreError, RunDirectoryError, UsageError
 from ftrain.runtime.deepspeed import tags
 from ftrain.runtime.deepspeed.engine import DurableEngine, Options, Statistics
 from ftrain.runtime.deepspeed.reading import read_state
-from ftrain.runtime.step_counter import report_step
+from ftrain.runtime.monitor.step_counter import report_step
 from ftrain.runtime.torch_interfaces import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
 
 __all__ = ["DurableEngine", "Statistics", "complete_tags", "export", "use", "verify"]

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.dtypes import item_bytes
-from ftrain.checkpoint.image_plan import Segment
-from ftrain.checkpoint.segment_reader import Scratch, SegmentReader
+from ftrain.checkpoint.formats.dtypes import item_bytes
+from ftrain.checkpoint.formats.image_plan import Segment
+from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.comms.errors import CorruptionError
 from ftrain.runtime.deepspeed.tree import known_classes, unfold
 

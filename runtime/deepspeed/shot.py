@@ -16,11 +16,11 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.copying import CopyProgram
+from ftrain.checkpoint.capture.copying import CopyProgram
+from ftrain.checkpoint.capture.gpu_streams import GpuStreams, streams_on
 from ftrain.checkpoint.device import PageLock, StreamEvents, use_in_thread
-from ftrain.checkpoint.gpu_streams import GpuStreams, streams_on
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.deepspeed.tree import Folder, Leaf

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.boxes import Box, Placement
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.deepspeed.partitions import PartitionedOptimizer, full_shape, shard_of
@@ -29,9 +29,9 @@ from ftrain.runtime.deepspeed.support import (
     require_engines,
     require_supported,
 )
-from ftrain.runtime.group import Holding, key_of
-from ftrain.runtime.hyperparameters import Hyperparameters, groups_of
-from ftrain.runtime.state import StateLayout, TrainingState, named
+from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
+from ftrain.runtime.state.sharding import Holding, key_of
+from ftrain.runtime.state.training_state import StateLayout, TrainingState, named
 
 __all__ = ["EngineState", "optimizer_types", "state_type"]
 

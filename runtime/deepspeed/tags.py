@@ -23,11 +23,11 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from ftrain.checkpoint.directory import replace_file
-from ftrain.checkpoint.files import LocalFile, sync_folder
-from ftrain.checkpoint.manifest import FORMAT, decode_record, encode_record
-from ftrain.checkpoint.segment import MAGIC
-from ftrain.checkpoint.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.manifest import FORMAT, decode_record, encode_record
+from ftrain.checkpoint.formats.segment import MAGIC
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.storage.directory import replace_file
+from ftrain.checkpoint.storage.files import LocalFile, sync_folder
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError
 
 MANIFEST = "ftrain.json"
@@ -124,7 +124,7 @@ def read_manifest(folder: Path) -> TagManifest | None:
     """The manifest of a tag; None: there is none.
 
     Raises:
-        CorruptionError, StateError, RunDirectoryError: as checkpoint/manifest.py raises them.
+        CorruptionError, StateError, RunDirectoryError: from reading the manifest.
     """
     try:
         return decode_record(folder / MANIFEST, TagManifest)

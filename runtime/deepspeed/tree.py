@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree, is_plain
-from ftrain.checkpoint.dtypes import item_bytes
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree, is_plain
+from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.comms.errors import CorruptionError, StateError
 
 _MARK = "\0ftrain"  # first item of a tuple that stands for something else

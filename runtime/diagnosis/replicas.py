@@ -12,7 +12,7 @@ import xxhash
 from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest
 from ftrain.runtime.diagnosis.recorder import identifier
-from ftrain.runtime.group import holdings, local_part, ranks_of
+from ftrain.runtime.state.sharding import holdings, local_part, ranks_of
 
 
 def role_of(models: Mapping[str, torch.nn.Module]) -> int:

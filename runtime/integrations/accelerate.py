@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data_parts import has_state
-from ftrain.runtime.data_workers import replaced
-from ftrain.runtime.data_wrapped import WrappedPosition
+from ftrain.runtime.data.parts import has_state
+from ftrain.runtime.data.workers import replaced
+from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.versions import require_version
 
 _DISTRIBUTED_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "FSDP", "DEEPSPEED")

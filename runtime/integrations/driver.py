@@ -18,11 +18,11 @@ from typing import Any, Protocol
 
 import torch
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.data_wrapped import WrappedPosition
-from ftrain.runtime.epochs import Rewind
+from ftrain.runtime.data.epochs import Rewind
+from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.unsaved import UnsavedAttributes
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with

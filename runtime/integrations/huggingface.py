@@ -14,7 +14,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.data_wrapped import WrappedPosition
+from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.driver import StepDriver
 from ftrain.runtime.integrations.huggingface_state import TrainerProgress, stateless_callbacks

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.data_parts import has_state
+from ftrain.runtime.data.parts import has_state
 
 # The other fields of TrainerState follow from the arguments and the rank.
 _STATE_FIELDS = (

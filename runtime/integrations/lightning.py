@@ -17,7 +17,7 @@ from typing import Any
 from torch.optim.swa_utils import AveragedModel
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data_wrapped import WrappedPosition
+from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.driver import StepDriver
 from ftrain.runtime.integrations.lightning_state import FitProgress, stateless_objects
 from ftrain.runtime.integrations.patching import Patches

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.modules import plain_name
-from ftrain.runtime.overrides import tensors_of
+from ftrain.runtime.state.modules import plain_name
+from ftrain.runtime.state.overrides import tensors_of
 
 _RECOMPUTED = "_checkpoint_wrapped_module."  # state_dict() leaves it out
 

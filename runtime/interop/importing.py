@@ -10,21 +10,21 @@ from math import prod
 import torch
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.dtypes import item_bytes
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.manifest import DurableVersion, read_manifest
-from ftrain.checkpoint.publisher import Contents, Publisher
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.dtypes import item_bytes
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.publisher import Contents, Publisher
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
-from ftrain.runtime.imported import imported_state
 from ftrain.runtime.interop.source import Origin, Reused
 from ftrain.runtime.interop.target import Progress
-from ftrain.runtime.modules import plain_name
+from ftrain.runtime.restore.imported import imported_state
+from ftrain.runtime.state.modules import plain_name
 
 _RUN_ID = "imported"
 _SHARE = "0"

@@ -15,11 +15,11 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.catalogue import SavedTensor
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import UsageError
-from ftrain.runtime.group import ranks_of
-from ftrain.runtime.imported import IMPORTED
 from ftrain.runtime.interop.whole import WholeVersion
+from ftrain.runtime.restore.imported import IMPORTED
+from ftrain.runtime.state.sharding import ranks_of
 
 DCP = "dcp"  # the key of the small state of a version that torch's DCP saved (runtime/dcp.py)
 

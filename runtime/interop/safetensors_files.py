@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.files import NewFile, sync_folder
+from ftrain.checkpoint.storage.files import NewFile, sync_folder
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
 from ftrain.runtime.interop.outline import Item, each

@@ -12,7 +12,7 @@ from typing import Any, TypeGuard
 
 import torch
 
-from ftrain.checkpoint.codec import is_plain
+from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
 from ftrain.runtime.interop.outline import Item, each, tree_of
 from ftrain.runtime.interop.source import Origin

@@ -12,13 +12,13 @@ import torch
 
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.catalogue import SavedTensor, catalogue
-from ftrain.checkpoint.codec import decode_tree
-from ftrain.checkpoint.files import page_buffer
-from ftrain.checkpoint.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.codec import decode_tree
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.storage.files import page_buffer
+from ftrain.checkpoint.storage.versions import Files, all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_in
-from ftrain.checkpoint.versions import Files, all_readable
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.restorer import Restoration
 
 _BATCH_BYTES = 64 * 1024 * 1024  # read together, so that a chunk of small tensors is read once
 _READERS = 2

@@ -15,12 +15,12 @@ from ftrain.checkpoint.device import fork_rng
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.configs.schema import RecoveryConfig
-from ftrain.runtime.group import ModelPart, is_dtensor
 from ftrain.runtime.pipeline.averaging import gradient_norm_on, swapped_order
 from ftrain.runtime.pipeline.batch_check import BatchCheck, checksum
 from ftrain.runtime.pipeline.partition import Partition, within
 from ftrain.runtime.pipeline.route import SCHEDULES, LossFunction, Route, StageModule, split
 from ftrain.runtime.pipeline.shared import SharedParameters, summing_gradients
+from ftrain.runtime.state.sharding import ModelPart, is_dtensor
 
 
 class Pipeline(ModelPart):

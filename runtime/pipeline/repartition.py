@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
 from ftrain.runtime.pipeline.stage import STAGE, StageState
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.state.training_state import TrainingState
 
 Tree = dict[str, Any]
 

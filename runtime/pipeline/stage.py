@@ -17,12 +17,12 @@ from torch.optim import Optimizer
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import StageRebuild
-from ftrain.runtime.group import key_of
-from ftrain.runtime.moments import is_zero, kept_by
-from ftrain.runtime.overrides import inner_optimizers
 from ftrain.runtime.pipeline.averaging import average_into, neighbour_weights
 from ftrain.runtime.pipeline.module import Pipeline
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.state.optimizer_state import is_zero, kept_by
+from ftrain.runtime.state.overrides import inner_optimizers
+from ftrain.runtime.state.sharding import key_of
+from ftrain.runtime.state.training_state import TrainingState
 
 STAGE = "pipeline.stage"  # its name among the Session's objects
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from small_runs import command, events, losses, node_file, run, slots, wait_for
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.image import ImageReader
+from ftrain.checkpoint.formats.image import ImageReader
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.coordinator.state import RecoveryStore
 from ftrain.recovery.node_file import NodeFile

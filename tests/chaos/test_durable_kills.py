@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 from small_runs import command, events, losses, node_file, wait_for
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import DurableVersion, open_files
+from ftrain.checkpoint.formats.manifest import DurableVersion, open_files
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError
 from ftrain.launch.common.children import children_of
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from ftrain.checkpoint.capture import CaptureEngine
-from ftrain.checkpoint.copying import bytes_of
+from ftrain.checkpoint.capture.copying import bytes_of
+from ftrain.checkpoint.capture.engine import CaptureEngine
 from ftrain.checkpoint.device import PageLock
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.protocol.messages import Held, Share, VersionId

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from image_samples import make_identity, make_image
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import DurableVersion, read_manifest
-from ftrain.checkpoint.segment_reader import Scratch
+from ftrain.checkpoint.formats.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.formats.segment_reader import Scratch
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import VersionId
 
 

@@ -21,10 +21,10 @@ from capture_samples import (
     unfinished,
 )
 
-from ftrain.checkpoint.capture import CaptureEngine
-from ftrain.checkpoint.chunk_copier import FrozenChunks
-from ftrain.checkpoint.header import ImageState
-from ftrain.checkpoint.image import ImageReader, ImageWriter
+from ftrain.checkpoint.capture.chunk_copier import FrozenChunks
+from ftrain.checkpoint.capture.engine import CaptureEngine
+from ftrain.checkpoint.formats.header import ImageState
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, MemoryShortError
 from ftrain.comms.protocol.messages import Held, VersionId

@@ -6,9 +6,9 @@ import os
 import pytest
 import torch
 
-from ftrain.checkpoint import change_detector
-from ftrain.checkpoint.change_detector import ChangeDetector, TensorPart, checksums
-from ftrain.checkpoint.write_tracker import WriteTracker
+from ftrain.checkpoint.capture import change_detector
+from ftrain.checkpoint.capture.change_detector import ChangeDetector, TensorPart, checksums
+from ftrain.checkpoint.capture.write_tracker import WriteTracker
 
 NBYTES = 5_000_003
 

@@ -22,7 +22,7 @@ import numpy as np
 import pytest
 import torch
 
-from ftrain.checkpoint.codec import DEPTH_MAX, decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import DEPTH_MAX, decode_tree, encode_tree
 from ftrain.comms.errors import CorruptionError, StateError
 
 Point = namedtuple("Point", "x y")
@@ -266,7 +266,7 @@ def test_a_class_is_neither_imported_nor_called():
 
 
 def test_too_large_a_tree_names_its_largest_part(monkeypatch):
-    monkeypatch.setattr("ftrain.checkpoint.codec.SMALL_BYTES_MAX", 1000)
+    monkeypatch.setattr("ftrain.checkpoint.formats.codec.SMALL_BYTES_MAX", 1000)
     with pytest.raises(StateError, match=r"largest part is state\.a\.log"):
         encode_tree({"a": {"n": 1, "log": [0.5] * 200}, "b": 2})
 
@@ -374,7 +374,7 @@ def test_garbage_is_refused_in_one_sentence() -> None:
 
 _BOMB = """
 import resource, struct
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import CorruptionError
 magic = encode_tree(None)[:8]
 resource.setrlimit(resource.RLIMIT_AS, (2 << 30, 2 << 30))
@@ -404,7 +404,8 @@ def test_bombs_take_no_memory() -> None:
 
 _WITHOUT_TORCH = """
 import sys
-import ftrain.checkpoint.codec as codec, ftrain.checkpoint.durable, ftrain.checkpoint.image
+import ftrain.checkpoint.formats.codec as codec, ftrain.checkpoint.storage.durable
+import ftrain.checkpoint.formats.image
 assert codec.decode_tree(codec.encode_tree({"a": (1, 2.5)})) == {"a": (1, 2.5)}
 assert not {"torch", "numpy"} & set(sys.modules)
 """

@@ -14,11 +14,11 @@ import pytest
 from durable_samples import files, save
 from image_samples import make_identity, make_image
 
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import DurableVersion
-from ftrain.checkpoint.retention import Retention
-from ftrain.checkpoint.versions import Survey
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import VersionId
 
@@ -125,7 +125,7 @@ def test_a_limit_of_open_files_is_no_damage(store: DurableStore) -> None:
 
 _SURVEYOR = """
 import os
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import RunDirectoryError
 store = DurableStore({!r})
 os.chmod(store.directory.parent.parent, 0o755)

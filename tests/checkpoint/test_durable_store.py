@@ -17,10 +17,10 @@ import pytest
 from durable_samples import data_of, files, save
 from image_samples import TOPOLOGY, make_identity, make_image, make_plan
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.image import ImageReader, ImageWriter
-from ftrain.checkpoint.manifest import FileRecord, decode_fence
-from ftrain.checkpoint.retention import Retention
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
+from ftrain.checkpoint.formats.manifest import FileRecord, decode_fence
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import VersionId
 
@@ -129,8 +129,8 @@ def test_nothing_is_published_twice(store: DurableStore) -> None:
 
 _PUBLISHER = """
 import sys
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import FileRecord
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.comms.errors import StateError
 from ftrain.comms.protocol.messages import VersionId
 store, version = DurableStore(sys.argv[1]), VersionId(3, 7)
@@ -377,7 +377,7 @@ def test_an_open_file_outlives_its_name(store: DurableStore) -> None:
 _WRITER = """
 import sys
 from image_samples import make_identity, make_image, make_plan
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import VersionId
 store = DurableStore(sys.argv[1])
 plan = make_plan((200_000, 3_000_000))
@@ -420,7 +420,7 @@ def test_a_killed_writer_leaves_only_whole_versions(store: DurableStore) -> None
 _REFUSED = """
 import os, resource, sys
 from image_samples import make_image
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId
 image = make_image()

@@ -26,8 +26,8 @@ from image_samples import (
 )
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.header import (
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.header import (
     FORMAT,
     MAGIC,
     PAGE_BYTES,
@@ -37,8 +37,14 @@ from ftrain.checkpoint.header import (
     ImageState,
     Layout,
 )
-from ftrain.checkpoint.image import ImageReader, ImageWriter, held_of, resume_writer, small_image
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.image import (
+    ImageReader,
+    ImageWriter,
+    held_of,
+    resume_writer,
+    small_image,
+)
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.comms.errors import CorruptionError, FtrainError, StateError
 from ftrain.comms.protocol.messages import Held, Share, VersionId
 
@@ -358,7 +364,7 @@ def test_a_torn_seal_leaves_an_image_that_can_be_sealed() -> None:
 _WRITER = """
 import mmap, sys
 from image_samples import make_identity, make_plan
-from ftrain.checkpoint.image import ImageWriter
+from ftrain.checkpoint.formats.image import ImageWriter
 plan = make_plan((300_000, 700_000))
 with open(sys.argv[1], "r+b") as file:
     slot = mmap.mmap(file.fileno(), 0)

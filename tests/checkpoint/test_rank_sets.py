@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan, Segment
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
+from ftrain.checkpoint.formats.segment import footer_of
 from ftrain.checkpoint.protocol.rank_sets import current_key, key_of, ranks_of
-from ftrain.checkpoint.segment import footer_of
 from ftrain.comms.protocol.messages import Share, VersionId
 
 

@@ -17,8 +17,7 @@ from image_samples import TOPOLOGY
 from remote_samples import save, segments_of
 from s3_server import S3Server
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import read_manifest
+from ftrain.checkpoint.formats.manifest import read_manifest
 from ftrain.checkpoint.remote.client import StoreClient
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.protocol.messages import (
@@ -35,6 +34,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
     StoreUploaded,
     StoreVersions,
 )
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import (
     ConfigError,
     CorruptionError,

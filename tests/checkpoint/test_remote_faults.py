@@ -18,14 +18,14 @@ from remote_samples import names_in, save, segments_of
 from s3_server import KEY, SECRET, S3Server, free_port
 from sending import send
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.pace import Pace
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.remote.trouble import sentence
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import (
     ConfigError,
     FtrainError,
@@ -174,7 +174,7 @@ def test_a_server_killed_during_an_upload_and_started_again(
 
 _UPLOADER = """
 import sys
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore

@@ -16,15 +16,20 @@ import pytest
 from image_samples import SMALL, make_identity, make_image, make_plan
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.codecs import PlaneCodec
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.files import LocalFile, NewFile
-from ftrain.checkpoint.image import ImageReader
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.pace import Pace
-from ftrain.checkpoint.segment import MAGIC, TRAILER_BYTES, Footer
-from ftrain.checkpoint.segment_reader import Scratch, SegmentReader
-from ftrain.checkpoint.segment_writer import SegmentStream, copy_segment, plan_file, write_file
+from ftrain.checkpoint.formats.codecs import PlaneCodec
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.image import ImageReader
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.segment import MAGIC, TRAILER_BYTES, Footer
+from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
+from ftrain.checkpoint.formats.segment_writer import (
+    SegmentStream,
+    copy_segment,
+    plan_file,
+    write_file,
+)
+from ftrain.checkpoint.storage.files import LocalFile, NewFile
+from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.comms.protocol.messages import Share
 

@@ -11,13 +11,13 @@ from remote_samples import names_in, save
 from s3_server import S3Server
 from sending import send
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import PublishedVersion
+from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.store import RemoteStore
-from ftrain.checkpoint.segment_reader import SegmentReader
-from ftrain.checkpoint.versions import VersionStore, all_readable
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import VersionId
 

@@ -18,22 +18,22 @@ import torch.distributed as dist
 from capture_samples import Finish, Memory, contents, identity, share_of, unfinished
 from gpu_controls import busy
 
-from ftrain.checkpoint.capture import CaptureEngine
-from ftrain.checkpoint.codec import Item, decode_tree
-from ftrain.checkpoint.copying import CopyProgram, bytes_of
+from ftrain.checkpoint.capture.copying import CopyProgram, bytes_of
+from ftrain.checkpoint.capture.engine import CaptureEngine
+from ftrain.checkpoint.capture.gpu_streams import GpuStreams
+from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.checkpoint.device import PageLock
-from ftrain.checkpoint.gpu_streams import GpuStreams
-from ftrain.checkpoint.image import ImageReader
-from ftrain.checkpoint.late_tree import LateTree
+from ftrain.checkpoint.formats.codec import Item, decode_tree
+from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.deepspeed.shot import Room, Shot
 from ftrain.runtime.deepspeed.tree import Folder
-from ftrain.runtime.late_records import LateRecords
+from ftrain.runtime.monitor.late_records import LateRecords
 from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.replicas.marks import Marks
 from ftrain.runtime.replicas.staging import copy_all, host_buffer
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.restorer import Restoration
 
 GPU = torch.device("cuda", 0)
 CHUNK_BYTES = 64 * 1024

@@ -10,13 +10,13 @@ import torch
 from capture_samples import Finish, Memory, capturing, contents, identity, share_of, unfinished
 from gpu_controls import busy
 
-from ftrain.checkpoint.capture import CaptureEngine
-from ftrain.checkpoint.codec import Item, encode_tree
-from ftrain.checkpoint.copying import bytes_of
+from ftrain.checkpoint.capture.copying import bytes_of
+from ftrain.checkpoint.capture.engine import CaptureEngine
+from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.checkpoint.device import PageLock
-from ftrain.checkpoint.header import ImageState
-from ftrain.checkpoint.image import ImageReader
-from ftrain.checkpoint.late_tree import LateTree
+from ftrain.checkpoint.formats.codec import Item, encode_tree
+from ftrain.checkpoint.formats.header import ImageState
+from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.protocol.messages import Share, VersionId
 

@@ -12,26 +12,30 @@ import pytest
 import torch
 
 from ftrain.checkpoint import device
-from ftrain.checkpoint.gpu_streams import GpuStreams
+from ftrain.checkpoint.capture.gpu_streams import GpuStreams
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime import restore
+from ftrain.runtime.restore import restorer as restore
 
 ROOT = Path(__file__).resolve().parents[2]
 # These use events to measure or to check, and no saved or restored value depends on them.
-NOT_CAPTURE = ("runtime/diagnosis/", "runtime/step_counter.py", "runtime/pipeline/batch_check.py")
+NOT_CAPTURE = (
+    "runtime/diagnosis/",
+    "runtime/monitor/step_counter.py",
+    "runtime/pipeline/batch_check.py",
+)
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}
 ORDERING_CALLS |= {"StreamEvents", "thread_initializer"}
 
 # Module, function and the call in it: the scenario that fails without that call.
 NEEDED_BY = {
-    "capture _begin StreamEvents": s.failed_boundary_copy_ends_before_the_slot_is_free,
-    "capture _begin synchronize": s.failed_boundary_copy_ends_before_the_slot_is_free,
-    "capture _begin StreamEvents 2": s.copy_follows_the_optimizer,
-    "capture _declare synchronize": s.others_may_finish_only_what_has_arrived,
-    "capture _fill_from_gpus behind": s.frozen_check_does_not_wait_for_the_next_step,
-    "capture _fill_from_gpus synchronize": s.abandoned_copy_ends_before_the_slot_is_free,
-    "capture _reserve synchronize": s.boundary_copy_ends_before_slots_are_unmapped,
-    "capture barrier hold_back": s.optimizer_and_hashes_follow_the_copy,
+    "engine _begin StreamEvents": s.failed_boundary_copy_ends_before_the_slot_is_free,
+    "engine _begin synchronize": s.failed_boundary_copy_ends_before_the_slot_is_free,
+    "engine _begin StreamEvents 2": s.copy_follows_the_optimizer,
+    "engine _declare synchronize": s.others_may_finish_only_what_has_arrived,
+    "engine _fill_from_gpus behind": s.frozen_check_does_not_wait_for_the_next_step,
+    "engine _fill_from_gpus synchronize": s.abandoned_copy_ends_before_the_slot_is_free,
+    "engine _reserve synchronize": s.boundary_copy_ends_before_slots_are_unmapped,
+    "engine barrier hold_back": s.optimizer_and_hashes_follow_the_copy,
     "chunk_copier fill_missing behind": s.survivor_does_not_wait_for_its_stuck_collective,
     "chunk_copier fill_missing StreamEvents": s.survivor_hashes_what_has_arrived,
     "chunk_copier fill_missing synchronize": s.survivor_hashes_what_has_arrived,
@@ -53,7 +57,7 @@ NEEDED_BY = {
     "marks wait synchronize": s.gradient_is_staged_after_backward,
     "process_group _start StreamEvents": s.agreement_waits_for_its_result,
     "process_group wait synchronize": s.agreement_waits_for_its_result,
-    "restore _map thread_initializer": s.restore_follows_the_initialization,
+    "restorer _map thread_initializer": s.restore_follows_the_initialization,
     "shot __init__ StreamEvents": s.deepspeed_copy_follows_the_step,
     "shot __init__ StreamEvents 2": s.deepspeed_failed_copy_ends_before_its_memory_is_free,
     "shot __init__ synchronize": s.deepspeed_failed_copy_ends_before_its_memory_is_free,

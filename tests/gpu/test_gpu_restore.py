@@ -6,12 +6,12 @@ import pytest
 import torch
 from test_placing import as_file, as_views, images, layout, whole_tensors
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree
 from ftrain.checkpoint.device import use_devices_of
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import RestoreCheckError
-from ftrain.runtime.placing import Target
-from ftrain.runtime.random_state import random_state, set_random_state
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.placement import Target
+from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.state.random_state import random_state, set_random_state
 
 
 def assert_equal(live, wanted):

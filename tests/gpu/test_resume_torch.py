@@ -26,7 +26,7 @@ from resume_runs import (
     write_options,
 )
 
-from ftrain.runtime.uneven import JoinWatch
+from ftrain.runtime.monitor.uneven import JoinWatch
 
 SCRIPT = "resume_torch_job.py"
 CASES = ["ddp", "fp16", "fsdp", "offload", "tp", "pipeline", "fsdp_without_dropout", "tp_resharded"]

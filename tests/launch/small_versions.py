@@ -9,11 +9,11 @@ from pathlib import Path
 import torch
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.protocol.messages import Share, VersionId
 

@@ -13,8 +13,8 @@ from showing import Shown
 from small_disk import small_disk
 from small_versions import flip, save, weights
 
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli import main
 from ftrain.launch.cli.inspection import _rows, _verify
 from ftrain.launch.common.checkpoint_location import open_place

@@ -22,9 +22,9 @@ from sending import send
 from showing import Shown
 from small_versions import flip, save, weights
 
-from ftrain.checkpoint.durable import DurableStore
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 

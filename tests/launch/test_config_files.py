@@ -2,7 +2,7 @@
 
 from launching import launched
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 
 SCRIPT = """
 import torch, ftrain

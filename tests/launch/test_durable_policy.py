@@ -14,7 +14,7 @@ import pytest
 from launching import Launch, launched, wait_for
 from test_last_versions import TWO, saved, script
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from launching import rows, wait_for
 from namespace_job import NamespaceJob
 from test_node_namespaces import NODES, hosts  # noqa: F401
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 
 OPTIONS = (
     *("--spares=1", "--rdzv-id=job-1", "launch.drain=true", "launch.stop_grace_s=90"),

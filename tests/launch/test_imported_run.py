@@ -8,7 +8,7 @@ import pytest
 import torch
 from launching import launched
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli import main
 
 SOURCE = """

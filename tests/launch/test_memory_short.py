@@ -10,7 +10,7 @@ import pytest
 import torch
 from launching import launched, wait_for
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.events import read_events
 from ftrain.comms.process import available_memory_bytes
 

@@ -5,7 +5,7 @@ from launching import launched
 from small_disk import small_disk
 from small_versions import save
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.events import EventLog
 from ftrain.comms.protocol.messages import VersionId

@@ -18,10 +18,10 @@ from launching import Launch, launched, wait_for
 from s3_server import S3Server
 from small_versions import save
 
-from ftrain.checkpoint.durable import DurableStore
 from ftrain.checkpoint.remote.client import StoreClient
 from ftrain.checkpoint.remote.protocol.messages import StoreUpload
-from ftrain.checkpoint.retention import Retention
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.events import read_events
 from ftrain.comms.job import JobSpec

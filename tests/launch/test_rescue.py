@@ -7,7 +7,7 @@ from launching import rows, wait_for
 from namespace_job import NamespaceJob
 from test_node_namespaces import NODES, hosts  # noqa: F401
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 
 OPTIONS = ("--rdzv-endpoint=10.77.0.1:29666", "--run-id=rescue", "checkpoint.durable_every_s=900")
 

@@ -21,7 +21,7 @@ from missing_calls import PLAIN_MOUNT, thread_without
 from remote_samples import segments_of
 from s3_server import S3Server, gateway
 
-from ftrain.checkpoint.manifest import FileRecord
+from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
 from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.comms.errors import StoreRefusedError

@@ -5,7 +5,7 @@ import re
 import pytest
 from launching import launched
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.events import read_events
 
 SCRIPT = """

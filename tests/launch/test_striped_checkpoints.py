@@ -4,7 +4,7 @@ import pytest
 import torch
 from launching import launched
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 
 TRAIN = """
 import os, torch, ftrain

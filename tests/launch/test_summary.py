@@ -11,8 +11,8 @@ from ftrain.launch.common import events
 from ftrain.launch.reporting.status import SavedStatus
 from ftrain.launch.reporting.summary import RunSummary, SummarizingLog
 from ftrain.snapshot.flush import Written
-from ftrain.snapshot.protector import Made
-from ftrain.snapshot.rebuilder import Rebuilt
+from ftrain.snapshot.parity.protector import Made
+from ftrain.snapshot.parity.rebuilder import Rebuilt
 
 VERSION = VersionId(1, 5)
 

@@ -15,11 +15,11 @@ from torch.testing import assert_close
 import ftrain
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.launch.cli import main
-from ftrain.runtime.heartbeat import collectives_enqueued
+from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 from ftrain.runtime.pipeline.averaging import average_into, neighbour_weights
 from ftrain.runtime.pipeline.partition import Partition
 from ftrain.runtime.pipeline.stage import StageState
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.state.training_state import TrainingState
 
 
 def as_rank(function, rank, folder):

@@ -18,7 +18,7 @@ from torch.utils.data import BatchSampler, DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import ftrain
-from ftrain.runtime.random_state import seed_everything
+from ftrain.runtime.state.random_state import seed_everything
 
 EPOCHS, STEPS = 3, 11
 OPTIMIZERS = {

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.segment import MAGIC, TRAILER_BYTES
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.segment import MAGIC, TRAILER_BYTES
 
 NASTY: list[Any] = [
     *(-1, 0, 1, 2, 3, 7, 63, 64, 4095, 4096, 4097, 8192, 2**26, 2**26 + 4096, 2**31, 2**32, 2**44),

@@ -23,20 +23,20 @@ import zstandard  # noqa: F401  (imported now: later only the directory may be o
 from fuzz_mutations import MUTATIONS
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.files import LocalFile
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageWriter
-from ftrain.checkpoint.manifest import DurableVersion, open_files
-from ftrain.checkpoint.retention import Retention, VersionKey
-from ftrain.checkpoint.segment_reader import Scratch, SegmentReader
-from ftrain.checkpoint.segment_writer import copy_segment
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.manifest import DurableVersion, open_files
+from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
+from ftrain.checkpoint.formats.segment_writer import copy_segment
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.files import LocalFile
+from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, FtrainError
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.group import GroupView
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.state.sharding import GroupView
 
 RUN, TOPOLOGY, RANKS, CHUNK = "run", "ab" * 16, 2, 4096
 VERSIONS: tuple[VersionKey, ...] = ((1, 3), (2, 5), (2, 8))

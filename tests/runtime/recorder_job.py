@@ -19,7 +19,7 @@ from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.diagnosis.recorder import parse_counts
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
-from ftrain.runtime.heartbeat import collectives_enqueued
+from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 
 
 def exit_at_once(*error):

@@ -13,13 +13,13 @@ import pytest
 import torch
 from forked_script import imported, python
 
-from ftrain.runtime.alone import Looks
+from ftrain.runtime.backends.standalone import Looks
 
 SCRIPT = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
 import ftrain
-from ftrain.runtime.heartbeat import collectives_enqueued
+from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 rank = int(os.environ["RANK"])
 dist.init_process_group("gloo", init_method=f"file://{sys.argv[1]}", rank=rank, world_size=2)
 torch.manual_seed(0)

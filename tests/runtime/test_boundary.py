@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from ftrain.checkpoint.tensors import Changes, StateTensor
-from ftrain.runtime.boundary import Boundary
+from ftrain.runtime.state.run_state import Boundary
 
 
 def boundary(changes: Changes, *, counted: bool) -> tuple[Boundary, torch.Tensor]:

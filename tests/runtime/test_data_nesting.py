@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, DistributedSampler, get_worker_info
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from ftrain import SessionError
-from ftrain.checkpoint.codec import decode_tree, encode_tree
-from ftrain.runtime.data import open_data
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.runtime.data.position import open_data
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(set_vital|is an IterableDataset)")
 

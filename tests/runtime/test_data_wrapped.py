@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree
-from ftrain.runtime.data_wrapped import WrappedPosition
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.runtime.data.wrapped import WrappedPosition
 
 
 class Noisy:

@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.planner import ReadItem, WriteItem
 from torch.multiprocessing import start_processes
 from torch.multiprocessing.spawn import ProcessException
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli import main
 from ftrain.runtime.dcp import FtrainReader, FtrainWriter
 

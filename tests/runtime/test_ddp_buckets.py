@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 from forked_script import imported, python
 
-from ftrain.runtime import ddp
+from ftrain.runtime.state import ddp
 
 SCRIPT = """
 import json, sys
 import torch, torch.distributed as dist
 import torch.multiprocessing as mp
 from torch.nn.parallel import DistributedDataParallel
-from ftrain.runtime import ddp
+from ftrain.runtime.state import ddp
 
 
 def run(rank, world, path):

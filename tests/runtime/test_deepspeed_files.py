@@ -17,13 +17,13 @@ import pytest
 import torch
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.files import LocalFile, NewFile
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.pace import Pace
-from ftrain.checkpoint.segment_reader import SegmentReader
-from ftrain.checkpoint.segment_writer import plan_file, write_file, write_parts
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.segment_writer import plan_file, write_file, write_parts
+from ftrain.checkpoint.storage.files import LocalFile, NewFile
+from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import (
     CorruptionError,
     RestoreError,

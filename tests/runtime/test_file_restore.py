@@ -7,28 +7,28 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from ftrain.checkpoint import lazy_files
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.capture.copying import CopyProgram
+from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.catalogue import catalogue
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.copying import CopyProgram
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter, small_image
-from ftrain.checkpoint.lazy_files import LazyFiles
-from ftrain.checkpoint.live_parts import live_parts
-from ftrain.checkpoint.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter, small_image
+from ftrain.checkpoint.formats.manifest import DurableVersion, read_manifest
+from ftrain.checkpoint.formats.segment import Footer
 from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
-from ftrain.checkpoint.segment import Footer
-from ftrain.checkpoint.striping import Writers
+from ftrain.checkpoint.storage import lazy_files
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.lazy_files import LazyFiles
+from ftrain.checkpoint.storage.striping import Writers
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, IncompleteError, StateError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.dcp import FtrainReader
-from ftrain.runtime.file_restore import FileRestoration
-from ftrain.runtime.group import GroupView, key_of
+from ftrain.runtime.restore.from_files import FileRestoration
+from ftrain.runtime.state.sharding import GroupView, key_of
 
 VERSION = VersionId(1, 5)
 SHAPES = [(96, 33), (48, 7), (96, 33), (24,), (96, 5), (0, 3)]

@@ -13,8 +13,8 @@ import pytest
 import torch
 from test_placing import TOPOLOGY, as_file, images, whole_tensors
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import FileRecord
+from ftrain.checkpoint.formats.manifest import FileRecord
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import VersionId
 
 DOC = Path(__file__).parents[2] / "docs" / "checkpoint_format.md"
@@ -78,7 +78,7 @@ def test_reading_a_version_needs_no_torch(tmp_path: Path) -> None:
     manifest = publish(tmp_path, torch.float32, None, compress=False)
     program = (
         "import sys\n"
-        "from ftrain.checkpoint.manifest import open_files, read_manifest\n"
+        "from ftrain.checkpoint.formats.manifest import open_files, read_manifest\n"
         "with open_files(read_manifest(sys.argv[1])) as files:\n"
         "    for file in files: file.verify()\n"
         "assert 'torch' not in sys.modules and 'pyarrow' not in sys.modules\n"

@@ -15,7 +15,7 @@ import torch, torch.distributed as dist
 import torch.multiprocessing as mp
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.state.training_state import TrainingState
 
 
 def run(rank, folder):

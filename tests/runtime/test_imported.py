@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import nn
 
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.manifest import open_files
+from ftrain.checkpoint.formats.manifest import open_files
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import RunDirectoryError, StateError
-from ftrain.runtime.imported import IMPORTED
 from ftrain.runtime.interop.importing import import_model
 from ftrain.runtime.interop.source import Origin
-from ftrain.runtime.restore import Restoration, restore
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.restore.imported import IMPORTED
+from ftrain.runtime.restore.restorer import Restoration, restore
+from ftrain.runtime.state.training_state import TrainingState
 
 
 class Model(nn.Module):

@@ -17,19 +17,19 @@ from forked_script import imported, python
 from safetensors.torch import load_file
 from test_placing import image_of, layout, whole_tensors
 
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.files import LocalFile
-from ftrain.checkpoint.manifest import DurableVersion, open_files, read_manifest
-from ftrain.checkpoint.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.manifest import DurableVersion, open_files, read_manifest
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.files import LocalFile
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.cli import main
-from ftrain.runtime.group import GroupView
 from ftrain.runtime.interop import dcp_directory, safetensors_files, torch_file
 from ftrain.runtime.interop.outline import Item, model_items
 from ftrain.runtime.interop.whole import whole_version
+from ftrain.runtime.state.sharding import GroupView
 
 State = dict[str, torch.Tensor]
 KINDS = ("safetensors", "torch", "dcp")

@@ -17,10 +17,10 @@ import pytest
 from test_placing import TOPOLOGY
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.durable import DurableStore
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import Share, VersionId
 
 KINDS = ("safetensors", "torch", "dcp")
@@ -59,7 +59,7 @@ print(told("VmHWM") - before)
 IMPORT = (
     MEASURE
     + """
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.runtime.interop.dcp_directory import read_dcp
 from ftrain.runtime.interop.importing import import_model
 from ftrain.runtime.interop.safetensors_files import read_safetensors

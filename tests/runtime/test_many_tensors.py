@@ -6,14 +6,14 @@ import sys
 
 import torch
 
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.copying import CopyProgram
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter
+from ftrain.checkpoint.capture.copying import CopyProgram
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, plan_image
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore import Restoration, restore
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.restore.restorer import Restoration, restore
+from ftrain.runtime.state.training_state import TrainingState
 
 
 def capture(model, optimizer):

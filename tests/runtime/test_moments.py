@@ -10,7 +10,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.protocol.messages import Share
-from ftrain.runtime.state import TrainingState
+from ftrain.runtime.state.training_state import TrainingState
 
 KINDS: list[tuple[str, dict[str, Any]]] = [
     ("AdamW", {}),

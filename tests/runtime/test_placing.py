@@ -10,18 +10,18 @@ import pytest
 import torch
 
 from ftrain.checkpoint.boxes import Box, Placement
-from ftrain.checkpoint.files import LocalFile, NewFile
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter
-from ftrain.checkpoint.image_plan import ImagePlan
-from ftrain.checkpoint.segment_reader import SegmentReader
-from ftrain.checkpoint.segment_writer import SegmentStream
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.segment_writer import SegmentStream
+from ftrain.checkpoint.storage.files import LocalFile, NewFile
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, RestoreCheckError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.group import GroupView
-from ftrain.runtime.placing import Target
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.placement import Target
+from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.state.sharding import GroupView
 
 TOPOLOGY = "ab" * 16
 CHUNK = 4096

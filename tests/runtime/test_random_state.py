@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.random_state import (
+from ftrain.runtime.state.random_state import (
     newcomer_random_state,
     random_state,
     seed_everything,

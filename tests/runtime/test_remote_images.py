@@ -10,12 +10,12 @@ from remote_samples import save
 from s3_server import S3Server
 from sending import send
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
-from ftrain.checkpoint.segment_reader import Scratch, SegmentReader
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.remote_images import RemoteImages
+from ftrain.runtime.restore.remote_copies import RemoteImages
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from ftrain.comms.errors import PeerLostError
-from ftrain.runtime.data import LoaderPosition
+from ftrain.runtime.data.position import LoaderPosition
 from ftrain.runtime.replicas.batch import Batch
 from ftrain.runtime.replicas.buckets import Bucket, make_buckets
 from ftrain.runtime.replicas.member import FleetMember, FleetPlace

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from forked_script import imported, python
 
-from ftrain.checkpoint.lock import held_versions
+from ftrain.checkpoint.storage.lock import held_versions
 
 HEAD = """
 import os, sys, time, warnings

@@ -6,7 +6,7 @@ import sys
 import pytest
 from forked_script import imported, python
 
-from ftrain.checkpoint.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore
 
 HEAD = """
 import os, pathlib, torch, ftrain

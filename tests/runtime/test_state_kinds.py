@@ -11,10 +11,10 @@ from test_training_state import image_of, put_back
 from torch import nn, optim
 from torch.optim import lr_scheduler
 
-from ftrain.checkpoint.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.state import TrainingState
-from ftrain.runtime.user_state import remember
+from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.state.user_state import remember
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 

@@ -14,15 +14,15 @@ import pytest
 import torch
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.files import LocalFile, Seen, unseen
-from ftrain.checkpoint.header import PAGE_BYTES, ImageIdentity
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
-from ftrain.checkpoint.segment_reader import SegmentReader
-from ftrain.checkpoint.segment_writer import SegmentStream
+from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.formats.segment_writer import SegmentStream
+from ftrain.checkpoint.storage.files import LocalFile, Seen, unseen
 from ftrain.checkpoint.tensors import StateTensor, plan_image, tensor_view
 from ftrain.comms.errors import CorruptionError, ObjectStoreError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.restorer import Restoration
 
 TOPOLOGY = "ab" * 16
 CHUNK = 1 << 20

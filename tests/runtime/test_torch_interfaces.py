@@ -130,7 +130,7 @@ def test_every_private_name_in_the_source_is_listed():
     listed = {name for f in private.FEATURES for i in f.interfaces for name in re.split("[:.#]", i)}
     assert {name for name, _, _ in _OPERATORS} <= listed
     unlisted = {}
-    for path in (*ROOT.glob("runtime/**/*.py"), *ROOT.glob("checkpoint/*.py")):
+    for path in (*ROOT.glob("runtime/**/*.py"), *ROOT.glob("checkpoint/**/*.py")):
         if path.parent.name not in ("config", "integrations") and path.stem != "torch_interfaces":
             used, defined = private_names(ast.parse(path.read_text()))
             unlisted |= dict.fromkeys(used - defined, path.name)

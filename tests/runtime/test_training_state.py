@@ -7,16 +7,16 @@ from typing import Any
 import pytest
 import torch
 
-from ftrain.checkpoint.codec import encode_tree
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, RestoreError, SessionError, StateError
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.group import GroupView, key_of, ranks_of
-from ftrain.runtime.modules import plain_name
-from ftrain.runtime.restore import Restoration, restore
-from ftrain.runtime.state import TrainingState, _first_difference, _moved
+from ftrain.runtime.restore.restorer import Restoration, restore
+from ftrain.runtime.state.modules import plain_name
+from ftrain.runtime.state.sharding import GroupView, key_of, ranks_of
+from ftrain.runtime.state.training_state import TrainingState, _first_difference, _moved
 
 
 def make(width: int = 12, optimizer: str = "AdamW") -> tuple[torch.nn.Module, Any, Any]:

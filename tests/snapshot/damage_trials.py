@@ -17,16 +17,18 @@ from typing import Any, TypeVar, cast
 from parity_samples import record_of_rows, write_parity
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.header import PAGE_BYTES, ImageIdentity, ImageState, Layout
-from ftrain.checkpoint.image import ImageReader, ImageWriter
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageState, Layout
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.comms.channel import Channel
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Rebuild, RoundId, Share, VersionId
 from ftrain.snapshot.chunks import ChunkServer, Request
 from ftrain.snapshot.memory import map_fd
-from ftrain.snapshot.parity import ImageRow, NodeRow, ParityRecord
-from ftrain.snapshot.parity_slots import ParitySlots
+from ftrain.snapshot.parity.layout import ImageRow, NodeRow, ParityRecord
+from ftrain.snapshot.parity.slots import ParitySlots
+from ftrain.snapshot.parity.stripes import RowChunk, Summer
+from ftrain.snapshot.parity.survivors import HopelessError, Remains
 from ftrain.snapshot.protocol.messages import (
     ChunkAnswer,
     ChunkRequest,
@@ -34,9 +36,7 @@ from ftrain.snapshot.protocol.messages import (
     SoundAnswer,
     SoundRequest,
 )
-from ftrain.snapshot.remains import HopelessError, Remains
 from ftrain.snapshot.store import SlotStore
-from ftrain.snapshot.stripes import RowChunk, Summer
 
 VERSION = VersionId(3, 40)  # as in parity_samples
 ROUND = RoundId(3, 17)

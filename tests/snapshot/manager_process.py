@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader, ImageWriter, held_of, resume_writer
-from ftrain.checkpoint.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader, ImageWriter, held_of, resume_writer
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.comms import local
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.messages import Held, HeldParity, Notice, Share, VersionId

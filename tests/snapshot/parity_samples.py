@@ -8,15 +8,20 @@ from functools import partial
 
 import pytest
 
-from ftrain.checkpoint.digest import digest_of
-from ftrain.checkpoint.header import PAGE_BYTES
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.snapshot.bundle import Bundle
 from ftrain.snapshot.erasure.engines import engine
-from ftrain.snapshot.parity import ImageRow, NodeRow, ParityReader, ParityRecord, ParityWriter
-from ftrain.snapshot.protocol.placement import chunk_bytes
-from ftrain.snapshot.stripes import (
+from ftrain.snapshot.parity.bundle import Bundle
+from ftrain.snapshot.parity.layout import (
+    ImageRow,
+    NodeRow,
+    ParityReader,
+    ParityRecord,
+    ParityWriter,
+)
+from ftrain.snapshot.parity.stripes import (
     BundleChunk,
     Chunk,
     Part,
@@ -26,6 +31,7 @@ from ftrain.snapshot.stripes import (
     parity_parts,
     rebuild,
 )
+from ftrain.snapshot.protocol.placement import chunk_bytes
 
 Images = dict[int, dict[int, bytes]]
 """By node and rank."""

@@ -35,7 +35,7 @@ from ftrain.snapshot.protocol.protection import MESSAGES, Begin, Protected, Prot
 from ftrain.snapshot.protocol.standings import Standings
 from ftrain.snapshot.protocol.topology import FAN_OUT, Neighbours
 
-PARITY_SLOTS = 4  # of a node, as in parity_slots.py
+PARITY_SLOTS = 4  # of a node, as in parity/slots.py
 TRIES = 8  # until a node is unable to make its parity
 ROUNDS_PER_PROCESS = 1000
 

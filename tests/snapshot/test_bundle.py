@@ -8,9 +8,9 @@ from itertools import combinations
 import pytest
 
 from ftrain.comms.errors import StateError
-from ftrain.snapshot.bundle import Bundle
 from ftrain.snapshot.erasure.code import ErasureCode
 from ftrain.snapshot.erasure.engines import engine
+from ftrain.snapshot.parity.bundle import Bundle
 from ftrain.snapshot.protocol.placement import ParityGroup, chunk_bytes
 
 PAGE = 64

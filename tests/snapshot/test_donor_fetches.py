@@ -12,12 +12,12 @@ import pytest
 import torch
 from manager_process import CHUNK_BYTES, RUN_ID, SECRET, SMALL, Manager, Rank, state
 
-from ftrain.checkpoint.image import ImageReader
+from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import NodePlace, Notice, RestorePlan, VersionId
-from ftrain.runtime.donors import Donors, readable
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.peers import Donors, readable
+from ftrain.runtime.restore.restorer import Restoration
 from ftrain.snapshot.client import SnapshotClient
 
 CHUNKS, STEP, LOCAL_RANKS = 24, 5, 4

@@ -7,16 +7,16 @@ import pytest
 import torch
 from manager_process import RUN_ID, TOPOLOGY, Manager
 
-from ftrain.checkpoint import change_detector
-from ftrain.checkpoint.capture import CaptureEngine
-from ftrain.checkpoint.files import LocalFile
-from ftrain.checkpoint.header import ImageIdentity
-from ftrain.checkpoint.image import ImageReader
-from ftrain.checkpoint.segment_reader import SegmentReader
+from ftrain.checkpoint.capture import change_detector
+from ftrain.checkpoint.capture.engine import CaptureEngine
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageReader
+from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.storage.files import LocalFile
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore import Restoration
+from ftrain.runtime.restore.restorer import Restoration
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.messages import Flush, Flushed
 

@@ -12,8 +12,8 @@ from itertools import product as cases
 import pytest
 
 from ftrain.comms.errors import StateError
+from ftrain.snapshot.parity.loss_probability import loss, loss_per_day, racks_that_may_fail
 from ftrain.snapshot.protocol.placement import ParityGroup, chunk_bytes, groups_of
-from ftrain.snapshot.survival import loss, loss_per_day, racks_that_may_fail
 
 
 def drawn(draw: random.Random, nodes: int) -> dict[int, str]:

@@ -16,11 +16,11 @@ import reedsolo
 from damage_trials import Trial
 from parity_samples import Images, encoded, rebuilt
 
-from ftrain.checkpoint.header import PAGE_BYTES
+from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import StateError
 from ftrain.snapshot.erasure.engines import engine
-from ftrain.snapshot.parity import ParityReader, ParityRecord
-from ftrain.snapshot.stripes import Summer
+from ftrain.snapshot.parity.layout import ParityReader, ParityRecord
+from ftrain.snapshot.parity.stripes import Summer
 
 GROUPS = [(nodes, parity) for parity in (1, 2, 3) for nodes in range(parity + 1, 9)]
 

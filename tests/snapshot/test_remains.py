@@ -9,16 +9,16 @@ import pytest
 from damage_trials import ROUND, VERSION, Memory, sealed_image, sections
 from parity_samples import bundle_of, record_of_rows, write_parity
 
-from ftrain.checkpoint.header import PAGE_BYTES
-from ftrain.checkpoint.image import ImageReader
+from ftrain.checkpoint.formats.header import PAGE_BYTES
+from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.errors import StateError
 from ftrain.comms.protocol.messages import Rebuild
 from ftrain.snapshot.chunks import node_row, own_images, sound_answer, sound_chunks
 from ftrain.snapshot.erasure.engines import engine
-from ftrain.snapshot.parity import ImageRow, NodeRow, ParityReader, ParityRecord
-from ftrain.snapshot.remains import HopelessError, Remains
+from ftrain.snapshot.parity.layout import ImageRow, NodeRow, ParityReader, ParityRecord
+from ftrain.snapshot.parity.stripes import Chunk, RowChunk, Summer
+from ftrain.snapshot.parity.survivors import HopelessError, Remains
 from ftrain.snapshot.store import Image, SlotStore
-from ftrain.snapshot.stripes import Chunk, RowChunk, Summer
 
 Held = dict[int, dict[int, bytearray]]
 

@@ -170,7 +170,7 @@ class StoreVersion:
 
 @dataclass(frozen=True, slots=True)
 class StoreVersions:
-    """What the store holds; as :class:`~ftrain.checkpoint.versions.Survey`."""
+    """What the store holds; as :class:`~ftrain.checkpoint.storage.versions.Survey`."""
 
     versions: tuple[StoreVersion, ...]
     hidden: tuple[StoreVersion, ...]

@@ -25,8 +25,6 @@ from ftrain.comms.errors import FleetLeftError, PeerLostError, RunEndedError, Se
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.group import key_of, local_part
-from ftrain.runtime.moments import kept_by
 from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.replicas.batch import BatchPolicy
 from ftrain.runtime.replicas.connection import FleetConnection, FleetPlace
@@ -46,6 +44,8 @@ from ftrain.runtime.replicas.member import parameters_of
 from ftrain.runtime.replicas.place import terms_of
 from ftrain.runtime.replicas.reduced import groups_of
 from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
+from ftrain.runtime.state.optimizer_state import kept_by
+from ftrain.runtime.state.sharding import key_of, local_part
 
 _OUTER, _OUTGOING = "diloco", "diloco.outgoing"  # prefixes of tensors in a snapshot
 _PER_GROUP = ("samples_per_step", "deadline_s")  # keys that need not match

@@ -1,0 +1,137 @@
+"""Finds out whether tensors have changed, without keeping a copy of them.
+
+``Tensor._version`` misses writes through ``.data`` and NumPy, so every check covers every byte. In
+host memory that is a hash, which is skipped for pages that the kernel knows to be unwritten. A GPU
+computes checksums itself.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import torch
+
+from ftrain.checkpoint.capture.copying import bytes_of
+from ftrain.checkpoint.capture.write_tracker import TrackedPages, WriteTracker
+from ftrain.checkpoint.formats.digest import digest_of
+
+_TRACKED_BYTES_MIN = 64 * 1024  # less is compared faster than the kernel is asked
+_QUICK_BYTES_MAX = 4 * 1024 * 1024  # hashed in a fraction of a millisecond
+_ROW_WORDS = 4093  # a prime, so that no tensor's own rows line up with these
+
+
+@dataclass(frozen=True, slots=True)
+class TensorPart:
+    """A range of the bytes of a tensor."""
+
+    name: str
+    tensor: torch.Tensor
+    start: int
+    nbytes: int
+
+    def read(self) -> torch.Tensor:
+        """The bytes as they are now, on the tensor's device."""
+        return bytes_of(self.tensor)[self.start : self.start + self.nbytes]
+
+
+def checksums(data: torch.Tensor) -> list[torch.Tensor]:
+    """Row and column sums of bytes as a matrix of 64-bit words, and the bytes that don't fit it.
+
+    The sums wrap around and are exact. Changes that cancel within a row show in the columns.
+    """
+    head = min(-data.storage_offset() % 8, len(data))
+    tail = head + (len(data) - head) // 8 * 8
+    found = [edge.long() for edge in (data[:head], data[tail:]) if len(edge)]
+    if head < tail:
+        words = data[head:tail].view(torch.int64)
+        whole = len(words) // _ROW_WORDS * _ROW_WORDS
+        if whole:
+            matrix = words[:whole].view(-1, _ROW_WORDS)
+            found += [matrix.sum(0), matrix.sum(1)]
+        found.append(words[whole:])
+    return found
+
+
+class _HostPart:
+    """A part in host memory, and what it held at first."""
+
+    def __init__(self, part: TensorPart, tracker: WriteTracker | None) -> None:
+        self.part = part
+        self.pages: TrackedPages | None = None
+        self._copies: list[tuple[int, bytes]] = []  # by address: what lies outside of those pages
+        self.hashed_bytes = part.nbytes  # in every check
+        tensor = part.tensor
+        if tensor.is_contiguous():
+            start = tensor.data_ptr() + part.start
+            stop = start + part.nbytes
+            ranges = [(start, stop)] if part.nbytes < _TRACKED_BYTES_MIN else []
+            # A GPU writes to pinned memory without touching the page table.
+            if not ranges and tracker is not None and not tensor.is_pinned():
+                self.pages = tracker.track(start, part.nbytes)
+            if self.pages is not None:
+                ranges = [(start, self.pages.start), (self.pages.stop, stop)]
+                self.hashed_bytes = 0
+            self._copies = [(low, ctypes.string_at(low, high - low)) for low, high in ranges]
+        self._digest = self._hash()
+
+    def needs_hash(self) -> bool:
+        """Whether it may have changed, as far as a quick look can tell."""
+        if not self._copies or (self.pages is not None and self.pages.written()):
+            return True
+        return any(ctypes.string_at(address, len(copy)) != copy for address, copy in self._copies)
+
+    def differs(self) -> bool:
+        """Whether it has changed."""
+        if self.pages is not None:
+            self.pages.reset()  # first, so that no write falls between the two
+        return self._hash() != self._digest
+
+    def _hash(self) -> bytes:
+        return digest_of(self.part.read().numpy().data)
+
+
+class ChangeDetector:
+    """Compares parts of tensors with what they were when it was created.
+
+    The tensors must stay at their addresses. GPU work goes to the current stream.
+    """
+
+    def __init__(self, parts: Sequence[TensorPart]) -> None:
+        self._tracker: WriteTracker | None = None
+        self._on_devices: dict[torch.device, list[TensorPart]] = {}
+        on_host = []
+        for part in parts:
+            if part.tensor.is_cpu:
+                on_host.append(part)
+            else:
+                self._on_devices.setdefault(part.tensor.device, []).append(part)
+        self._checksums = {device: self._sum(device) for device in self._on_devices}
+        if on_host:
+            with suppress(OSError):
+                self._tracker = WriteTracker()
+        self._on_host = [_HostPart(part, self._tracker) for part in on_host]
+        hashed_bytes = sum(one.hashed_bytes for one in self._on_host)
+        self.is_quick = not self._on_devices and hashed_bytes <= _QUICK_BYTES_MAX
+        """Whether the training thread can afford :meth:`changed` in every step."""
+
+    def changed(self) -> str:
+        """The name of something that has changed, or "". After a change the detector is spent."""
+        suspects = [one for one in self._on_host if one.needs_hash()]  # all first: they may overlap
+        for one in suspects:
+            if one.differs():
+                return one.part.name
+        for device, expected in self._checksums.items():
+            if not torch.equal(self._sum(device), expected):
+                return f"a tensor on {device}"
+        return ""
+
+    def close(self) -> None:
+        """Stop tracking writes."""
+        if self._tracker is not None:
+            self._tracker.close()
+
+    def _sum(self, device: torch.device) -> torch.Tensor:
+        return torch.cat([s for part in self._on_devices[device] for s in checksums(part.read())])

@@ -1,0 +1,167 @@
+"""Copies tensors into the chunks of a snapshot buffer and hashes them.
+
+A chunk is copied and hashed by two calls that release the GIL.  Chunks are large because every
+return to Python may wait for the interpreter's switch interval.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+import torch
+
+from ftrain.checkpoint.capture.copying import CopyProgram
+from ftrain.checkpoint.capture.gpu_streams import GpuStreams, streams_on
+from ftrain.checkpoint.device import StreamEvents
+from ftrain.checkpoint.formats.digest import NO_DIGEST, digest_of
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan
+from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.comms.errors import FtrainError
+
+_LAZY = (Changes.IN_STEP,)
+_LAZY_AND_FROZEN = (Changes.IN_STEP, Changes.NEVER)
+
+
+class FrozenTensorChangedError(FtrainError):
+    """A frozen tensor differs from the previous snapshot."""
+
+
+class FrozenChunks:
+    """The chunks that hold frozen tensors, and their digests in the previous snapshot."""
+
+    def __init__(self, plan: ImagePlan, tensors: Sequence[StateTensor]) -> None:
+        frozen = {t.name: t.tensor for t in tensors if t.changes is Changes.NEVER}
+        places = [s.offset // plan.chunk_bytes for s in plan.segments if s.name in frozen]
+        self._chunks = range(min(places, default=0), plan.layout.chunks if places else 0)
+        self._tensors = list(frozen.values())
+        self._digests: list[bytes] = []
+        self._writes = 0  # that torch counted: not all of them, so this is only a hint
+        self._steady = True
+
+    def expect(self, writer: ImageWriter) -> bool:
+        """Make ``writer`` expect the previous digests. Returns False if there are none."""
+        writes = sum(t._version for t in self._tensors if not t.is_inference())
+        if writes != self._writes:
+            self._digests = []
+        self._writes = writes
+        if not (self._steady and self._digests):
+            return False
+        for chunk, digest in zip(self._chunks, self._digests, strict=True):
+            writer.expect(chunk, digest)
+        return True
+
+    def sealed(self, writer: ImageWriter) -> None:
+        """Remember this snapshot's digests for the next one."""
+        self._digests = [writer.digest(chunk) for chunk in self._chunks]
+
+    def unsteady(self) -> None:
+        """Stop expecting digests, because a frozen tensor has changed."""
+        self._steady = False
+
+
+class ChunkCopier:
+    """Fills chunks from host or GPU memory, and adds up the time spent copying and hashing."""
+
+    def __init__(self) -> None:
+        self.copy_ns = 0
+        self.hash_ns = 0
+        self._streams: GpuStreams | None = None
+
+    def close(self) -> None:
+        """Release the GPU streams."""
+        if self._streams is not None:
+            self._streams.close()
+
+    def copy_eagerly(
+        self,
+        writer: ImageWriter,
+        program: CopyProgram,
+        expect_frozen: Callable[[ImageWriter], bool],
+        map_pages: Callable[[], None],
+    ) -> bool:
+        """Copy the tensors that the script may change at any time.
+
+        Returns whether GPU copies are still running; they precede anything the script launches.
+        """
+        kinds = {Changes.ANYTIME}
+        if not expect_frozen(writer):
+            kinds.add(Changes.NEVER)
+        if not program.has(kinds):
+            return False
+        began = time.monotonic_ns()
+        map_pages()
+        for chunk in range(writer.chunks):
+            program.copy(writer, chunk, kinds)
+        self.copy_ns += time.monotonic_ns() - began
+        return program.has_on_gpu(kinds)
+
+    def fill(self, writer: ImageWriter, chunk: int, program: CopyProgram) -> None:
+        """Copy the rest of a chunk and hash it. Raises FrozenTensorChangedError."""
+        began = time.monotonic_ns()
+        self.copy(writer, chunk, program)
+        copied = time.monotonic_ns()
+        self.copy_ns += copied - began
+        self._hash(writer, chunk)
+        self.hash_ns += time.monotonic_ns() - copied
+
+    def fill_missing(
+        self,
+        writer: ImageWriter,
+        tensors: Sequence[StateTensor],
+        ready: StreamEvents | None,
+        gpus: Sequence[torch.device],
+    ) -> None:
+        """Fill the chunks that a dead rank left unfinished from this rank's equal ``tensors``."""
+        program = CopyProgram(writer.plan, tensors)
+        if ready is None or not program.gpus:
+            for chunk in writer.missing_chunks():
+                self.fill(writer, chunk, program)
+            return
+        with self.streams_on(gpus).behind(ready):
+            for chunk in writer.missing_chunks():
+                self.copy(writer, chunk, program)
+                StreamEvents(program.gpus).synchronize()
+                self._hash(writer, chunk)
+
+    def hash_landed(
+        self,
+        streams: GpuStreams,
+        landed: Sequence[StreamEvents],
+        writer: ImageWriter,
+        began_ns: int,
+    ) -> None:
+        """Hash each chunk as it arrives from the GPUs; the copies were launched at ``began_ns``."""
+        landed_ns = time.monotonic_ns()
+
+        def finish(chunk: int) -> None:
+            nonlocal landed_ns
+            if chunk == writer.chunks - 1:
+                landed_ns = time.monotonic_ns()
+            self._hash(writer, chunk)
+
+        streams.finish(landed, finish)
+        self.copy_ns += landed_ns - began_ns
+        self.hash_ns += time.monotonic_ns() - landed_ns
+
+    def streams_on(self, gpus: Sequence[torch.device]) -> GpuStreams:
+        """The copy streams of these GPUs, created on first use."""
+        self._streams = streams_on(gpus, self._streams)
+        return self._streams
+
+    def copy(self, writer: ImageWriter, chunk: int, program: CopyProgram) -> None:
+        """Copy the part of a chunk that was not copied eagerly."""
+        is_lazy = writer.digest(chunk) == NO_DIGEST
+        program.copy(writer, chunk, _LAZY if is_lazy else _LAZY_AND_FROZEN)
+
+    def _hash(self, writer: ImageWriter, chunk: int) -> None:
+        expected = writer.digest(chunk)
+        start, stop = writer.chunk_range(chunk)
+        digest = digest_of(writer.data[start:stop])
+        if expected not in (NO_DIGEST, digest):
+            names = sorted({piece.segment.name for piece in writer.plan.pieces(chunk)})
+            raise FrozenTensorChangedError(
+                f"{names[0]} or one behind it changed though it is frozen"
+            )
+        writer.finish_chunk(chunk, digest)

@@ -1,0 +1,1 @@
+"""The formats of snapshots, segment files and manifests."""

@@ -1,0 +1,1 @@
+"""Checkpoints on a file system: writing, publishing, listing and deleting."""

@@ -1,0 +1,490 @@
+"""The durable level on a file system: one file per rank and version, published by a manifest.
+
+Several processes, of several nodes, may write files into the same directory; one of them publishes.
+Nothing is ever overwritten: a file appears under its name complete and synced, a manifest appears
+once.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ftrain.checkpoint.formats.file_index import encode_index
+from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageState
+from ftrain.checkpoint.formats.image import ImageReader
+from ftrain.checkpoint.formats.image_plan import ImagePlan
+from ftrain.checkpoint.formats.manifest import (
+    DurableVersion,
+    FenceFile,
+    FileRecord,
+    Manifest,
+    PublishedVersion,
+    decode_fence,
+    decode_manifest,
+    file_name,
+    open_files,
+)
+from ftrain.checkpoint.formats.segment_reader import FileHead, read_head
+from ftrain.checkpoint.formats.segment_writer import (
+    plan_file,
+    write_file,
+    write_parts,
+    write_stripes,
+)
+from ftrain.checkpoint.formats.summary import require_complete
+from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settling
+from ftrain.checkpoint.storage.directory import (
+    explained,
+    fresh_name,
+    make_folders,
+    numbered,
+    put_once,
+)
+from ftrain.checkpoint.storage.files import LocalFile, NewFile, sync_folder
+from ftrain.checkpoint.storage.listing import (
+    FENCE_NAME,
+    PIN_SUFFIX,
+    counted_versions,
+    list_pinned,
+    manifest_path,
+    read_fences,
+    read_manifests,
+    survey_directory,
+)
+from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.retention import Retention, VersionKey
+from ftrain.checkpoint.storage.striping import StripeCutter, Writers
+from ftrain.checkpoint.storage.sweep import remove_checkpoints, sweep_directory
+from ftrain.checkpoint.storage.versions import Files, Survey, find_version
+from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
+from ftrain.comms.protocol.messages import VersionId
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+_WRITERS = 2  # one compares a chunk with its digest while the other one writes
+_FILES_PER_THREAD = 128  # when publishing: on a network file system each takes a few round trips
+_HEAD_READERS_MAX = 16
+
+
+class DurableStore:
+    """Durable versions under ``directory``, which is created when first written to.
+
+    ``pace`` limits how fast images are written.
+    """
+
+    level = "L3"
+
+    def __init__(self, directory: str | os.PathLike[str], pace: Pace | None = None) -> None:
+        self.directory = Path(directory)
+        self._pace = pace or Pace()
+
+    @property
+    def name(self) -> str:
+        """The directory, for people."""
+        return str(self.directory)
+
+    # ---- writing
+
+    def begin_fence(self, fence: int, run_id: str, parent: VersionId | None) -> Fence:
+        """Say what epoch ``fence`` goes on from, before anything is captured in it.
+
+        From then on nothing that an earlier epoch published later than ``parent`` is seen.  Again
+        with the same fence changes nothing.
+
+        Raises:
+            RunDirectoryError: the directory can't be written to, or another run begins there too.
+        """
+        folder = self.directory / str(fence)
+        fences = read_fences(self.directory)[0]
+        earlier = [record for record in fences.values() if record.fence < fence]
+        record = next_fence(
+            fence, parent, earlier, counted_versions(read_manifests(self.directory)[0], fences)
+        )
+        content = FenceFile(
+            run_id=run_id,
+            fence=fence,
+            ancestors=record.ancestors,
+            rests_on=record.rests_on,
+            began_s=time.time(),
+        ).encode()
+        with explained(folder, len(content)):
+            make_folders(folder)
+            if not put_once(folder / FENCE_NAME, content):
+                _require_of_run(folder / FENCE_NAME, run_id)
+            sync_folder(self.directory)  # who made the folder may have died before doing so
+        return record
+
+    def require_begun(
+        self, fence: int, latest: tuple[int, str, VersionId | None] | None = None
+    ) -> None:
+        """Raise ``RunDirectoryError`` if what is published under ``fence`` would not count, or
+        another run began the newest one.
+
+        ``latest``: what :meth:`begin_fence` was called with last; it is again if the record is
+        gone, or could not be made then.
+        """
+        if latest is not None and not self._has_begun(latest[0]):
+            self.begin_fence(*latest)
+        elif latest is not None:
+            _require_of_run(self.directory / str(latest[0]) / FENCE_NAME, latest[1])
+        if not self._has_begun(fence):
+            raise RunDirectoryError(
+                f"{self.directory / str(fence) / FENCE_NAME} was deleted, so no checkpoint "
+                "there is valid: end this launch and run it again"
+            )
+
+    def write_image(
+        self,
+        fence: int,
+        version: VersionId,
+        rank: int,
+        buffer: Buffer,
+        workers: Executor | None = None,
+        writers: Writers | None = None,
+    ) -> FileRecord:
+        """Write a rank's sealed image to its file; returns when it is on the disk.
+
+        Each chunk is compared with its digest before it is written, so that what went bad in memory
+        does not become durable.  ``workers``: threads to do it; None: some of its own.
+        ``writers``: the nodes that divide replicated state among them; None: all of it is written.
+
+        Raises:
+            StateError: ``buffer`` is not that version's sealed image, or it is published already.
+            CorruptionError: the image does not match its digests.
+            RunDirectoryError: no space, or the directory can't be written to. Nothing stays behind.
+        """
+        reader = ImageReader(buffer, where=f"rank {rank}'s image of step {version.step}")
+        reader.require(rank=rank, state=ImageState.SEALED)
+        if reader.identity.version != version:
+            raise StateError(f"{reader.where} is of {reader.identity.version}")
+        stripes = None
+        if writers is not None and reader.whole:
+            stripes = StripeCutter(reader.plan).cut(rank, writers)
+        pool = nullcontext(workers) if workers else ThreadPoolExecutor(_WRITERS, "ftrain-write")
+        with pool as executor:
+            if stripes is None:
+                planned = plan_file(reader)
+                with self._fresh_segment(fence, version.step, rank, planned.nbytes) as file:
+                    write_file(planned, file, executor, self._pace)
+            else:
+                nbytes = PAGE_BYTES + stripes.plan.layout.data_bytes
+                with self._fresh_segment(fence, version.step, rank, nbytes) as file:
+                    planned = write_stripes(reader, stripes, file, executor, self._pace)
+        return FileRecord(rank, planned.nbytes, planned.tail.digest)
+
+    def write_tensors(
+        self,
+        fence: int,
+        identity: ImageIdentity,
+        plan: ImagePlan,
+        parts: Iterable[Buffer],
+        small: bytes,
+    ) -> FileRecord:
+        """Write a rank's file of tensors that are given one by one; returns when it is on the disk.
+
+        ``parts``: the bytes of each of the plan's segments, in order; each is asked for when the
+        one before is in the file or in a chunk that is being filled.
+
+        Raises as :meth:`write_image`, and what ``parts`` raises but for OSError.
+        """
+        version, rank = identity.version, identity.rank
+        nbytes = PAGE_BYTES + plan.layout.data_bytes  # without the end, which is not known yet
+        with self._fresh_segment(fence, version.step, rank, nbytes) as file:
+            digest, nbytes = write_parts(file, identity, plan, parts, small, self._pace)
+        return FileRecord(rank, nbytes, digest)
+
+    def file_record(self, fence: int, version: VersionId, rank: int) -> FileRecord:
+        """Record of a rank's file, from its footer; ``CorruptionError`` if it is not that."""
+        return _record(self._head(fence, version, rank))
+
+    def publish(
+        self,
+        fence: int,
+        version: VersionId,
+        run_id: str,
+        topology: str,
+        world_size: int,
+        files: Iterable[FileRecord],
+        extra: Mapping[str, str | int | float | bool | None] | None = None,
+    ) -> Path:
+        """Make a version exist; returns the manifest's path. Again with the same files is fine.
+
+        Args:
+            fence: epoch under which it is published; :meth:`begin_fence` was called for it.
+            version: what the files are of.
+            run_id: whose files they are.
+            topology: digest of the model's shape.
+            world_size: number of ranks, each of which has one file.
+            files: records of all of them.
+            extra: what else is worth knowing about it.
+
+        Raises:
+            StateError: something else is published under this fence and step.
+            CorruptionError: a file is not there as stated, or (``IncompleteError``) the files do
+                not hold all of the state.
+            RunDirectoryError: the manifest can't be written.
+        """
+        manifest = _new_manifest(fence, version, run_id, topology, world_size, files, extra)
+        path = manifest_path(self._folder(fence, version.step))
+        DurableVersion(path, manifest).check()
+        if path.exists():
+            _require_the_same(path, manifest)
+        return self._publish(manifest, self._heads(fence, version, world_size))
+
+    def _publish(self, manifest: Manifest, heads: Sequence[FileHead]) -> Path:
+        folder = self._folder(manifest.fence, manifest.step)
+        path = manifest_path(folder)
+        require_complete((head.summary for head in heads), str(folder))
+        if index := encode_index([(head.identity.topology, head.summary) for head in heads]):
+            manifest = replace(manifest, index=index)
+        content = manifest.encode()
+        with explained(folder, len(content)):
+            # Every name on the way to a file: who made it may have died before it was synced.
+            for place in (folder, folder.parent, self.directory):
+                sync_folder(place)
+            with suppress(PermissionError):  # somebody else's, and then he made the directory
+                sync_folder(self.directory.parent)
+            if not put_once(path, content):
+                _require_the_same(path, manifest)
+        return path
+
+    def publish_written(self, fence: int, version: VersionId, run_id: str, world_size: int) -> Path:
+        """Publish the written files by the heads of their footers; returns the manifest's path.
+
+        Raises:
+            CorruptionError: a rank's file is missing, damaged or of something else.
+            StateError, RunDirectoryError: as :meth:`publish`.
+        """
+        if world_size < 1:
+            raise StateError("a version of no ranks can't be published")
+        heads = self._heads(fence, version, world_size)
+        expected = (run_id, world_size)  # the topology may differ between ranks
+        for head in heads:
+            if (head.identity.run_id, head.identity.world_size) != expected:
+                raise CorruptionError(f"{head.where} is of {head.identity}, not of {expected}")
+        topology, files = heads[0].identity.topology, map(_record, heads)
+        manifest = _new_manifest(fence, version, run_id, topology, world_size, files)
+        return self._publish(manifest, heads)
+
+    # ---- reading
+
+    def survey(self) -> Survey[DurableVersion]:
+        """Every version whose manifest can be read, and what is wrong with the rest.
+
+        Raises:
+            RunDirectoryError: the directory can't be read.
+            StateError: it holds versions in another format.
+        """
+        return survey_directory(self.directory)
+
+    def versions(self) -> tuple[DurableVersion, ...]:
+        """The versions of :meth:`survey`, newest first."""
+        return self.survey().versions
+
+    def find(self, step: int | None = None) -> DurableVersion:
+        """The newest version, or that of ``step``.
+
+        Raises:
+            RunDirectoryError: there is none, or the directory can't be read.
+            UsageError: there are others only.
+            StateError: as :meth:`survey`.
+        """
+        survey = self.survey()
+        if survey.fence == 0 and not survey.problems and (why := self._why_nothing()):
+            raise RunDirectoryError(f"there is no complete checkpoint in {self.name}: {why}")
+        return find_version(survey, self.name, step)
+
+    def opened(self, version: PublishedVersion) -> AbstractContextManager[Files]:
+        """Every rank's file, its footer verified, or why it can't be used; closed in the end."""
+        return open_files(DurableVersion(self._manifest(version), version.manifest))
+
+    def counts(self, fence: int, version: VersionId) -> bool:
+        """Whether ``version`` would be of the history, if it were here; ``RunDirectoryError``."""
+        fences = read_fences(self.directory)[0]
+        durable = counted_versions(read_manifests(self.directory)[0], fences)
+        record = settling(fences.values(), durable | filed(fence, version))
+        return record is not None and record.shows(version)
+
+    def fence_files(self) -> tuple[FenceFile, ...]:
+        """The records of the fences that were granted, but for damaged ones; oldest first.
+
+        Raises:
+            RunDirectoryError: the directory can't be read.
+        """
+        found = []
+        for _, folder in reversed(numbered(self.directory, "")):
+            with suppress(CorruptionError, FileNotFoundError):
+                found.append(decode_fence(folder / FENCE_NAME))
+        return tuple(found)
+
+    # ---- tidying
+
+    def sweep(
+        self,
+        policy: Retention,
+        run_id: str,
+        *,
+        active: Collection[VersionKey] = (),
+        withdrawn: Collection[VersionId] = (),
+    ) -> tuple[Path, ...]:
+        """Remove this run's versions that are not kept, and what killed writers left.
+
+        Manifests that can't be read or are of another run stay, with their files, and so does every
+        file of a foreign name.  Versions that are not of the history go once the policy has enough
+        of those that are, and one of them is of the newest epoch.  What is newer than all that was
+        published and begun may be being written by somebody else right now, and stays.
+
+        Any process may sweep at any time, also one of an epoch that is over: whatever it removes,
+        it keeps a version that is newer by (fence, step), so the newest one that any sweep keeps is
+        removed by none.
+
+        Args:
+            policy: which of the complete versions to keep.
+            run_id: whose versions may be removed.
+            active: (fence, step) of older versions that are being written now.
+            withdrawn: what was captured wrongly, and is not kept.
+
+        Returns:
+            The manifests and files that were removed.
+
+        Raises:
+            RunDirectoryError: something can't be removed.
+        """
+        return sweep_directory(self.directory, self.survey, policy, run_id, active, withdrawn)
+
+    def remove(self, versions: Iterable[PublishedVersion]) -> None:
+        """Delete published versions: the manifest first, so that nobody can find them.
+
+        Raises:
+            RunDirectoryError: something can't be removed.
+        """
+        remove_checkpoints(self.directory, map(self._manifest, versions))
+
+    def pin(self, key: VersionKey, *, pinned: bool = True) -> None:
+        """Never delete this version, or do again as the policy says; ``RunDirectoryError``."""
+        path = manifest_path(self._folder(*key)).with_suffix(PIN_SUFFIX)
+        with explained(path, 0):
+            if pinned:
+                put_once(path, b"")
+            else:
+                path.unlink(missing_ok=True)
+                sync_folder(path.parent)
+
+    def pinned(self) -> frozenset[VersionKey]:
+        """(fence, step) of the versions that are never deleted."""
+        return list_pinned(self.directory)
+
+    # ---- helpers
+
+    @contextmanager
+    def _fresh_segment(self, fence: int, step: int, rank: int, nbytes: int) -> Iterator[NewFile]:
+        """A file that gets its name, synced, when all went well; otherwise nothing stays."""
+        folder = self._folder(fence, step)
+        with explained(folder, nbytes):
+            _refuse_published(folder)
+            make_folders(folder)
+            path = folder / file_name(rank)
+            fresh = fresh_name(path)
+            try:
+                with NewFile(fresh, nbytes) as file:
+                    yield file
+                    file.sync()
+                _refuse_published(folder)  # in the meantime
+                fresh.replace(path)
+            finally:
+                fresh.unlink(missing_ok=True)
+            sync_folder(folder)
+
+    def _why_nothing(self) -> str:
+        """Why nobody can have put a version there; empty: it may be."""
+        inside = self.directory / "checkpoints"
+        if inside.is_dir():
+            return f"it is a run's directory, whose checkpoints are in {inside}"
+        return "" if self.directory.is_dir() else "there is no such directory"
+
+    def _has_begun(self, fence: int) -> bool:
+        return (self.directory / str(fence) / FENCE_NAME).is_file()
+
+    def _heads(self, fence: int, version: VersionId, world_size: int) -> list[FileHead]:
+        read = partial(self._head, fence, version)
+        threads = min(world_size // _FILES_PER_THREAD, _HEAD_READERS_MAX)
+        if threads < 2:
+            return list(map(read, range(world_size)))
+        with ThreadPoolExecutor(threads, "ftrain-publish") as pool:
+            return list(pool.map(read, range(world_size)))
+
+    def _head(self, fence: int, version: VersionId, rank: int) -> FileHead:
+        file = LocalFile(self._folder(fence, version.step) / file_name(rank))
+        try:
+            head = read_head(file)
+        finally:
+            file.close()
+        if (head.identity.version, head.identity.rank) != (version, rank):
+            raise CorruptionError(f"{head.where} is of {head.identity}")
+        return head
+
+    def _folder(self, fence: int, step: int) -> Path:
+        if fence < 0 or step < 0:
+            raise StateError(f"fence {fence} and step {step} can't be negative")
+        return self.directory / str(fence) / str(step)
+
+    def _manifest(self, version: PublishedVersion) -> Path:
+        return manifest_path(self._folder(version.fence, version.step))
+
+
+def _record(head: FileHead) -> FileRecord:
+    return FileRecord(head.identity.rank, head.nbytes, head.digest)
+
+
+def _new_manifest(
+    fence: int,
+    version: VersionId,
+    run_id: str,
+    topology: str,
+    world_size: int,
+    files: Iterable[FileRecord],
+    extra: Mapping[str, str | int | float | bool | None] | None = None,
+) -> Manifest:
+    return Manifest(
+        run_id=run_id,
+        topology=topology,
+        fence=fence,
+        epoch=version.epoch,
+        step=version.step,
+        world_size=world_size,
+        written_s=time.time(),
+        files=tuple(sorted(files, key=lambda record: record.rank)),
+        extra=dict(extra or {}),
+    )
+
+
+def _require_the_same(path: Path, manifest: Manifest) -> None:
+    """StateError unless the manifest that is there names the same files."""
+    if not decode_manifest(path).same_files(manifest):
+        raise StateError(f"{path} exists already and differs: nothing is published twice")
+
+
+def _refuse_published(folder: Path) -> None:
+    manifest = manifest_path(folder)
+    if manifest.exists():
+        raise StateError(f"{manifest} is published already: its files are never written again")
+
+
+def _require_of_run(record: Path, run_id: str) -> None:
+    """RunDirectoryError if another run began this fence: it is granted to one."""
+    with suppress(CorruptionError, FileNotFoundError):  # which is told by who reads it
+        found = decode_fence(record).run_id
+        if found != run_id:
+            raise RunDirectoryError(
+                f"{record} is of run {found}, this is run {run_id}: two runs save into one "
+                "directory; give each its own with checkpoint.dir"
+            )

@@ -1,0 +1,106 @@
+"""Turns the files that ranks wrote into a checkpoint: fence, publish, notify, sweep."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ftrain.checkpoint.formats.manifest import FileRecord
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import Retention, VersionKey
+from ftrain.comms.errors import FtrainError
+from ftrain.comms.protocol.messages import VersionId
+
+_log = logging.getLogger("ftrain.checkpoint")
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """What goes into the manifest, for a writer that has the records of all files."""
+
+    topology: str
+    files: Sequence[FileRecord]
+    extra: Mapping[str, str | int | float | bool | None] | None = None
+
+
+class Publisher:
+    """Publishes the checkpoints of one run.  Calls block on the disk.
+
+    Args:
+        retention: which checkpoints a sweep keeps; None: nothing is deleted.
+        on_published: called with fence, version and manifest path, before the sweep.
+        on_warning: called with the message of a failed sweep.
+        in_use: the checkpoints that a sweep must keep for now, such as one being uploaded.
+        withdrawn: the invalid versions, which a sweep never keeps.
+    """
+
+    def __init__(
+        self,
+        store: DurableStore,
+        run_id: str,
+        retention: Retention | None = None,
+        *,
+        on_published: Callable[[int, VersionId, Path], None] | None = None,
+        on_warning: Callable[[str], None] = _log.warning,
+        in_use: Callable[[], Collection[VersionKey]] = tuple,
+        withdrawn: Callable[[], Collection[VersionId]] = tuple,
+    ) -> None:
+        self._store = store
+        self._run_id = run_id
+        self._retention = retention
+        self._on_published = on_published
+        self._on_warning = on_warning
+        self._in_use = in_use
+        self._withdrawn = withdrawn
+        self._latest: tuple[int, str, VersionId | None] | None = None
+
+    def begin(self, fence: int, parent: VersionId | None, *, defer: bool = False) -> None:
+        """Record that generation ``fence`` continues from ``parent``; raises RunDirectoryError.
+
+        A record that is deferred, can't be written now or is deleted later is written by the next
+        :meth:`publish`.
+        """
+        if self._latest is None or fence >= self._latest[0]:  # an overtaken thread may be late
+            self._latest = (fence, self._run_id, parent)
+        if not defer:
+            self._store.begin_fence(fence, self._run_id, parent)
+
+    def publish(
+        self,
+        fence: int,
+        version: VersionId,
+        world_size: int,
+        contents: Contents | None = None,
+        *,
+        sweep: bool = True,
+    ) -> Path:
+        """Publish a checkpoint whose files are on disk; returns the path of its manifest.
+
+        Without ``contents`` the files themselves say what they are.  Raises as
+        ``DurableStore.publish``, and then nothing is deleted.
+        """
+        store, run_id = self._store, self._run_id
+        store.require_begun(fence, self._latest)
+        if contents is None:
+            path = store.publish_written(fence, version, run_id, world_size)
+        else:
+            topology, files, extra = contents.topology, contents.files, contents.extra
+            path = store.publish(fence, version, run_id, topology, world_size, files, extra)
+        if self._on_published is not None:
+            self._on_published(fence, version, path)
+        if sweep:
+            self.sweep()
+        return path
+
+    def sweep(self) -> None:
+        """Delete what the retention policy does not keep.  A failure is only a warning."""
+        if self._retention is None:
+            return
+        try:
+            self._store.sweep(
+                self._retention, self._run_id, active=self._in_use(), withdrawn=self._withdrawn()
+            )
+        except FtrainError as error:
+            self._on_warning(f"old checkpoints can't be deleted: {error}")

@@ -1,0 +1,1 @@
+"""Where a rank saves its state: with the snapshot manager, or directly in checkpoints."""

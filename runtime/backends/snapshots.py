@@ -1,0 +1,323 @@
+"""Who keeps a rank's versions: the snapshot manager under ``ftrain launch``, else durable files."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import closing, nullcontext
+from pathlib import Path
+from typing import Any, Protocol
+
+from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.device import PageLock, gpus_of
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.manifest import stated_version
+from ftrain.checkpoint.storage.lazy_files import LazyFiles
+from ftrain.checkpoint.tensors import StateTensor
+from ftrain.comms.environment import RankContext, RankEnvironment
+from ftrain.comms.errors import (
+    CorruptionError,
+    MemoryShortError,
+    NoSnapshotsError,
+    PeerLostError,
+    RestoreError,
+    StateError,
+)
+from ftrain.comms.protocol.messages import RestorePlan, VersionId
+from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.runtime.backends.standalone import AloneKeeper, Writing
+from ftrain.runtime.pipeline.stage import StageState
+from ftrain.runtime.restore.from_files import FileRestoration
+from ftrain.runtime.restore.peers import Donors, readable
+from ftrain.runtime.restore.remote_copies import RemoteImages
+from ftrain.runtime.restore.restorer import Restoration, file_readers, restore
+from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.training_state import TrainingState
+from ftrain.snapshot.client import OpenedImage, SnapshotClient
+from ftrain.snapshot.protocol.lag import ParityLag
+
+Note = Callable[[str], None]
+_LAST_S_MAX = 15.0  # for the run's last version: a manager that hangs is replaced by then
+
+
+class Keeper(Protocol):
+    """Keeps versions of this rank's state, and knows which one to go on from."""
+
+    run_dir: str
+    epoch: int
+    events_bytes_max: int
+    resumed: bool
+    stop_asked: bool  # by a signal to this process
+    unsaved: str  # why the run's last version is not durable, if this rank knows
+
+    def restore(self, state: TrainingState) -> dict[str, Any] | None: ...
+    def capture(
+        self,
+        step: int,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+        *,
+        last: bool,
+        copied_step_s: float = 0.0,
+    ) -> bool: ...
+    def expect(self, tensors: tuple[StateTensor, ...]) -> None: ...
+    def barrier(self) -> None: ...
+    def drain(self) -> None: ...
+    def finish(self) -> None: ...
+    def close(self) -> None: ...
+    def save(self) -> None: ...
+    def stop_here(self, step: int) -> bool: ...
+    def stop(self, step: int) -> int: ...
+    def statistics(self) -> CaptureStatistics: ...
+
+
+def open_keeper(environment: RankEnvironment, note: Note, writing: Writing = nullcontext) -> Keeper:
+    """The keeper that fits how this rank was started; ``writing``: as for :class:`AloneKeeper`."""
+    context = environment.context
+    if context is None or not context.smp_socket:
+        return AloneKeeper(environment, note, writing)
+    keeper = SnapshotKeeper(environment, context, note)
+    if context.formation.snapshots:
+        return keeper
+    return AloneKeeper(environment, note, writing, keeper.restore)
+
+
+class SnapshotKeeper:
+    """Captures every version into the node's snapshot manager."""
+
+    stop_asked = False  # signals go to the agent, and its wishes come through the telemetry page
+    unsaved = ""  # the coordinator sees to that
+
+    def __init__(self, environment: RankEnvironment, context: RankContext, note: Note) -> None:
+        self._context = context
+        self._config = context.config.snapshot
+        self._rank = environment.rank
+        self._world_size = environment.world_size
+        self.run_dir = context.run_dir
+        self.epoch = context.epoch
+        self.events_bytes_max = context.config.events.bytes_max
+        self.resumed = context.formation.restarts > 0
+        first = environment.rank - environment.local_rank
+        self._group = GroupView(
+            environment.rank,
+            environment.world_size,
+            context.node,
+            tuple(range(first, first + environment.local_world_size)),
+        )
+        self._topology = ""
+        self._lag = ParityLag(self._config)
+        self._unchecked_step: int | None = None  # whose parity lag is still to be checked
+        self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
+        try:
+            self._client = SnapshotClient(
+                context.smp_socket,
+                rank=environment.rank,
+                world_size=environment.world_size,
+                epoch=context.epoch,
+                node=context.node,
+                lock_pages=self._pin,
+            )
+        except StateError as error:  # this rank's time is over: no mistake of the script
+            raise PeerLostError(str(error)) from None
+        self._client.on_progress = self._show_progress
+        self._engine = CaptureEngine(
+            self._client,
+            self._identity,
+            self._group.share,
+            rank=environment.rank,
+            chunk_bytes=self._config.chunk_bytes,
+            compare=self._config.rehash,
+            on_note=note,
+            open_block=self._client.open_block,
+            needs_memory=context.config.checkpoint.enabled,
+        )
+        self._note = note
+
+    def restore(self, state: TrainingState) -> dict[str, Any] | None:
+        """Put back what the formation's plan names; returns the small tree, None when fresh.
+
+        Raises:
+            RestoreError: this version is damaged or gone; the next formation takes another one.
+            StateError: the version is not of this script's model, and no other one will be.
+        """
+        self._topology = state.topology()
+        plan = self._context.formation.restore
+        if plan.level == "fresh" or plan.version is None:
+            return None
+        try:
+            if plan.level == "durable":
+                return self._restore_from_files(state, plan)
+            return self._restore_from_memory(state, plan, plan.version)
+        except CorruptionError as error:
+            raise RestoreError(f"step {plan.version.step} can't be restored: {error}") from error
+        finally:
+            self._topology = state.adopted_topology or self._topology
+
+    def _restore_from_files(self, state: TrainingState, plan: RestorePlan) -> dict[str, Any]:
+        version = stated_version(Path(plan.path))  # the coordinator has checked the files' sizes
+        config = self._context.config.checkpoint
+        copies = RemoteImages(config.remote, version)
+        with closing(LazyFiles(version)) as files, closing(copies):
+            readers = file_readers(len(self._group.local_ranks))
+            restoration = FileRestoration(
+                files, self._rank, copies, verify=config.verify, readers=readers
+            )
+            small = restore(state, restoration, self._rank, self._topology)
+        if restoration.damage:
+            self._client.repaired(version.version, restoration.damage, restoration.sources)
+        return small
+
+    def _restore_from_memory(
+        self, state: TrainingState, plan: RestorePlan, version: VersionId
+    ) -> dict[str, Any]:
+        held_here = self._context.node in plan.sources  # a node that took another's place has none
+        opened = self._open(version) if held_here else []
+        near = readable(self._context, version, opened, self._context.node)
+        spread = not any(image.whole for image in opened)  # else it is for repairs only
+        sources = Donors(self._context, plan, version, self._client, spread=spread)
+        stage, lost = StageState.of(state), ""
+        for rebuild in plan.stages:
+            if stage is not None and rebuild.stage == stage.pipeline.stage:
+                lost = stage.share
+                sources.prefer(
+                    self._rank, neighbour=self._rank - rebuild.stage + rebuild.sources[0]
+                )
+        verify = "always" if self._config.verify_restore else "off"
+        readers = file_readers(len(self._group.local_ranks))
+        restoration = Restoration(near, sources, verify=verify, readers=readers)
+        try:
+            small = restore(state, restoration, self._rank, self._topology, lost)
+        except (CorruptionError, RestoreError) as error:
+            if sources.lost is not None:  # it may be back soon, and the version is as good as ever
+                raise sources.lost from error
+            raise
+        finally:
+            damage = restoration.damage + sources.damage
+            used = restoration.sources + sources.sources
+            del opened, near, restoration
+            if held_here:
+                self._client.release(version)
+        if damage:
+            self._client.repaired(version, damage, used)
+        return small
+
+    def _pin(self, slot: memoryview) -> PageLock:
+        """Only for state on a GPU: offloaded state gains nothing from it."""
+        return PageLock(slot, gpus_of(one.tensor for one in self._newest))
+
+    def _show_progress(self) -> None:
+        """The snapshot manager works for this rank, which the watchdog must not take for idle."""
+        with closing(TelemetryPage(self._context.telemetry_fd)) as page:
+            page[Word.MANAGER_PROGRESS] += 1
+
+    def _open(self, version: VersionId) -> list[OpenedImage]:
+        try:
+            return self._client.open(version)
+        except StateError:
+            return []  # another node may have it
+
+    def capture(
+        self,
+        step: int,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+        *,
+        last: bool,
+        copied_step_s: float = 0.0,
+    ) -> bool:
+        """Begin to capture the version at boundary ``step``; False: it is not its turn.
+
+        ``copied_step_s``: how long a step takes, if other replica groups have the same state and
+        give it to who is lost; then only as many boundaries are captured as one has to go back to
+        when all are lost at once.
+        """
+        self._wait_for_parity()  # for a step that did not call the optimizer
+        self._unchecked_step = None if last or copied_step_s else step
+        if not (last or self._is_due(step, copied_step_s)):
+            if tensors is not self._newest:  # as after the first step of an optimizer
+                self._newest = tensors
+                self._engine.expect(tensors)
+            return False
+        self._newest = tensors
+        wait_s = _LAST_S_MAX if last else None
+        version = VersionId(self.epoch, step)
+        try:
+            self._engine.start(version, tensors, small, collectives, wait_s=wait_s)
+        except MemoryShortError as error:
+            if self._context.config.checkpoint.enabled:  # they would stop with the snapshots
+                raise NoSnapshotsError(str(error)) from None
+            raise
+        return True
+
+    def _is_due(self, step: int, copied_step_s: float) -> bool:
+        every, config = self._config.every_steps, self._context.config.checkpoint
+        if copied_step_s:
+            # A power of two: ranks that measure differently still capture many versions together.
+            spared = int(self._config.replicated_every_s / copied_step_s)
+            every *= 1 << max(0, spared.bit_length() - 1)
+        elif self._client.lean:
+            every *= self._lag.lean_intervals
+        durable = config.durable_every_steps if config.enabled else 0
+        return not step % every or (durable > 0 and not step % durable)
+
+    def expect(self, tensors: tuple[StateTensor, ...]) -> None:
+        """Have room made for versions of these tensors, meanwhile."""
+        self._engine.expect(tensors)
+
+    def barrier(self) -> None:
+        """To be called before any registered optimizer writes."""
+        self._wait_for_parity()
+        self._engine.barrier(self._config.barrier_s_max)
+
+    def _wait_for_parity(self) -> None:
+        """Once per step, wait if completing the step would leave parity too far behind."""
+        step, self._unchecked_step = self._unchecked_step, None
+        if step is None:
+            return
+        needs_slot = self._client.lean and self._is_due(step + 1, 0.0)
+        if (required := self._lag.required_step(step, needs_slot=needs_slot)) is None:
+            return
+        stuck_at = self._client.wait_for_parity(required, self._lag.timeout_s(time.monotonic()))
+        message = self._lag.record(time.monotonic(), step, stuck_at)
+        if message and self._rank == 0:  # every rank sees the same lag
+            self._note(message)
+
+    def drain(self) -> None:
+        """Wait for the capture under way."""
+        self._engine.drain(self._config.barrier_s_max)
+
+    def finish(self) -> None:
+        """The loop is over."""
+        self.drain()
+
+    def close(self) -> None:
+        """The capture thread stays: it may have to complete a dead rank's snapshot."""
+
+    def save(self) -> None:
+        """The agent reads the wish from the telemetry page."""
+
+    def stop_here(self, step: int) -> bool:
+        """Stops are agreed on through the telemetry page."""
+        return False
+
+    def stop(self, step: int) -> int:
+        """A stopped rank exits with 0; the launcher reports the stop."""
+        return 0
+
+    def statistics(self) -> CaptureStatistics:
+        """What capturing cost so far."""
+        return self._engine.statistics()
+
+    def _identity(self, version: VersionId, rank: int) -> ImageIdentity:
+        return ImageIdentity(
+            run_id=self._context.job_id,
+            topology=self._topology,
+            version=version,
+            rank=rank,
+            world_size=self._world_size,
+            node=self._context.node,
+            incarnation=self._context.incarnation,
+        )

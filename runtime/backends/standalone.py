@@ -1,0 +1,561 @@
+"""Checkpoints that the ranks write themselves: without ``ftrain launch``, or without snapshots."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import signal
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.capture.live_parts import live_parts
+from ftrain.checkpoint.capture.slots import FinishRequest
+from ftrain.checkpoint.device import PageLock, gpus_of
+from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.lazy_files import LazyFiles
+from ftrain.checkpoint.storage.lock import hold_versions
+from ftrain.checkpoint.storage.publisher import Publisher
+from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.retention import Retention
+from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
+from ftrain.checkpoint.tensors import StateTensor, plan_image
+from ftrain.comms.environment import RankContext, RankEnvironment
+from ftrain.comms.errors import (
+    CorruptionError,
+    FtrainError,
+    MemoryShortError,
+    RestoreError,
+    RunDirectoryError,
+)
+from ftrain.comms.membership.protocol.records import EXIT_SAVED
+from ftrain.comms.process import available_memory_bytes
+from ftrain.comms.protocol.messages import Held, VersionId
+from ftrain.configs.schema import CheckpointConfig
+from ftrain.runtime.process_group import Agreement
+from ftrain.runtime.restore.from_files import FileRestoration
+from ftrain.runtime.restore.imported import IMPORTED
+from ftrain.runtime.restore.restorer import file_readers, restore
+from ftrain.runtime.state.sharding import GroupView
+
+if TYPE_CHECKING:
+    from ftrain.runtime.state.training_state import TrainingState
+
+Writing = Callable[[], AbstractContextManager[object]]
+Restore = Callable[["TrainingState"], "dict[str, Any] | None"]
+
+_RUN_ID = "alone"  # of a run without a launcher
+_LOOK_EVERY_S = 1.0  # how often the ranks of a group ask each other whether something is due
+_LOOK_STEPS_MAX = 64
+_locks: dict[str, int] = {}  # by directory: descriptors of what this process holds
+_holders: Counter[str] = Counter()  # how many Sessions of it save there
+
+
+class LocalSlots:
+    """One image in this process's own memory, for the capture engine to write to."""
+
+    def __init__(self) -> None:
+        self.denied = ""
+        self.image: memoryview | None = None
+        self.held: Held | None = None
+        self.gpus: Sequence[torch.device] | None = None  # that copy to it; see PageLock
+        self._map: mmap.mmap | None = None
+        self._lock: PageLock | None = None
+
+    @property
+    def nbytes(self) -> int:
+        """How much memory it has."""
+        return 0 if self._map is None else len(self._map)
+
+    def sealed_image(self) -> memoryview | None:
+        """The image, if it is complete."""
+        return None if self.held is None else self.image
+
+    def reserve(self, image_bytes: int) -> None:
+        """Have room for one image of this size; raises MemoryShortError."""
+        if self._map is None or len(self._map) < image_bytes:
+            self.close()
+            try:
+                self._map = mmap.mmap(-1, image_bytes)
+            except OSError as error:
+                raise MemoryShortError(
+                    f"no memory for a copy of the training state ({image_bytes} bytes): {error}"
+                ) from None
+
+    def begin(self, version: VersionId, wait_s: float | None = None) -> memoryview | None:
+        """The room."""
+        if self._map is None:
+            return None
+        self.image, self.held = memoryview(self._map), None
+        return self.image
+
+    def enter(self) -> None:
+        """Have GPUs copy to it at full speed; else its pages are taken when they are written to."""
+        if self._map is not None and self._lock is None:
+            self._lock = PageLock(memoryview(self._map), self.gpus)
+
+    def close(self) -> None:
+        """Nothing is copied to it any more."""
+        if self._lock is not None:
+            self._lock.release()
+        self._lock = self._map = self.image = self.held = None
+
+    def enter_more(self) -> bool:
+        """There is no other."""
+        return False
+
+    def begun(self, version: VersionId) -> None:
+        """Nobody has to know."""
+
+    def sealed(self, version: VersionId, held: Held) -> None:
+        """The image is complete."""
+        self.held = held
+
+    def withdraw(self, version: VersionId) -> None:
+        """Never called: nothing changes while a version is written."""
+
+    def fileno(self) -> int:
+        """Nobody ever asks anything."""
+        return -1
+
+    def poll(self) -> FinishRequest | None:
+        """Nobody ever asks anything."""
+        return None
+
+    def finished(self, version: VersionId, rank: int, held: Held | None) -> None:
+        """Nobody ever asks anything."""
+
+
+class Looks:
+    """At which boundaries the ranks ask each other: about once in ``_LOOK_EVERY_S``."""
+
+    def __init__(self, every_s: float) -> None:
+        self._every_s = min(every_s, _LOOK_EVERY_S)
+        self._steps = 1
+        self._next = 0
+        self._at: tuple[int, float] | None = None  # step and time of the last one
+
+    def due(self, step: int) -> bool:
+        """Whether this boundary is one of them; equal on all ranks."""
+        return step >= self._next
+
+    def proposal(self, step: int, now_s: float) -> int:
+        """How many steps from here the next one should be; rank 0's counts."""
+        steps = 1
+        if self._at is not None and now_s > self._at[1]:
+            per_s = (step - self._at[0]) / (now_s - self._at[1])
+            steps = max(1, min(2 * self._steps, int(self._every_s * per_s), _LOOK_STEPS_MAX))
+        self._at = (step, now_s)
+        return steps
+
+    def agree(self, step: int, steps: int) -> None:
+        """What rank 0 proposed at this boundary."""
+        self._steps, self._next = steps, step + steps
+
+
+class AloneKeeper:
+    """Writes checkpoints: at the configured interval, on request or signal, and at the end.
+
+    Args:
+        writing: makes the context in which each checkpoint is written.
+        planned: restores what the coordinator chose, in a job whose snapshots did not fit.
+    """
+
+    def __init__(
+        self,
+        environment: RankEnvironment,
+        note: Callable[[str], None],
+        writing: Writing = nullcontext,
+        planned: Restore | None = None,
+    ) -> None:
+        self._writing = writing
+        self._planned = planned
+        self._streams = planned is not None  # there is no memory for a copy of the state
+        context = environment.context
+        config = environment.config
+        self._environment = environment
+        self._config: CheckpointConfig = config.checkpoint
+        self._note = note
+        self._run_id = context.job_id if context is not None else _RUN_ID
+        self._granted = context.formation.epoch if context is not None else 0
+        self.run_dir = environment.run_dir
+        self.epoch = context.epoch if context is not None else 1
+        self.events_bytes_max = config.events.bytes_max
+        self.resumed = False
+        self.stop_asked = False
+        # The limit is per node, and all of a node's ranks write at the same time.
+        pace = Pace(self._config.bytes_per_s_max / max(1, environment.local_world_size))
+        self._store = DurableStore(self._config.dir or f"{self.run_dir}/checkpoints", pace)
+        retention = Retention(self._config.keep_last, self._config.keep_every)
+        self._publisher = Publisher(self._store, self._run_id, retention, on_warning=note)
+        self._agreement = Agreement()
+        self._looks = Looks(self._config.durable_every_s / 4)
+        self._answer: Callable[[], list[int]] | None = None  # of the ranks, on its way from a GPU
+        self._slots = LocalSlots()
+        self._engine: CaptureEngine | None = None
+        self._save_asked = False
+        self._saved_step = -1
+        self._refusal = ""  # why this rank's part of the newest attempt failed
+        self.unsaved = ""
+        self._stopped_step = -1  # where a version was to be written because of a stop
+        self._saved_at = time.monotonic()
+        self._topology = ""
+        self._fence = 0
+        self._parent: VersionId | None = None  # what this run goes on from
+        self._held = ""  # the directory, once it is held for this Session
+        self._group = GroupView(
+            environment.rank,
+            environment.world_size,
+            0,
+            tuple(range(environment.world_size)),
+        )
+        self._handlers: list[tuple[int, object, Any]] = []  # signal, our handler, the one before
+        # torchrun ends ranks by SIGTERM also when another one died, and waits for each of them.
+        if context is None and not environment.run_id:
+            self._catch_signals()
+
+    # ---- Keeper
+
+    def restore(self, state: TrainingState) -> dict[str, Any] | None:
+        """Go on from the newest durable version that verifies on every rank, if there is one."""
+        self._topology = state.topology()
+        if self._planned is not None and self._environment.context is not None:
+            return self._restore_as_planned(state, self._planned, self._environment.context)
+        in_use = self._hold_versions()
+        survey = self._store.survey()
+        # A launcher's epoch is a fence that was granted, and above every one in the directory.
+        fence = self._granted or survey.fence + 1
+        count, self._fence, damaged, refused = self._agreement.share(
+            [len(survey.versions), fence, len(survey.problems), int(bool(in_use))]
+        )
+        if refused:
+            raise RunDirectoryError(
+                in_use or f"{self._store.directory} is in use (reported by rank 0)"
+            )
+        self.epoch = self._fence
+        problems = list(survey.problems)
+        for index in range(count):
+            # To another rank the directory may look as it was a moment ago: rank 0 says which.
+            own = survey.versions[index].key if not self._environment.rank else (0, 0)
+            fence, step = self._agreement.share(list(own))
+            version = next((v for v in survey.versions if v.key == (fence, step)), None)
+            small, problem = self._put_back(state, version)
+            if self._agreement.everyone(small is not None):
+                assert version is not None
+                assert small is not None
+                if IMPORTED in small and index:
+                    # Optimizers, schedulers and more hold what was read of the versions before.
+                    raise RestoreError(_only_imported_text(survey.versions[0]))
+                self._tell_unusable(survey.problems, version.step)
+                self._tell(f"resumes at step {version.step} from {version.path}")
+                self.resumed = True
+                self._saved_step = version.step
+                self._parent = version.version
+                return small
+            problems.append(problem or f"step {step} is damaged")
+            self._note(f"the checkpoint of step {step} is not used: {problem or 'damaged'}")
+        if count or damaged:
+            problems = problems or ["another rank finds them damaged"]
+            raise RestoreError(none_usable_text(self._store.directory, problems))
+        return None
+
+    def _restore_as_planned(
+        self, state: TrainingState, planned: Restore, context: RankContext
+    ) -> dict[str, Any] | None:
+        plan, small = context.formation.restore, planned(state)
+        self._topology = state.adopted_topology or self._topology
+        self._fence, self._parent = self.epoch, plan.parent
+        self.resumed = context.formation.restarts > 0
+        step = plan.version.step if plan.version is not None else 0
+        if plan.in_memory:
+            self._save_asked = step > 0  # nothing protects these steps any more
+        else:
+            self._saved_step = step
+        return small
+
+    def _tell_unusable(self, problems: Sequence[str], step: int) -> None:
+        if problems:
+            self._tell(not_all_usable_text(self._store.directory, problems, step))
+
+    def _tell(self, text: str) -> None:
+        """Say once what a launch says by itself."""
+        if self._environment.rank == 0 and self._environment.context is None:
+            self._note(text)
+
+    def _hold_versions(self) -> str:
+        """Be the only one who writes there; why that can't be. A launcher sees to it itself."""
+        if self._environment.rank or self._environment.context or not self._config.enabled:
+            return ""
+        path = os.path.realpath(self._store.directory)
+        if path not in _locks:
+            try:
+                _locks[path] = hold_versions(Path(path), "run the script in another directory")
+            except RunDirectoryError as error:
+                return str(error)
+        if not self._held:
+            _holders[path] += 1
+            self._held = path
+        return ""
+
+    def _put_back(
+        self, state: TrainingState, version: DurableVersion | None
+    ) -> tuple[dict[str, Any] | None, str]:
+        """The small tree of a version that was put back; otherwise why it can't be."""
+        if version is None:
+            return None, f"it is not in {self._store.directory} as this rank sees it"
+        rank, readers = self._environment.rank, file_readers(self._environment.local_world_size)
+        with closing(LazyFiles(version)) as files:
+            try:
+                source = FileRestoration(files, rank, verify=self._config.verify, readers=readers)
+                small = restore(state, source, rank, self._topology)
+            except (CorruptionError, RestoreError) as error:
+                return None, str(error)
+        self._topology = state.adopted_topology or self._topology
+        return small, ""
+
+    def capture(
+        self,
+        step: int,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+        *,
+        last: bool,
+        copied_step_s: float = 0.0,
+    ) -> bool:
+        """Write the version at boundary ``step`` if one is due; whether it is written."""
+        if not self._config.enabled or step == 0:
+            return True
+        every = self._config.durable_every_steps
+        if self._due(step) or last or (every and step % every == 0):
+            self._refusal = ""
+            with self._writing():
+                self._write(step, tensors, small, collectives, last or self.stop_here(step))
+            self.unsaved = ""
+            if last and self._refusal:
+                self.unsaved = f"step {step}, the end of the run, is not saved: {self._refusal}"
+        return self._saved_step == step
+
+    def expect(self, tensors: tuple[StateTensor, ...]) -> None:
+        """Room is made when a version is written."""
+
+    def barrier(self) -> None:
+        """Nothing is captured behind the step."""
+
+    def drain(self) -> None:
+        """Nothing is captured behind the step."""
+
+    def finish(self) -> None:
+        """The loop is over."""
+        self._close_engine()
+        path, self._held = self._held, ""
+        if path:
+            _holders[path] -= 1
+            if not _holders[path]:
+                _let_go(path)
+
+    def close(self) -> None:
+        """Restore the signal handlers, unless the script has installed its own since."""
+        if threading.current_thread() is threading.main_thread():
+            for number, ours, before in self._handlers:
+                if signal.getsignal(number) is ours:
+                    signal.signal(number, before)
+
+    def save(self) -> None:
+        """A durable version is wanted soon."""
+        self._save_asked = True
+
+    def stop_here(self, step: int) -> bool:
+        """Whether the script is to end at this boundary: only where a version could be written."""
+        return self._stopped_step == step
+
+    def stop(self, step: int) -> int:
+        """Report whether this step was saved; returns the script's exit code."""
+        if self._saved_step == step:
+            sys.stderr.write(f"ftrain: saved step {step} in {self.run_dir}; run again to resume\n")
+            return EXIT_SAVED
+        sys.stderr.write(f"ftrain: stopped, but step {step} was not saved in {self.run_dir}\n")
+        return 1
+
+    def statistics(self) -> CaptureStatistics:
+        """What capturing cost so far."""
+        return self._engine.statistics() if self._engine is not None else CaptureStatistics()
+
+    # ---- details
+
+    def _due(self, step: int) -> bool:
+        """Whether the version at this boundary is to be written; equal on all ranks.
+
+        Under NCCL the ranks' answer is read one step later, so that the GPU's queue stays full.
+        """
+        answer, self._answer = self._answer, None
+        if answer is None:
+            if not self._agreement.lone and not self._looks.due(step):
+                return False
+            answer = self._ask(step)
+            if self._agreement.waits_for_gpu:
+                self._answer = answer
+                return False
+        stop, save, steps = answer()
+        self._looks.agree(step, steps)
+        if stop:
+            self._stopped_step = step
+        if save:
+            self._save_asked = False
+        return bool(stop or save)
+
+    def _ask(self, step: int) -> Callable[[], list[int]]:
+        now_s = time.monotonic()
+        first = self._environment.rank == 0
+        timed = first and not self._config.durable_every_steps
+        late = timed and now_s - self._saved_at > self._config.durable_every_s
+        return self._agreement.start_most(
+            [
+                int(self.stop_asked),
+                int(self._save_asked or late),
+                self._looks.proposal(step, now_s) if first else 0,
+            ]
+        )
+
+    def _write(
+        self,
+        step: int,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+        last: bool,
+    ) -> None:
+        if step == self._saved_step:
+            return
+        version = VersionId(self.epoch, step)
+        try:
+            well = self._write_file(version, tensors, small, collectives)
+        except (FtrainError, OSError, RuntimeError) as error:  # the others wait for this rank
+            self._refusal = str(error)
+            self._note(f"step {step} was not saved: {error}")
+            well = False
+        if self._agreement.everyone(well):
+            first = self._environment.rank == 0
+            if self._agreement.everyone(self._publish(version, last) if first else True):
+                self._saved_step = step
+        self._saved_at = time.monotonic()
+
+    def _write_file(
+        self,
+        version: VersionId,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+    ) -> bool:
+        """Write this rank's file from a copy of its state, or without memory for one, piecewise."""
+        environment, config = self._environment, self._environment.config.snapshot
+        plan = plan_image(tensors, self._group.share, 0, config.chunk_bytes)
+        more_bytes = (plan.total_bytes - self._slots.nbytes) * environment.local_world_size
+        if self._streams or more_bytes > config.memory_share_max * available_memory_bytes():
+            self._streams = True
+            self._close_engine()
+            identity = self._identity(version, environment.rank)
+            parts = live_parts(plan, tensors)
+            self._store.write_tensors(self._fence, identity, plan, parts, bytes(small))
+            return True
+        engine = self._engine = self._engine or CaptureEngine(
+            self._slots,
+            self._identity,
+            self._group.share,
+            rank=environment.rank,
+            chunk_bytes=config.chunk_bytes,
+            compare=False,
+            on_note=self._note,
+        )
+        self._slots.gpus = gpus_of(one.tensor for one in tensors)
+        self._slots.held = None  # that of the version before
+        engine.start(version, tensors, small, collectives)
+        engine.barrier(float("inf"))
+        engine.drain(float("inf"))
+        image = self._slots.sealed_image()
+        if image is None:
+            self._refusal = engine.statistics().skip_reason
+            return False
+        self._store.write_image(self._fence, version, environment.rank, image)
+        return True
+
+    def _close_engine(self) -> None:
+        if self._engine is not None:
+            self._engine.close()
+            self._engine = None
+        self._slots.close()
+
+    def _publish(self, version: VersionId, last: bool) -> bool:
+        # While the coordinator uploads, it sweeps: only it knows which checkpoint is being read.
+        uploading = self._environment.context is not None and self._config.remote and not last
+        world_size = self._environment.world_size
+        try:
+            self._publisher.begin(self._fence, self._parent, defer=True)
+            self._publisher.publish(self._fence, version, world_size, sweep=not uploading)
+        except (FtrainError, OSError, RuntimeError) as error:
+            self._refusal = str(error)
+            self._note(f"step {version.step} was not published: {error}")
+            return False
+        return True
+
+    def _identity(self, version: VersionId, rank: int) -> ImageIdentity:
+        return ImageIdentity(
+            run_id=self._run_id,
+            topology=self._topology,
+            version=version,
+            rank=rank,
+            world_size=self._environment.world_size,
+            node=0,
+            incarnation=os.getpid(),
+        )
+
+    def _catch_signals(self) -> None:
+        """SIGTERM, SIGUSR1 and the first Ctrl-C ask for a stop at the next boundary."""
+        if threading.current_thread() is not threading.main_thread():
+            return
+        for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT):
+            before = signal.getsignal(number)
+            if before not in (signal.SIG_DFL, signal.default_int_handler):
+                continue  # the script has its own
+
+            def ask(number: int, frame: FrameType | None, before: Any = before) -> None:
+                self.stop_asked = True
+                signal.signal(number, before)
+
+            signal.signal(number, ask)
+            self._handlers.append((number, ask, before))
+
+
+def _let_go(path: str) -> None:
+    fd = _locks.pop(path, -1)
+    if fd >= 0:
+        os.close(fd)
+
+
+def _let_go_of_all() -> None:
+    _holders.clear()
+    for path in list(_locks):
+        _let_go(path)
+
+
+# A loader's workers may live on for a while when this process is killed.
+os.register_at_fork(after_in_child=_let_go_of_all)
+
+
+def _only_imported_text(newest: DurableVersion) -> str:
+    return (
+        f"step {newest.step} can't be restored, and all that is left to resume from is the "
+        f"imported model: to start over from that, move {newest.path} away and run the script again"
+    )

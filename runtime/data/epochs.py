@@ -1,0 +1,108 @@
+"""The outer loop of ``for epoch in session.epochs(n): for step, batch in session.steps()``.
+
+Snapshots are taken after steps only.  A resumed run re-enters the epoch of its snapshot, even if
+no batch of it is left, so the code after the inner loop runs on the state it had the first time.
+The code before the inner loop runs a second time: it gets the random numbers of the first time,
+and what it does to the saved state is undone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.runtime.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.state.random_state import random_state, set_random_state
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.user_state import remember
+
+
+class EpochLoop:
+    """Yields the epochs that are left of ``count``; None: until ``total_steps``."""
+
+    def __init__(self, lifecycle: StepLifecycle, count: int | None) -> None:
+        self._lifecycle = lifecycle
+        self._run = lifecycle.run
+        self._count = count
+        self._rewind: Rewind | None = None  # while an epoch is re-entered
+
+    def __iter__(self) -> Iterator[int]:
+        lifecycle, run = self._lifecycle, self._run
+        lifecycle.start()
+        while self._has(run.data.epoch):
+            if run.epoch_random is None and run.finished:
+                break
+            self._enter()
+            yield run.data.epoch
+            if lifecycle.stage is Stage.STOPPED or lifecycle.closed:
+                return
+            self._undo_second_run()
+            if lifecycle.stage is Stage.IN_STEP and lifecycle.stepped:  # break after the update
+                lifecycle.end_step(before_snapshot=self._advance)
+            else:
+                lifecycle.abandon_step()
+                self._advance()
+        lifecycle.finish()
+
+    def begin_step(self) -> bool:
+        """Begin the next step of the current epoch; False if there is none."""
+        self._undo_second_run()
+        if self._lifecycle.begin_step(self._run.data.next_in_epoch):
+            return True
+        # Code between epochs may write to parameters, for example to validate an EMA copy.
+        if not self._has(self._run.data.epoch + 1):
+            self._lifecycle.keep_last()
+        self._lifecycle.keeper.drain()
+        return False
+
+    def _has(self, epoch: int) -> bool:
+        return self._count is None or epoch < self._count
+
+    def _enter(self) -> None:
+        run = self._run
+        if run.epoch_random is not None or run.data.index:
+            self._rewind = Rewind(run)
+        if run.epoch_random is None:
+            run.epoch_random = random_state()
+        set_random_state(run.epoch_random)
+        run.data.enter_epoch()
+
+    def _advance(self) -> None:
+        if self._count is None and not self._run.data.index and not self._run.finished:
+            self._count = 0  # an epoch without a step: total_steps would never be reached
+        self._run.data.next_epoch()
+        self._run.epoch_random = None
+
+    def _undo_second_run(self) -> None:
+        rewind, self._rewind = self._rewind, None
+        if rewind is not None and not rewind.undo():
+            self._lifecycle.warn(
+                "the code at the start of the epoch wrote to parameters or optimizer state, and "
+                "has now run twice for this epoch, so the resumed run may differ: put it under "
+                "`if session.batch_index == 0:`"
+            )
+
+
+class Rewind:
+    """The restored state, kept while start-up code that it already reflects runs a second time."""
+
+    def __init__(self, run: RunState) -> None:
+        self._training = training = run.training
+        self._encoded = encode_tree([training.small(training.layout()), random_state()])
+        self._writes = self._count_writes()
+        self._user_state = ExitStack()  # closing it resets session.state
+        remember(run.user, self._user_state)
+
+    def undo(self) -> bool:
+        """Go back to that state; False if parameters or optimizer state were written to since."""
+        unwritten = self._writes == self._count_writes()  # first: loading may write, too
+        small, random = decode_tree(self._encoded, self._training.device)
+        self._training.reload_small(small)
+        self._user_state.close()
+        set_random_state(random)
+        return unwritten
+
+    def _count_writes(self) -> list[int]:
+        tensors = (one.tensor for one in self._training.layout().tensors)
+        return [tensor._version for tensor in tensors if not tensor.is_inference()]

@@ -1,0 +1,752 @@
+"""Where a run stands in its data, as a value that can be saved and restored.
+
+An undisturbed run iterates the user's objects as a plain loop would, and records how each epoch
+began.  A resumed run replays the epoch up to the position, which counts consumed batches, never
+prefetched ones.  A map-style loader replays only its sampler, so no skipped sample is loaded.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import warnings
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, Protocol, runtime_checkable
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from ftrain.comms.errors import SessionError
+from ftrain.runtime.data.parts import DataParts, has_state
+from ftrain.runtime.data.replay import RELOADED_MAX, RecordedIterator, digest
+from ftrain.runtime.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
+from ftrain.runtime.data.workers import Workers, replaced
+from ftrain.runtime.state.random_state import mix, random_state, set_random_state
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """Anything that can hand out and take back its state."""
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any]) -> Any: ...
+
+
+class DataPosition:
+    """Iterates any iterable, epoch after epoch, and counts what was consumed.
+
+    Args:
+        data: the iterable; None: steps without batches.
+        seed: decides the order of a loader and its workers' random numbers.  None: the order is
+            that of plain PyTorch, and the workers' seeds follow from torch's initial seed.
+        rank, world_size: this rank's place in its replica group.
+        rank_pid: the process with which a loader's workers end.
+    """
+
+    _uses_root_state = True
+
+    def __init__(
+        self,
+        data: Iterable[Any] | None,
+        seed: int | None,
+        rank: int = 0,
+        world_size: int = 1,
+        rank_pid: int = 0,
+    ) -> None:
+        self.data: Any = data
+        self.seed = torch.initial_seed() % 2**63 if seed is None else seed
+        self.epoch = 0
+        self.index = 0  # batches consumed in this epoch
+        self._rank, self._world_size = rank, world_size
+        self._place = [rank, world_size]  # unlike those two, not changed by deal()
+        self._parts = DataParts(data, root_state=self._uses_root_state)
+        self._workers = {
+            name: Workers(part, rank_pid)
+            for name, part in self._parts.parts.items()
+            if isinstance(part, DataLoader) and vars(part).get("num_workers")
+        }
+        self._seeding = digest([self.seed, self._parts.generators()])  # equal: seeded alike
+        self._stretch = Stretch(world_size, 1)
+        self._iterator: Iterator[Any] | None = None
+        self._recorded: RecordedIterator | None = None
+        self._announced = False  # set_epoch() was called for this epoch
+        self._exhausted = False  # the newest iterator ran to its end
+        self._began: dict[str, Any] | None = None  # the parts when this epoch began
+        self._saved: dict[str, Any] | None = None  # a loaded state, until its iterator is rebuilt
+        # Between epochs: how the previous one ended.  A resume replays that, because a cursor that
+        # is loaded would apply to the new epoch.
+        self._previous: dict[str, Any] | None = None
+        self._previous_pending = False
+        self._ran_out = False  # the previous epoch was not left by a break
+        # An epoch that version 0.1.0 began ends by that version's rules.
+        self._old_epoch = False
+        self._old_stateful = False
+        self._old_random: dict[str, Any] | None = None
+
+    def state(self) -> dict[str, Any]:
+        """The position at this boundary."""
+        return {
+            **(self._saved or self._progress()),
+            "epoch": self.epoch,
+            "index": self.index,
+            "seed": self.seed,
+            "dealt": {**self._stretch.record(), "consumed": self._consumed()},
+            "previous": self._previous,
+            "ran_out": self._ran_out,
+        }
+
+    def _progress(self) -> dict[str, Any]:
+        """What is needed to rebuild the iterator."""
+        if self._old_stateful:
+            return {"own": self.data.state_dict(), "random": self._old_random}
+        recorded, running = self._recorded, self._began is not None
+        return {
+            "at": self.index,
+            "place": self._place,
+            "seeding": self._seeding,
+            "old_epoch": self._old_epoch,
+            "began": self._began,
+            "recorded": recorded and recorded.record(self.index - self._stretch.since),
+            "generators": {} if self._old_epoch else self._parts.generators(),
+            "states": self._parts.states(loaders=False) if running else {},
+            "workers": {name: one.base_seed for name, one in self._workers.items() if running},
+        }
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Go to a position; the next batch is the one that followed it.
+
+        If the number of ranks or the batch size has changed, the rest of the epoch is resharded.
+        """
+        self.epoch, self.index, self.seed = state["epoch"], state["index"], state["seed"]
+        self._iterator = self._recorded = self._began = None
+        self._announced = False
+        self._saved = saved = {"at": self.index, **state}
+        self._previous, self._ran_out = state.get("previous"), state.get("ran_out", False)
+        self._previous_pending = self._previous is not None
+        self._old_epoch = self.index > 0 and state.get("old_epoch", True)
+        self._old_stateful = self._old_epoch and "own" in state and has_state(self.data)
+        self._old_random = state.get("random")
+        if state.get("place", self._place) != self._place:
+            self._adopt(saved)
+        self._parts.set_random(saved.get("generators", {}))
+        dealt = state.get("dealt")
+        if self.index and self.data is not None:
+            with self._parts.keeping_random():  # the length of the data may depend on these
+                self._set_epoch()
+                self._parts.set_states(saved.get("states", {}))
+        # A state without it does not tell its layout, which is taken to be today's.
+        if dealt is None or self.index == 0 or self.data is None:
+            self._stretch = self._fresh()
+        else:
+            self._stretch = self._resume(Stretch.of(dealt), dealt["consumed"])
+
+    def _adopt(self, saved: dict[str, Any]) -> None:
+        """The state may be another rank's: drop what would make both draw the same batches."""
+        own: dict[str, Any] = {"attributes": {}}
+        if saved["seeding"] != self._seeding:
+            own["random"] = saved["generators"] = saved["workers"] = {}
+        saved["began"] = saved["began"] and saved["began"] | own
+        saved.pop("attributes", None)
+        if record := saved["recorded"]:
+            log = {} if "random" in own else record["log"]
+            saved["recorded"] = record | {"start": record["start"] | own, "log": log}
+
+    def load_from_peer(self, state: dict[str, Any]) -> None:
+        """Go to the position of another replica group.
+
+        Unless the epoch is sharded over the groups, this group keeps its own seed, generators and
+        loader state, and skips forward in its own data.
+        """
+        if self.dealt or self.data is None:
+            self.load(state)
+            return
+        if self._parts.generators() and state.get("seeding") == self._seeding and not self._rank:
+            warnings.warn(
+                "the data's generators have the same seeds in two replica groups: unless their "
+                "datasets differ, add ftrain.replica_group() to the seeds, or both groups train "
+                "on the same batches",
+                stacklevel=2,
+            )
+        if state["epoch"] != self.epoch or state["index"] < self.index:
+            self._exhausted = state.get("ran_out", True)
+            self.next_epoch()
+        elif self._iterator is not None:
+            self.load(self.state())
+        self.epoch, self.index = state["epoch"], state["index"]
+
+    def keeps_own(self, part: object) -> bool:
+        """Whether ``part`` belongs to the data and must not get another replica group's state."""
+        return not self.dealt and any(part is one for one in self._parts.parts.values())
+
+    def join_group(self, group: int, *, shard: bool = True) -> None:
+        """This rank is in replica group ``group``; ``shard``: :meth:`deal` may shard the data."""
+
+    @property
+    def dealt(self) -> bool:
+        """Whether an epoch is that of all replica groups together, and ends for all at once."""
+        return False
+
+    def terms(self) -> dict[str, int]:
+        """What has to be equal in all replica groups for an epoch to be dealt out to them."""
+        return {}
+
+    def deal(self, groups: int, group: int, quota: int) -> None:
+        """Have what is left of the epoch dealt out to ``groups`` replica groups, of which this is
+        ``group``, if the order of its samples is known: an epoch is then that of all groups
+        together.  Otherwise each goes on with what its data yields.
+
+        Args:
+            quota: batches that the groups take together in a round, each as often as that needs.
+        """
+
+    def deal_samples(self, batches: Sequence[int], group: int) -> None:
+        """As :meth:`deal`, for groups whose :meth:`group_batch` is given and may differ."""
+
+    def group_batch(self) -> int:
+        """Samples that the group's ranks draw in one step; a batch of unknown size counts as 1."""
+        return _batch_size(self.data) * self._place[1]
+
+    def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
+        """Nothing came of some batches: deal them out again.  False where it is not known what was
+        in them.
+
+        Args:
+            drawn: which group drew each, and how many batches before the newest one.
+        """
+        return False
+
+    def next(self) -> Any:
+        """The next batch, across epochs.
+
+        Raises :class:`StopIteration` when the data has no batch at all.
+        """
+        try:
+            return self.next_in_epoch()
+        except StopIteration:
+            if self.index == 0:
+                raise
+        self.next_epoch()
+        return self.next_in_epoch()
+
+    def next_in_epoch(self) -> Any:
+        """The next batch of the current epoch; raises :class:`StopIteration` at its end."""
+        batch = None
+        if self._iterator is not None:
+            batch = self._draw()
+        elif self.data is not None:
+            self._prepare()
+            with self._starting_workers():  # a wrapper may start them at its first next()
+                self._open()
+                batch = self._draw()
+        self.index += 1
+        return batch
+
+    def enter_epoch(self) -> None:
+        """Call ``set_epoch`` now, so that a later call by the script takes precedence."""
+        self._prepare()
+        self._announce()
+
+    def next_epoch(self) -> None:
+        """Go to the start of the next epoch, skipping what is left of this one."""
+        if self.index and self.data is not None:
+            self._previous = {"attributes": self._parts.attributes(), **self.state()}
+            self._previous["previous"] = None
+            self._previous_pending, self._ran_out = self._saved is not None, self._exhausted
+        self.epoch, self.index = self.epoch + 1, 0
+        self._close()
+
+    def ledger(self) -> dict[str, Any]:
+        """What the newest batch was, for the step record."""
+        return {"epoch": self.epoch, "index": self.index - 1}
+
+    def _draw(self) -> Any:
+        assert self._iterator is not None
+        try:
+            return next(self._iterator)
+        except StopIteration:
+            self._exhausted = True
+            raise
+
+    def _close(self) -> None:
+        self._iterator = self._recorded = self._began = self._saved = None
+        self._announced = self._exhausted = self._old_epoch = self._old_stateful = False
+        self._stretch = replace(self._stretch, since=0, start=0, again=())
+
+    def _announce(self) -> None:
+        if not self._announced:
+            self._announced = True
+            self._set_epoch()
+            self._parts.find_generators()
+
+    def _set_epoch(self) -> None:
+        if not self._old_epoch:
+            self._parts.set_epoch(self.epoch)
+
+    def _prepare(self) -> None:
+        """After a load between two epochs, bring the parts to where the previous one left them."""
+        saved, previous, ran_out = self._saved, self._previous, self._ran_out
+        if self._previous_pending and previous is not None:
+            position, random = (self.epoch, self.index), random_state()
+            self.load(previous)
+            with self._starting_workers():
+                self._open()
+                if ran_out and self._parts.stateful:
+                    deque(self._recorded or (), maxlen=0)
+            self._close()
+            set_random_state(random)
+            self.epoch, self.index = position
+            self._previous, self._ran_out = previous, ran_out
+        if saved is not None and not (saved.get("began") or self._old_epoch):
+            self._parts.set_random(saved.get("generators", {}))
+            self._saved = None
+
+    @contextmanager
+    def _starting_workers(self) -> Iterator[None]:
+        saved = self._saved or {}
+        seeds, epoch = saved.get("workers", {}), 0 if self._old_epoch else self.epoch
+        with ExitStack() as stack:
+            for name, workers in () if self._old_stateful else self._workers.items():
+                stack.enter_context(workers.starting(epoch, seeds.get(name, -1)))
+                # Starting workers draws random numbers, which reusing persistent ones does not.
+                reused = name in (saved.get("began") or {}).get("running", ())
+                if workers.drop_foreign() or (reused and not workers.running):
+                    with self._parts.keeping_random():
+                        self._start_idle(workers)
+            yield
+
+    def _start_idle(self, workers: Workers) -> None:
+        workers.start_idle()
+
+    def _open(self) -> None:
+        """Create the iterator that stands at the position."""
+        parts, saved, random = self._parts, self._saved, random_state()
+        self._previous, self._exhausted = None, False
+        if saved is None:
+            running = [name for name, workers in self._workers.items() if workers.running]
+            self._began = {**parts.save(loaders=False), "running": running}
+            self._announce()
+            self._stretch = self._fresh()
+            self._iterator = self._start({})
+            return
+        if saved.get("began"):
+            parts.restore(saved["began"])
+        elif saved.get("random"):
+            set_random_state(saved["random"])
+        if self._old_stateful:
+            self.data.load_state_dict(saved["own"])
+            self._iterator = skipped(iter(self.data), self.index - saved["at"])
+        else:
+            self._began = saved.get("began") or parts.save(loaders=False)
+            self._announce()
+            self._iterator = self._start(saved)
+        if self._recorded is not None:
+            self._recorded.end_replay()
+        if saved["at"] == self.index:
+            self._restore_boundary(saved)
+        set_random_state(random)
+        self._saved = None
+
+    def _restore_boundary(self, saved: dict[str, Any]) -> None:
+        """Load what the replay has not reproduced, such as changes that the training loop made."""
+        parts = self._parts
+        if saved.get("states") and not parts.stateful_loaders:
+            live = parts.states()
+            parts.set_states({k: one for k, one in saved["states"].items() if one != live.get(k)})
+        if "attributes" in saved:
+            parts.set_attributes(saved["attributes"])
+        parts.find_generators()
+        parts.set_random(saved.get("generators", {}))
+
+    def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
+        stretch, data = self._stretch, self.data
+        skip = stretch.start // (stretch.world * stretch.batch)
+        if type(data) in (list, tuple, range):
+            return skipped(iter(data), skip + self.index - stretch.since)
+        # One batch says nothing about the other workers before each has delivered one.
+        cheap: float = sum(one.loader.num_workers for one in self._workers.values())
+        if from_torchdata(getattr(data, "state_dict", None)) and not has_state(data.dataset):
+            # Unless the dataset's iterator has state, the loader would load every batch as well.
+            stateless = inspect.isgeneratorfunction(getattr(data.dataset, "__iter__", None))
+            cheap = math.inf if stateless else RELOADED_MAX
+        recorded = RecordedIterator(lambda: skipped(iter(data), skip), self._parts, cheap=cheap)
+        return self._replay(recorded, saved)
+
+    def _replay(self, recorded: RecordedIterator, saved: dict[str, Any]) -> RecordedIterator:
+        """Start ``recorded``, and bring it to the position."""
+        self._recorded, record = recorded, saved.get("recorded")
+        count = self.index - self._stretch.since
+        if not record:
+            recorded.start()
+        elif saved["place"] != self._place or record["consumed"] > count:  # resharded
+            recorded.restart(record)
+        elif not recorded.resume(record):
+            warnings.warn(
+                f"rank {self._place[0]} could not reproduce batch {saved['at'] - 1} of epoch "
+                f"{self.epoch}, so samples of this epoch may be repeated or left out: give the "
+                "sampler or stream a seeded generator of its own, or a state_dict() with all "
+                "that decides its order",
+                stacklevel=2,
+            )
+        recorded.skip_to(count)
+        return recorded
+
+    def _fresh(self) -> Stretch:
+        """A whole epoch under today's layout."""
+        return Stretch(self._world_size, _batch_size(self.data))
+
+    def _resume(self, before: Stretch, consumed: int) -> Stretch:
+        """Where the epoch stands today that all ranks drew ``consumed`` samples of."""
+        now = self._fresh()
+        if before.same_layout(now):
+            return before
+        self._warn(f"what an iterable yields can't be resharded, and {before.told_from(now)}")
+        return before.after(now, self.index, consumed, now.world * now.batch)
+
+    def _consumed(self) -> int:
+        stretch = self._stretch
+        return stretch.start + (self.index - stretch.since) * stretch.batch * stretch.world
+
+    def _warn(self, why: str) -> None:
+        """Once, and not by every rank."""
+        if self._rank == 0:
+            warnings.warn(
+                f"samples of this epoch may be drawn again or be left out: {why}",
+                stacklevel=6,  # where Session is made
+            )
+
+
+class IteratorPosition(DataPosition):
+    """Position in a generator or another iterator, which continues after a break out of an epoch.
+
+    Its batches are counted from the start of the run: a later epoch has a negative ``since``.
+    """
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Go to a position."""
+        super().load(state)
+        if not self.index and "dealt" in state:
+            self._stretch = Stretch.of(state["dealt"])
+
+    def load_from_peer(self, state: dict[str, Any]) -> None:
+        """Continue this group's own iterator, as far as the other group has read its own."""
+        self._saved = self.state()
+        self._saved["began"] = self._saved.get("began") or self._parts.save()
+        self.epoch, self.index = state["epoch"], state["index"]
+        self._stretch = Stretch.of(state["dealt"])
+
+    def next_epoch(self) -> None:
+        """Begin the next epoch with the iterator's next batch."""
+        self._stretch = replace(self._stretch, since=self._stretch.since - self.index)
+        self.epoch, self.index = self.epoch + 1, 0
+
+
+class LoaderPosition(DataPosition):
+    """Position in a map-style :class:`torch.utils.data.DataLoader`."""
+
+    _uses_root_state = False
+
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        seed: int | None,
+        rank_pid: int,
+        rank: int = 0,
+        world_size: int = 1,
+    ) -> None:
+        super().__init__(loader, seed, rank, world_size, rank_pid)
+        self.loader = loader
+        batched = loader.batch_sampler is not None
+        self._slot = "batch_sampler" if batched else "sampler"
+        inner = getattr(loader, self._slot)
+        self._sampler = ResumableSampler(inner, self.seed, batched, world_size)
+        self._own = self._sampler.seat or (world_size, rank)  # inside the replica group
+        # Among all of them, with the batches of a round; None: nothing was dealt out yet.
+        self._seat: tuple[int, int, int] | None = None
+        self._group, self._shard = 0, True
+        self._seed_given = seed is not None and not has_state(loader)
+        self._user_generators = [
+            (owner, owner.generator)
+            for owner in (loader, *self._sampler.chain)
+            if isinstance(getattr(owner, "generator", self), torch.Generator | None)
+        ]
+        self._user_seeds = [one and one.initial_seed() for _, one in self._user_generators]
+
+    def state(self) -> dict[str, Any]:
+        """The position at this boundary."""
+        return {**super().state(), "user_seeds": self._user_seeds}
+
+    def load(self, state: dict[str, Any]) -> None:
+        """See :meth:`DataPosition.load`."""
+        seeds = state.get("user_seeds", ())
+        if len(seeds) == len(self._user_seeds) and state.get("place") == self._place:
+            self._user_seeds = seeds
+        super().load(state)
+
+    def join_group(self, group: int, *, shard: bool = True) -> None:
+        """See :meth:`DataPosition.join_group`."""
+        # A DistributedSampler for more ranks than the group has shards over the groups itself.
+        self._group, self._shard = group, shard and self._own[0] <= self._place[1]
+
+    def next_epoch(self) -> None:
+        """See :meth:`DataPosition.next_epoch`."""
+        super().next_epoch()
+        if self._seat is not None:  # a sharded epoch follows from the seeds alone
+            self._previous = None
+
+    def ledger(self) -> dict[str, Any]:
+        """Epoch, batch index and a digest of the sample indices of the newest batch."""
+        found = super().ledger()
+        found["digest"] = self._sampler.digests.pop(self.index - 1, "")
+        return found
+
+    @property
+    def dealt(self) -> bool:
+        """See :meth:`DataPosition.dealt`."""
+        return self._sampler.seat is not None and self._shard
+
+    def terms(self) -> dict[str, int]:
+        """See :meth:`DataPosition.terms`."""
+        if not self.dealt:
+            return {}
+        samples = len(self.loader.dataset)  # type: ignore[arg-type]
+        terms = {"the batch size": self._fresh().batch, "the number of samples": samples}
+        if getattr(sampler := self._sampler.chain[-1], "shuffle", False):
+            terms["the seed of the DistributedSampler"] = getattr(sampler, "seed", 0)
+        return terms
+
+    def deal(self, groups: int, group: int, quota: int) -> None:
+        """See :meth:`DataPosition.deal`."""
+        ranks, rank = self._own
+        self._reseat((groups * ranks, group * ranks + rank, quota * ranks))
+
+    def deal_samples(self, batches: Sequence[int], group: int) -> None:
+        """See :meth:`DataPosition.deal_samples`."""
+        first = sum(batches[:group]) + self._own[1] * self._sampler.batch_size
+        self._reseat((sum(batches), first, sum(batches)), by_sample=True)
+
+    def group_batch(self) -> int:
+        """See :meth:`DataPosition.group_batch`."""
+        return self._sampler.batch_size * min(self._own[0], self._place[1])
+
+    def _reseat(self, seat: tuple[int, int, int], *, by_sample: bool = False) -> None:
+        if seat == self._seat or not self.dealt or self._old_stateful:
+            return
+        consumed, self._seat = self._consumed(), seat
+        self._world_size, self._rank, _ = seat
+        self._sampler.reseat(*seat, by_sample=by_sample)
+        if self.index:
+            self._continue_with(self._resume(self._stretch, consumed))
+        else:
+            self._iterator = None
+
+    def give_back(self, drawn: Sequence[tuple[int, int]]) -> bool:
+        """See :meth:`DataPosition.give_back`."""
+        if not self.dealt or self._old_stateful:
+            return False
+        own = self._own[0]
+        each = [(group * own + rank, back) for group, back in drawn for rank in range(own)]
+        stretch = self._sampler.give_back(self._stretch, self.index, each)
+        known = stretch is not self._stretch
+        if known:
+            self._continue_with(stretch)
+        return known
+
+    def _continue_with(self, stretch: Stretch) -> None:
+        self._stretch, self._iterator = stretch, None
+
+    def _open(self) -> None:
+        if self._began is not None and self.index:  # resharded: the parts are up to date
+            self._iterator = self._start({})
+        else:
+            super()._open()
+
+    def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
+        sampler, loader = self._sampler, self.loader
+        sampler.seed, sampler.drawn_order = self._group_seed(), None
+        if self._seed_given or self._old_epoch or self._seat is not None:
+            self._seed_generators()
+            if not self.index or (saved and "dealt" not in saved):
+                self._stretch = self._fresh()
+        if self._old_epoch and saved and "began" not in saved:
+            self._repeat_old_start(saved.get("dealt", {}))
+        stretch = self._stretch
+        ahead = loader.num_workers * (loader.prefetch_factor or 0)
+
+        def entries() -> Iterator[Any]:
+            if stretch.order is None:
+                source = partial(sampler.remaining, stretch, stretch.since)
+                recorded = RecordedIterator(source, self._parts, ahead=ahead, cheap=math.inf)
+                return self._replay(recorded, saved)
+            if self.index or self._seat is not None:
+                return sampler.remaining(stretch, self.index)
+            return sampler.whole_epoch()
+
+        if not self.index and self._seat is None:
+            return self._iterate(entries)
+        ready = entries()
+        # The loader draws its workers' seed, which must not disturb the replayed generators.
+        with replaced(loader, generator=torch.Generator().manual_seed(sampler.seed % 2**63)):
+            return self._iterate(lambda: ready)
+
+    def _repeat_old_start(self, dealt: dict[str, Any]) -> None:
+        """When workers started, version 0.1.0 drew one order in vain and trained on the second."""
+        loader, order = self.loader, self._stretch.order
+        if not loader.num_workers or (loader.persistent_workers and self.epoch):
+            return
+        if order is None:
+            next(iter(self._sampler.inner), None)
+        elif not dealt.get("start") and not dealt.get("round"):
+            generator = getattr(self._sampler.chain[-1], "generator", None)
+            if generator is not None and generator.initial_seed() == order.shuffle:
+                next(iter(self._sampler.inner), None)
+                self._stretch = replace(self._stretch, order=self._fresh().order)
+
+    def _iterate(self, entries: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """The loader's iterator, with ``entries()`` in the place of its sampler's."""
+        loader, sampler, used = self.loader, self._sampler, False
+
+        def supply() -> Iterator[Any]:
+            nonlocal used
+            used = True
+            seeded = loader.num_workers > 0
+            return sampler.numbered(entries(), self.epoch, self.index, seeded=seeded)
+
+        if has_state(loader):  # torchdata's: the script may have saved or loaded its state too
+            vars(loader).update(next_iter_state=None, _initial_iter_for_state_dict=False)
+        with replaced(loader, **{self._slot: sampler}), sampler.supplying(supply):
+            iterator = iter(loader)
+        if not used:
+            raise SessionError(
+                f"{type(loader).__name__}.__iter__() does not start its sampler, so an epoch "
+                "can't be resumed: write __iter__ as a generator, with `yield`"
+            )
+        return iterator
+
+    def _draw(self) -> Any:
+        batch = super()._draw()
+        if not self.index and self._sampler.drawn_order is not None:
+            self._stretch = replace(self._stretch, order=self._sampler.drawn_order)
+        return batch
+
+    def _start_idle(self, workers: Workers) -> None:
+        if workers.loader is self.loader:
+            self._iterate(lambda: iter(()))
+
+    def _close(self) -> None:
+        if self._old_epoch:
+            for owner, generator in self._user_generators:
+                owner.generator = generator
+        super()._close()
+
+    def _set_epoch(self) -> None:
+        super()._set_epoch()
+        if self._old_epoch and not self._old_stateful:
+            for sampler in self._sampler.chain:
+                if hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(self.epoch)
+
+    def _group_seed(self) -> int:
+        return mix(self.seed, self._group) if self._group and not self._old_epoch else self.seed
+
+    def _seed_generators(self) -> None:
+        """Make the epoch's order a function of the seeds and the epoch."""
+        base = self.seed if self.dealt else self._group_seed(), self._user_seeds[0] or 0
+        for (owner, _), own in zip(self._user_generators, self._user_seeds, strict=True):
+            if owner is self.loader:
+                seed = mix(*base, self.epoch, 2)
+            else:  # a sampler's own seed may be equal on ranks whose Session seeds differ
+                seed = mix(*(base if own is None else [own]), self.epoch, 1)
+            owner.generator = torch.Generator().manual_seed(seed)
+        self._parts.find_generators()
+
+    def _fresh(self) -> Stretch:
+        return self._sampler.fresh()
+
+    def _resume(self, before: Stretch, consumed: int) -> Stretch:
+        if self._old_stateful:
+            if before.world != self._world_size:
+                self._warn(f"{type(self.data).__name__} keeps one rank's state")
+            return Stretch(self._world_size, 1)
+        stretch, why = self._sampler.resume(before, self.index, consumed)
+        if why:
+            self._warn(why)
+        return stretch
+
+    def _consumed(self) -> int:
+        return self._sampler.consumed(self._stretch, self.index)
+
+
+class StatefulPosition(DataPosition):
+    """Data that keeps its own position, such as a StatefulDataLoader over a stream."""
+
+    def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
+        last = (saved.get("recorded") or {}).get("last")
+        if not last or not last["after"] or saved["place"] == self._place:
+            return super()._start(saved)
+        self._parts.set_states(last["after"])  # other ranks: no batch can be reproduced
+        self._recorded = RecordedIterator(partial(iter, self.data), self._parts)
+        self._recorded.start(self.index)
+        return self._recorded
+
+    def _fresh(self) -> Stretch:
+        return Stretch(self._world_size, 1)  # the batch size is unknown
+
+    def _resume(self, before: Stretch, consumed: int) -> Stretch:
+        now = self._fresh()
+        if not before.same_layout(now):
+            name = type(self.data).__name__
+            self._warn(f"{name} keeps one rank's state, and {before.told_from(now)}")
+        return now
+
+
+def open_data(
+    data: Any, seed: int | None, rank_pid: int, *, rank: int = 0, world_size: int = 1
+) -> DataPosition:
+    """The position that fits ``data``: a loader, any iterable, or None for steps without batches.
+
+    Raises SessionError for data that can't be resumed.
+    """
+    if data is not None and not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
+        raise SessionError(
+            f"Session(data=...) got a {type(data).__name__}, which can't be iterated: pass a "
+            "DataLoader or another iterable"
+        )
+    if follows_its_sampler(data):
+        return LoaderPosition(data, seed, rank_pid, rank, world_size)
+    if has_state(data):
+        return StatefulPosition(data, seed, rank, world_size, rank_pid)
+    if inspect.isgenerator(data) or (isinstance(data, Iterator) and not hasattr(data, "__dict__")):
+        return IteratorPosition(data, seed, rank, world_size, rank_pid)
+    stream = isinstance(data, DataLoader) and isinstance(data.dataset, IterableDataset)
+    if stream and (data.num_workers or not DataParts(data.dataset).stateful):
+        warnings.warn(
+            "the DataLoader's dataset is an IterableDataset: resuming draws and drops every "
+            "batch before the position; give it state_dict()/load_state_dict() to skip at once "
+            "(with workers, in torchdata's StatefulDataLoader)",
+            stacklevel=3,
+        )
+    return DataPosition(data, seed, rank, world_size, rank_pid)
+
+
+def follows_its_sampler(data: Any) -> bool:
+    """Whether ``data`` is a loader whose position is that of its sampler."""
+    if not isinstance(data, DataLoader) or isinstance(data.dataset, IterableDataset):
+        return False
+    loader: Any = data
+    if inspect.isgeneratorfunction(loader.__iter__):  # it may drop, merge or prefetch batches
+        return False
+    if not has_state(loader):
+        return True
+    if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
+        return False
+    return not (loader.num_workers and has_state(loader.dataset))
+
+
+def _batch_size(data: Any) -> int:
+    """Samples per batch where ``data`` is a loader; otherwise a batch is what is counted."""
+    return (data.batch_size or 1) if isinstance(data, DataLoader) else 1

@@ -1,0 +1,226 @@
+"""The data position inside a framework's iterator, which may prefetch, shard or combine batches.
+
+The iterator is used as it is, and a resume replays the epoch through it.  If a single map-style
+DataLoader is behind it, the replay leaves out all but the first and the last few sampler entries,
+so its cost does not grow with the position.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice, repeat
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from ftrain.runtime.data.parts import DataParts, Encoded, has_state
+from ftrain.runtime.data.position import DataPosition, follows_its_sampler
+from ftrain.runtime.data.replay import RecordedIterator
+from ftrain.runtime.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
+from ftrain.runtime.data.workers import Workers, replaced
+from ftrain.runtime.state.random_state import mix
+
+_RELOADED = 3  # batches: the first, the last consumed one, and the draw that prefetched that
+
+
+class WrappedPosition(DataPosition):
+    """Position in ``data``, which yields one batch for each batch of ``loader``.
+
+    Args:
+        loader: None if there are several, or if their batches and those of ``data`` don't match.
+        batch_size: samples per batch and rank; 1 if unknown.
+    """
+
+    def __init__(
+        self, data: Any, loader: Any, seed: int | None, rank: int, world_size: int, batch_size: int
+    ) -> None:
+        super().__init__(data, seed, rank, world_size, os.getpid())
+        self.sets_epoch = True  # False: the framework calls set_epoch
+        self.prefetches = False  # then the data's own cursor is ahead of the position
+        self.collective = False  # all ranks must then replay in the same way
+        self.multiple = 1  # a resharded epoch continues at a multiple of this many batches
+        self._batch_size = batch_size
+        self._loader = loader if follows_its_sampler(loader) and not has_state(loader) else None
+        self._sampler: ResumableSampler | None = None
+        if self._loader is not None:
+            self._slot = "sampler" if loader.batch_sampler is None else "batch_sampler"
+            inner = getattr(loader, self._slot)
+            self._sampler = ResumableSampler(inner, self.seed, self._slot != "sampler")
+        self._gap = 0  # sampler entries after the first that the next iterator leaves out
+        # The framework may change samplers between iter() and the first next().
+        self._at_first_draw: Encoded | None = None
+
+    @property
+    def offset(self) -> int:
+        """Batches of this epoch that are done.  Unlike ``index``, it follows a resharding."""
+        return self._resharded_at() + self.index - self._stretch.since
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether the epoch's iterator has ended."""
+        return self._exhausted
+
+    def state(self) -> dict[str, Any]:
+        """See :meth:`DataPosition.state`."""
+        state = super().state()
+        if self._saved is None and self._began is not None:
+            state["first_draw"] = self._at_first_draw
+            if self._at_first_draw is None:
+                state["attributes"] = self._parts.attributes()
+            # Workers that start with the epoch get their seed from the replay.
+            state["workers"] = {name: state["workers"][name] for name in self._began["running"]}
+        return state
+
+    def load(self, state: dict[str, Any]) -> None:
+        """See :meth:`DataPosition.load`."""
+        for workers in self._workers.values():
+            if workers.running:  # a replay has to start them as the recorded epoch did
+                workers.loader._iterator = None
+        super().load(state)
+        saved = self._saved
+        if saved and saved.get("recorded") and saved["place"] != self._place:
+            own = saved["first_draw"] = self._parts.attributes()  # such as the sampler's epoch
+            saved["began"]["attributes"] = saved["recorded"]["start"]["attributes"] = own
+
+    def open_epoch(self, epoch: int) -> None:
+        """Begin ``epoch`` with a call of ``iter(data)``."""
+        self.epoch, self.index = epoch, 0
+        self._close()
+        self.open()
+
+    def open(self) -> None:
+        """Create the iterator now, at the position."""
+        self._prepare()
+        with self._starting_workers():
+            self._open()
+
+    def next_in_epoch(self) -> Any:
+        """See :meth:`DataPosition.next_in_epoch`."""
+        if self._iterator is None or self._at_first_draw is not None:
+            return super().next_in_epoch()
+        with self._starting_workers():  # a generator starts them at its first next()
+            return super().next_in_epoch()
+
+    def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
+        self._at_first_draw, self._gap = saved.get("first_draw"), 0
+        return self._replay(_Replay(self, self._parts, self._may_skip()), saved)
+
+    def _may_skip(self) -> bool:
+        return self._sampler is not None and not self._parts.stateful
+
+    def _resharded_at(self) -> int:
+        stretch = self._stretch
+        return stretch.start // (stretch.world * stretch.batch)
+
+    def _iterate(self) -> Iterator[Any]:
+        entries = partial(self._entries, self._resharded_at(), self._gap)
+        with self._intercepting(entries):
+            iterator = iter(self.data)
+        return self._batches(iterator, entries, self._gap)
+
+    def _batches(
+        self, iterator: Iterator[Any], entries: Callable[[], Iterator[Any]], gap: int
+    ) -> Iterator[Any]:
+        if self._at_first_draw is None:
+            self._at_first_draw = self._parts.attributes()
+        else:
+            self._parts.set_attributes(self._at_first_draw)
+        with self._intercepting(entries):
+            skipped(iterator, 0 if self._sampler else self._resharded_at())
+            first = list(islice(iterator, 1))
+        if first:
+            yield first.pop()
+            yield from repeat(None, gap)
+            yield from iterator
+
+    def _entries(self, start: int, gap: int) -> Iterator[Any]:
+        assert self._sampler is not None
+        seed = mix(self.seed, self._rank, self.epoch) if self._workers else None
+        return _kept(iter(self._sampler.inner), start, gap, seed)
+
+    @contextmanager
+    def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
+        """An iterator that the loader creates in the block gets its indices from ``entries``."""
+        loader, sampler = self._loader, self._sampler
+        if loader is None or sampler is None:
+            yield
+            return
+
+        def get_iterator() -> Any:  # no longer than this: the framework reads the sampler too
+            with replaced(loader, **{self._slot: sampler}):
+                return type(loader)._get_iterator(loader)
+
+        vars(loader)["_get_iterator"] = get_iterator
+        try:
+            with sampler.supplying(entries):
+                yield
+        finally:
+            del vars(loader)["_get_iterator"]
+
+    def _start_idle(self, workers: Workers) -> None:
+        if workers.loader is not self._loader:
+            workers.start_idle()
+            return
+        with self._intercepting(lambda: iter(())):
+            DataLoader.__iter__(workers.loader)
+
+    def _set_epoch(self) -> None:
+        if self.sets_epoch:
+            super()._set_epoch()
+
+    def _fresh(self) -> Stretch:
+        return Stretch(self._world_size, self._batch_size)
+
+    def _resume(self, before: Stretch, consumed: int) -> Stretch:
+        now = self._fresh()
+        if before.same_layout(now):
+            return before
+        self._warn(f"it continues at the nearest whole step, because {before.told_from(now)}")
+        return before.after(now, self.index, consumed, now.world * now.batch * self.multiple)
+
+
+class _Replay(RecordedIterator):
+    """Before a full replay it tries one with a gap, or the cursor of data that is prefetched."""
+
+    def __init__(self, position: WrappedPosition, parts: DataParts, may_skip: bool) -> None:
+        super().__init__(
+            position._iterate,
+            parts,
+            cheap=sum(one.loader.num_workers for one in position._workers.values()),
+            shortcuts=not position.prefetches,
+            log_all=may_skip,
+        )
+        self._position, self._may_skip = position, may_skip
+
+    def record(self, consumed: int) -> dict[str, Any]:
+        """With the draw that prefetched the last consumed item, if that has moved a cursor."""
+        record, position = super().record(consumed), self._position
+        earlier = self._draws.get(consumed - 2)
+        if position.prefetches and not position.collective and earlier and earlier["after"]:
+            record["prefetch"] = {"before": earlier["before"], "random": earlier["random"]}
+        return record
+
+    def resume(self, record: Mapping[str, Any]) -> bool:
+        position = self._position
+        if "prefetch" in record and not record["last"]["random"]:  # else two draws would merge
+            self._adopt(record)
+            if self._from_cursor(record["consumed"], record["last"] | record["prefetch"]):
+                self._draws[record["consumed"] - 1] = record["last"]
+                return True
+        if self._may_skip and record["consumed"] > _RELOADED:
+            position._gap = record["consumed"] - _RELOADED
+            reproduced = super().resume(record)
+            position._gap = 0
+            if reproduced or position._workers:  # their batches depend on no earlier one
+                return reproduced
+        return super().resume(record)
+
+
+def _kept(entries: Iterable[Any], start: int, gap: int, seed: int | None) -> Iterator[Any]:
+    """Entry ``start``, and those after the ``gap`` that follows it."""
+    for number, entry in enumerate(entries):
+        if number == start or number > start + gap:
+            yield entry if seed is None else BatchIndices(entry, mix(seed, number))

@@ -1,0 +1,1 @@
+"""What a rank measures, records and checks about its own steps."""

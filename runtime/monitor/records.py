@@ -1,0 +1,154 @@
+"""What a rank writes about its own steps: one JSON line each."""
+
+from __future__ import annotations
+
+import atexit
+import time
+from collections.abc import Callable
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftrain.comms.background import BRIEF_S, FileQueue
+from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.events import EventLog
+from ftrain.runtime.monitor.late_records import LateRecords, recover_pending
+from ftrain.runtime.monitor.step_clock import GpuDuration
+from ftrain.runtime.state.sharding import is_dtensor, local_part
+
+_EXIT_TIMEOUT_S = 120.0  # for records that a stalled file system has not taken yet
+
+
+class StepRecords:
+    """``<run_dir>/steps/rank<r>.jsonl``: one line per completed step.
+
+    Fields: ``step`` (0-based), ``epoch`` (membership epoch), ``t_ns`` (CLOCK_MONOTONIC at the
+    boundary), ``step_s``, ``batch`` (data epoch, batch index, digest of its sample indices) and
+    whatever ``Session.log`` was given.  Floats are written so that reading gives the same bits.
+
+    A step waits for its record, so that no snapshot is ahead of the records.  With ``background``
+    it does not wait for a stalled file system: the records are kept in memory meanwhile.
+    """
+
+    def __init__(
+        self, run_dir: str, rank: int, epoch: int, bytes_max: int, *, background: bool = False
+    ) -> None:
+        directory = Path(run_dir) / "steps"
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise RunDirectoryError(
+                f"the run directory {run_dir} can't be written ({error.strerror}): run the script "
+                "in another directory, or name one with ftrain launch --run-dir"
+            ) from None
+        self.on_loss: Callable[[float], None] = lambda loss: None  # called in any thread
+        self.on_timed: Callable[[float], None] = lambda median_s: None  # likewise, for each step
+        self._path = directory / f"rank{rank}.jsonl"
+        recover_pending(self._path)
+        self._queue = FileQueue("ftrain-steps") if background else None
+        if self._queue is not None:
+            atexit.register(self._queue.close, _EXIT_TIMEOUT_S)
+        self._log = EventLog(self._path, bytes_max, queue=self._queue)
+        self._late: LateRecords | None = None
+        self._values_in_flight = False
+        self.loss: tuple[int, float] | None = None  # the newest that was read: boundary, value
+        self._epoch = epoch
+        self._durations_s: list[float] = []
+
+    def step(
+        self,
+        step: int,
+        t_ns: int,
+        step_s: float,
+        batch: dict[str, Any],
+        logged: dict[str, Any],
+        gpu_duration: GpuDuration | None = None,
+    ) -> None:
+        """Write the record of one completed step, later if its duration or values are a GPU's."""
+        self.await_values()
+        own = {
+            "step": step,
+            "epoch": self._epoch,
+            "t_ns": t_ns,
+            "step_s": step_s,
+            "batch": batch,
+        }
+        logged = {name: _local(value) for name, value in logged.items() if name != "kind"}
+        on_gpu = {name: value for name, value in logged.items() if is_on_gpu(value)}
+        known = {name: plain(value) for name, value in logged.items() if name not in on_gpu}
+        self._take_loss(step, known.get("loss"))
+        if not on_gpu and gpu_duration is None:
+            self.flush()
+            self._write(known | own)
+            return
+        self._late = self._late or LateRecords(self._path, self._write, self._queue)
+        self._late.submit(known | own, on_gpu, gpu_duration)
+        self._values_in_flight = bool(on_gpu)
+
+    def await_values(self) -> None:
+        """Wait until the logged values are read.  Without any on a GPU, it does not wait."""
+        if self._values_in_flight:
+            self.flush()
+
+    def flush(self, timeout_s: float | None = None) -> None:
+        """Wait until the newest record is written."""
+        if self._late is not None:
+            self._late.wait(timeout_s)
+
+    def _write(self, record: dict[str, Any]) -> None:
+        if isinstance(value := record.get("loss"), torch.Tensor):  # else `step` has read it
+            self._take_loss(record["step"], plain(value))
+        record = {name: plain(value) for name, value in record.items()}
+        self._append("step", **record)
+        self._durations_s = [*self._durations_s[-49:], record["step_s"]]
+        self.on_timed(self.median_s)
+        if isinstance(loss := record.get("loss"), int | float):
+            self.on_loss(float(loss))
+
+    def _take_loss(self, step: int, loss: Any) -> None:
+        if isinstance(loss, int | float):
+            self.loss = step + 1, float(loss)
+
+    def note(self, text: str) -> None:
+        """Write something a reader of this rank's records should know."""
+        self._append("note", epoch=self._epoch, text=text, t_ns=time.monotonic_ns())
+
+    def _append(self, kind: str, /, **fields: object) -> None:
+        self._log.write(kind, **fields)
+        if self._queue is not None:
+            self._queue.wait_briefly()
+
+    @property
+    def median_s(self) -> float:
+        """Median of the newest fifty steps, without the first of the process; 0 before it."""
+        return median(self._durations_s[1:] or self._durations_s or [0.0])
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._late is not None:
+            self._late.close()
+            self._late = None
+        self._log.close()
+        if self._queue is not None:
+            self._queue.close(BRIEF_S)
+
+
+def is_on_gpu(value: Any) -> bool:
+    """Whether the value can be read late.  Other tensor subclasses define their own reading."""
+    return type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cuda
+
+
+def _local(value: Any) -> Any:
+    """Of a DTensor with one element, what its ``item()`` reads."""
+    is_number = isinstance(value, torch.Tensor) and is_dtensor(value) and value.numel() == 1
+    return local_part(value) if is_number else value
+
+
+def plain(value: Any) -> Any:
+    """A JSON value for a logged one; one-element tensors become numbers."""
+    if isinstance(value, torch.Tensor):
+        return value.detach().item() if value.numel() == 1 else value.detach().tolist()
+    return value.item() if isinstance(value, np.floating | np.integer | np.bool_) else value

@@ -1,0 +1,127 @@
+"""A rank's part in ``ftrain verify``: digests of its state around every step, and the kills."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections import deque
+from collections.abc import Iterator, Mapping, Set
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+import xxhash
+
+from ftrain.checkpoint.formats.codec import Item
+from ftrain.comms.environment import VerifyPlan
+from ftrain.recovery.protocol.divergence import Component, TraceRecord
+from ftrain.runtime.state.random_state import random_state
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.sharding import local_part
+
+_DEPTH_MAX = 12  # objects may refer to each other
+
+
+class StepTrace:
+    """Appends :class:`TraceRecord` lines to ``rank<r>.jsonl`` in the plan's directory."""
+
+    def __init__(self, plan: VerifyPlan, run: RunState) -> None:
+        self._plan = plan
+        self._run = run
+        self._resumed_at = run.step
+        self._point = 0
+        self._random: dict[str, str] = {}
+
+    @property
+    def complete(self) -> bool:
+        """Whether the planned number of steps is done."""
+        return self._run.step >= self._plan.steps
+
+    def step_began(self, batch: Any) -> None:
+        """Record what the step starts from; then SIGKILL this rank, if it is its turn."""
+        step, training, kills = self._run.step, self._run.training, self._plan.kills
+        self._random = _random_digests()
+        self._write(step, False, [(Component.BATCH, "", digest(batch))])
+        marker = Path(self._plan.directory, f"killed{step}")
+        chosen = step in kills and kills.index(step) % training.world_size == training.rank
+        if chosen and not marker.exists():
+            marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def step_ended(self) -> None:
+        """Record the result.  A generator that the step did not use need not be seeded."""
+        generators = [
+            (Component.RNG, name, "unused" if now == self._random.get(name) else now)
+            for name, now in _random_digests().items()
+        ]
+        self._write(self._run.step - 1, True, generators)
+        self._point = 0
+
+    def _write(self, step: int, after: bool, first: list[tuple[Component, str, str]]) -> None:
+        run, rank = self._run, self._run.training.rank
+        digests = (*first, *((kind, name, digest(value)) for kind, name, value in self._state()))
+        record = TraceRecord(
+            step, self._point, rank, after, run.data.epoch, self._resumed_at, digests
+        )
+        self._point += 1
+        with Path(self._plan.directory, f"rank{rank}.jsonl").open("ab") as file:
+            file.write(b"\n" + msgspec.json.encode(record))  # a kill may have torn the last line
+
+    def _state(self) -> Iterator[tuple[Component, str, Any]]:
+        """Likely causes come before their effects."""
+        training = self._run.training
+        layout = training.layout()
+        small = training.small(layout)
+        for name, groups in small["groups"].items():
+            for index, group in enumerate(groups):
+                for key, value in group.items():
+                    yield Component.HYPERPARAMETER, f"{name}.param_groups[{index}][{key!r}]", value
+        for tensor in layout.tensors:
+            yield Component.TENSOR, tensor.name, tensor.tensor
+        for name, model in training.models.items():
+            for key, buffer in model.named_buffers():
+                yield Component.BUFFER, f"{name}/{key}", buffer
+        for name, value in (*small["objects"].items(), *small["extra"].items()):
+            yield Component.OBJECT, name, value
+        for key, value in self._run.user.items():
+            yield Component.USER, f"session.state[{key!r}]", value
+
+
+def _random_digests() -> dict[str, str]:
+    return {name: digest(state) for name, state in random_state().items()}
+
+
+def digest(value: Any, depth: int = 0) -> str:
+    """A hash of any value's contents that does not depend on the process."""
+    if isinstance(value, Item):
+        return digest(value.tensor.item(), depth)
+    if isinstance(value, torch.Tensor):
+        return _tensor_digest(value)
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        return xxhash.xxh3_64_hexdigest(f"{value.dtype}{value.shape}".encode() + value.tobytes())
+    if depth > _DEPTH_MAX or callable(value):
+        parts = [type(value).__name__]
+    elif isinstance(value, Mapping | Set):
+        entries = value.items() if isinstance(value, Mapping) else value
+        parts = sorted(digest(entry, depth + 1) for entry in entries)
+    elif isinstance(value, list | tuple | deque | np.ndarray):
+        parts = [digest(entry, depth + 1) for entry in value]
+    elif getattr(value, "__dict__", None):
+        parts = [digest(vars(value), depth + 1)]
+    else:
+        parts = [repr(value).partition(" at 0x")[0]]
+    return xxhash.xxh3_64_hexdigest(" ".join(parts).encode())
+
+
+def _tensor_digest(tensor: torch.Tensor) -> str:
+    if tensor.is_nested:
+        return digest(tensor.unbind())
+    local = local_part(tensor).detach()
+    local = local.dequantize() if local.is_quantized else local.to_dense()
+    flat = torch.empty(local.numel(), dtype=local.dtype, device="cpu")
+    flat.view(local.shape).copy_(local)
+    hasher = xxhash.xxh3_64(f"{local.dtype}{local.shape}".encode())
+    hasher.update(flat.view(torch.uint8).numpy().data)
+    return hasher.hexdigest()

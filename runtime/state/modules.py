@@ -1,0 +1,209 @@
+"""What a registered model's modules hold besides their parameters, under plain names."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import is_
+from typing import Any
+
+import torch
+
+from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.restore.readback import check_equal
+from ftrain.runtime.state.overrides import load_module, module_entries, module_overrides
+from ftrain.runtime.state.sharding import is_dtensor, local_part
+
+_WRAPPERS = ("module.", "_orig_mod.", "_fsdp_wrapped_module.")
+
+
+def plain_name(name: str) -> str:
+    """A parameter's name without the prefixes that wrappers put into it."""
+    changed = True
+    while changed:
+        changed = False
+        for wrapper in _WRAPPERS:
+            if name.startswith(wrapper):
+                name, changed = name[len(wrapper) :], True
+    for wrapper in _WRAPPERS:
+        name = name.replace("." + wrapper, ".")
+    return name
+
+
+def same(objects: Sequence[object], before: Sequence[object]) -> bool:
+    """Whether they are the very same objects."""
+    return len(objects) == len(before) and all(map(is_, objects, before))
+
+
+def buffers_of(
+    modules: Iterable[tuple[str, torch.nn.Module]],
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """The persistent buffers of modules, under plain names."""
+    for prefix, module in modules:
+        for name, buffer in module.named_buffers(recurse=False):
+            if name not in module._non_persistent_buffers_set:
+                path = f"{prefix}.{name}" if prefix else name
+                yield plain_name(path), local_part(buffer)
+
+
+class Modules:
+    """A model's modules; they are walked through only when one of them changed."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self.sharded = any(map(is_dtensor, model.parameters()))
+        self._model = model
+        self._children: list[Mapping[str, Any]] = []  # of each module, by name
+        self._kept: list[Mapping[str, Any]] = []  # the buffers of each
+        self._parameters: list[Mapping[str, Any]] = []  # of each; none of a model that is sharded
+        self._known: list[object] = []  # nothing: not looked at yet, or there is nothing to know
+        self._holders: list[tuple[str, torch.nn.Module]] = []  # modules with buffers, their paths
+        self._special: list[tuple[str, torch.nn.Module]] = []  # with a state of their own
+        self._overriding: list[tuple[str, torch.nn.Module]] = []  # with a state_dict of their own
+        self.initial_shapes = {
+            name: tuple(buffer.shape) for name, buffer in buffers_of(model.named_modules())
+        }
+        """Of the buffers as the script made them; training may resize, add and remove some."""
+
+    def changed(self) -> bool:
+        """Whether a module, a buffer or a parameter was added, exchanged or taken away since this
+        was asked last.
+
+        Raises:
+            SessionError: two buffers have the same plain name.
+        """
+        if self._known and same(self._tree(), self._known):
+            return False
+        named = list(self._model.named_modules())
+        self._children = [module._modules for _, module in named]
+        self._kept = [module._buffers for _, module in named]
+        self._parameters = [] if self.sharded else [module._parameters for _, module in named]
+        self._known = self._tree()
+        self._holders = [(path, module) for path, module in named if module._buffers]
+        self._special = [(path, module) for path, module in named if _has_extra_state(module)]
+        self._overriding = [(path, module) for path, module in named if module_overrides(module)]
+        names = Counter(name for name, _ in buffers_of(self._holders))
+        if twins := [name for name, count in names.items() if count > 1]:
+            raise SessionError(
+                f"two buffers are called {twins[0]} once the names of wrappers are left out: give "
+                "one of their modules another name than `module`"
+            )
+        return True
+
+    def buffers(self) -> dict[str, torch.Tensor]:
+        """The persistent buffers as they are, under plain names."""
+        return dict(buffers_of(self._holders))
+
+    def extra_state(self) -> dict[str, Any]:
+        """What modules keep besides (``get_extra_state``), by their plain paths."""
+        return {_plain_path(path): module.get_extra_state() for path, module in self._special}
+
+    def entries(self) -> dict[str, Any]:
+        """What overridden ``state_dict`` methods add, by the modules' plain paths."""
+        if not self._overriding:
+            return {}
+        return {path: module_entries(module) for path, module in _by_path(self._overriding)}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
+        """Load what :meth:`entries` gave; the parameters have to be restored already."""
+        for path, module in _by_path(self._overriding):
+            if path in entries:
+                load_module(module, entries[path])
+
+    def load(
+        self,
+        name: str,
+        buffers: Mapping[str, torch.Tensor],
+        extra: Mapping[str, Any],
+        initial_shapes: Mapping[str, tuple[int, ...]] | None,
+    ) -> None:
+        """Load buffers and extra state into the model called ``name``.
+
+        A buffer takes its saved shape if the saved run began with the same shape as this script
+        (``initial_shapes``; None: unknown).  Raises ``StateError`` for what does not fit.
+        """
+        named = list(self._model.named_modules())
+        mine = dict(buffers_of(named))
+        copied: list[tuple[str, torch.Tensor, torch.Tensor]] = []
+        for path in sorted(mine.keys() | buffers.keys()):
+            live, saved = mine.get(path), buffers.get(path)
+            same_start = initial_shapes is not None and (
+                initial_shapes.get(path) == self.initial_shapes.get(path)
+            )
+            if live is None or saved is None:
+                if not (same_start and _replace_buffer(named, path, saved)):
+                    raise StateError(
+                        f"{name}'s buffer {path!r} is only on one side of this script and the run"
+                    )
+            elif live.shape != saved.shape:
+                if not (same_start and _replace_buffer(named, path, saved)):
+                    raise StateError(
+                        f"{name}'s buffer {path!r} is {tuple(live.shape)} here and "
+                        f"{tuple(saved.shape)} in the saved run: another model's run directory?"
+                    )
+            elif _can_copy(live, saved) or not _replace_buffer(named, path, saved):
+                live.copy_(saved)
+                copied.append((f"{name}/{path}", live, saved))
+        for path, live, saved in copied:
+            if live.layout is torch.strided and live.dtype is saved.dtype and not live.is_meta:
+                check_equal(path, live, saved)
+        special = {_plain_path(path): module for path, module in named if _has_extra_state(module)}
+        if set(special) != set(extra):
+            odd = sorted(set(special) ^ set(extra))[0]
+            raise StateError(
+                f"the extra state of {name}'s module {odd!r} is only on one side of this script "
+                "and the run"
+            )
+        for path, module in special.items():
+            module.set_extra_state(extra[path])
+
+    def _tree(self) -> list[object]:
+        children = [child for modules in self._children for child in modules.values()]
+        parameters = [p for of_module in self._parameters for p in of_module.values()]
+        names = [name for buffers in self._kept for name in buffers]
+        return children + parameters + names
+
+
+def _can_copy(live: torch.Tensor, saved: torch.Tensor) -> bool:
+    dense = live.layout is saved.layout is torch.strided
+    return dense and live.dtype is saved.dtype and 0 not in live.stride()
+
+
+def _replace_buffer(
+    named: Sequence[tuple[str, torch.nn.Module]], path: str, saved: torch.Tensor | None
+) -> bool:
+    """Make ``saved`` the buffer at ``path``; False if it is sharded or its module is missing."""
+    parent, _, name = path.rpartition(".")
+    modules = [module for at, module in named if _plain_path(at) == parent]  # wrappers come first
+    if not modules:
+        return False
+    module = next((module for module in modules if name in module._buffers), modules[-1])
+    live = module._buffers.get(name)
+    if live is None or saved is None:
+        vars(module).pop(name, None)  # a placeholder would hide the buffer
+        module._buffers[name] = saved
+    elif is_dtensor(live):
+        return False
+    elif live.layout is saved.layout is torch.strided:
+        live.data = saved.to(live.device)  # other modules may hold the same tensor
+    else:
+        module._buffers[name] = saved.to(live.device)
+    return True
+
+
+def _by_path(named: Iterable[tuple[str, torch.nn.Module]]) -> Iterator[tuple[str, torch.nn.Module]]:
+    """By plain path, numbered where a wrapper and its module have the same one."""
+    seen: Counter[str] = Counter()
+    for path, module in named:
+        plain = _plain_path(path)
+        yield f"{plain}#{seen[plain]}" if seen[plain] else plain, module
+        seen[plain] += 1
+
+
+def _plain_path(path: str) -> str:
+    """A module's path without wrappers; that of what a wrapper wraps is the wrapper's."""
+    return plain_name(f"{path}.").removesuffix(".")
+
+
+def _has_extra_state(module: torch.nn.Module) -> bool:
+    """Whether its class says what it keeps besides parameters and buffers."""
+    return type(module).get_extra_state is not torch.nn.Module.get_extra_state

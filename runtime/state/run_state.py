@@ -1,0 +1,172 @@
+"""The state of a rank at a step boundary: what a snapshot holds, and how it is loaded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
+from ftrain.checkpoint.formats.codec import Named, decode_tree
+from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.runtime.data.position import DataPosition
+from ftrain.runtime.monitor.loss_watch import LossWatch
+from ftrain.runtime.restore.imported import IMPORTED, telling
+from ftrain.runtime.state.comm_hooks import HookStates
+from ftrain.runtime.state.ddp import Layouts
+from ftrain.runtime.state.random_state import newcomer_random_state, random_state
+from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.state.user_state import ValueCheck
+
+
+class RunState:
+    """The registered objects, and where the run stands: step, data position, RNG state."""
+
+    def __init__(
+        self, training: TrainingState, data: DataPosition, total_steps: int | None, loss: LossWatch
+    ) -> None:
+        self.training = training
+        self.data = data
+        self.total_steps = total_steps
+        self.loss = loss
+        self.ddp = Layouts(training.models.values())
+        self.hooks = HookStates(self.ddp.modules)
+        self._check = ValueCheck()
+        self.step = 0
+        self.user: dict[str, Any] = {}  # session.state
+        # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
+        self.random: dict[str, Any] | None = None
+        self.epoch_random: dict[str, Any] | None = None  # when epochs() yielded the current epoch
+        self.described: tuple[tuple[StateTensor, ...], SmallState] | None = None  # until it changes
+
+    @property
+    def finished(self) -> bool:
+        """Whether ``total_steps`` are done."""
+        return self.total_steps is not None and self.step >= self.total_steps
+
+    def describe(self, fleet: Mapping[str, Any]) -> tuple[tuple[StateTensor, ...], SmallState]:
+        """The live tensors, and everything else encoded; ``fleet`` is the strategy's state."""
+        layout = self.training.layout()
+        small = {
+            "state": self.training.small(layout),
+            "random": random_state(),
+            "data": self.data.state(),
+            "buckets": self.ddp.orders,
+            "step": self.step,
+            "odd_loss": self.loss.odd(self.step),
+            "world": [self.training.rank, self.training.world_size],
+            "fleet": fleet,
+            "hooks": self.hooks.state(),
+            "session.state": Named(self.user, "session.state", self._check),
+            "epoch_random": self.epoch_random,
+        }
+        self.described = layout.tensors, LateTree.encode(small)
+        return self.described
+
+    def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
+        """Continue from a snapshot whose registered objects are restored already."""
+        rank = self.training.rank
+        if IMPORTED in small:
+            if rank == 0:
+                note(telling(small[IMPORTED]))
+            return
+        self._load_own(small, None if rank < small["world"][1] else rank)
+        self.data.load(small["data"])
+        self._load_position(small)
+        same_ranks = small["world"] == [rank, self.training.world_size]
+        if rank == 0 and self.training.hyperparameters.message:
+            note(self.training.hyperparameters.message)
+        if same_ranks:
+            self.hooks.restored = small.get("hooks", {})
+        elif rank == 0 and small.get("hooks"):
+            note("the number of ranks has changed, so DDP's communication hook is reset")
+
+    def load_buckets(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
+        """After :meth:`load`, on every rank: restore DDP's bucket layout, which is a collective."""
+        same_ranks = small.get("world") == [self.training.rank, self.training.world_size]
+        if same_ranks and not self.ddp.restore(small["buckets"]):
+            note(
+                "DDP's bucket layout can't be restored (another model, or "
+                "mixed precision): with three or more ranks the next step's sums may differ in "
+                "their last bits"
+            )
+
+    def load_from_peer(
+        self, encoded: bytes, group: int, *, optimizer_state: bool = True
+    ) -> Mapping[str, Any]:
+        """Take all but the tensors from another replica group; returns its strategy's state.
+
+        Without ``optimizer_state`` the optimizers keep theirs, and take only the hyperparameters.
+        """
+        small = decode_tree(encoded, self.training.device)
+        for name, value in self.training.objects.items():
+            if self.data.keeps_own(value):  # a sampler or dataset that is registered as well
+                small["state"]["objects"][name] = value.state_dict()
+        if optimizer_state:
+            self.training.load_small(small["state"], from_peer=True)
+        else:
+            self.training.reload_small({**small["state"], "state_dict": {}})
+        if self.random is None or self.step != small["step"]:  # else this rank's own is current
+            self._load_own(small, group)
+        self.data.load_from_peer(small["data"])
+        self._load_position(small)
+        fleet: Mapping[str, Any] = small["fleet"]
+        return fleet
+
+    def _load_own(self, small: Mapping[str, Any], newcomer: int | None) -> None:
+        """Load what differs between ranks.  A newcomer derives RNG state that nobody else has."""
+        self.random, self.epoch_random = (
+            state if state is None or newcomer is None else newcomer_random_state(state, newcomer)
+            for state in (small["random"], small.get("epoch_random"))
+        )
+        self.user = small.get("session.state", {})
+
+    def _load_position(self, small: Mapping[str, Any]) -> None:
+        self.step = small["step"]
+        self.loss.restored(self.step, odd=small.get("odd_loss", False))
+
+
+@dataclass(frozen=True, slots=True)
+class Boundary:
+    """A step boundary that has no snapshot yet.  It must be dropped before an optimizer steps.
+
+    Args:
+        small: everything but the tensors, encoded.
+        collectives: how many this rank had enqueued; -1: unknown.
+    """
+
+    step: int
+    tensors: tuple[StateTensor, ...]
+    small: SmallState
+    collectives: int
+    writes: tuple[int, ...] | None  # to tensors that no optimizer owns; None: not counted
+
+    @classmethod
+    def now(
+        cls,
+        step: int,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+        counted: bool,
+    ) -> Boundary:
+        """The boundary that has just been reached.
+
+        ``counted``: rely on torch's version counters, which miss writes through ``.data`` and may
+        differ between ranks.
+        """
+        return cls(step, tensors, small, collectives, _writes(tensors) if counted else None)
+
+    def stands(self, step: int, inside: bool) -> bool:
+        """Whether a rank that has completed ``step`` steps, and may be ``inside`` the next, can
+        still snapshot it: the script may have changed tensors that no optimizer owns."""
+        if self.step == step and not inside:
+            return True
+        if all(tensor.changes is Changes.IN_STEP for tensor in self.tensors):
+            return True
+        return self.writes is not None and self.writes == _writes(self.tensors)
+
+
+def _writes(tensors: tuple[StateTensor, ...]) -> tuple[int, ...]:
+    loose = (one.tensor for one in tensors if one.changes is not Changes.IN_STEP)
+    return tuple(0 if one.is_inference() else one._version for one in loose)

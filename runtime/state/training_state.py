@@ -1,0 +1,685 @@
+"""What a version of a training job consists of, read from and written to live objects.
+
+Two kinds of state: tensors (parameters, optimizer state) are copied one by one, and it is said of
+each when it changes; everything else is *small* and is taken at the boundary as one tree of plain
+values.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any
+
+import torch
+
+from ftrain.checkpoint.formats.codec import Item, decode_tree, encode_tree
+from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.data.position import Stateful
+from ftrain.runtime.interop.description import describe
+from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
+from ftrain.runtime.state.modules import Modules, plain_name, same
+from ftrain.runtime.state.optimizer_state import is_zero, kept_by, moments_ahead
+from ftrain.runtime.state.overrides import (
+    inner_optimizers,
+    load_optimizer,
+    optimizer_entries,
+    optimizer_overrides,
+)
+from ftrain.runtime.state.sharding import (
+    Holding,
+    holdings,
+    is_dtensor,
+    key_of,
+    local_part,
+    moment_holding,
+)
+
+_SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
+
+
+@dataclass(frozen=True, slots=True)
+class StateLayout:
+    """Where the tensors are."""
+
+    tensors: tuple[StateTensor, ...]  # parameters first, in an order that all ranks share
+    skeleton: bytes  # encoded: parameter names and the optimizers' tensors, without their bytes
+    numbers: bool  # the optimizers' state holds values that are no dense tensors
+    places: _Places
+    live: Mapping[str, torch.Tensor]  # the parameters and optimizer state themselves, by name
+    overriding: tuple[str, ...]  # optimizers with a state_dict of their own
+
+
+class _Places:
+    """Which objects the training state was made of, and where their bytes lay.
+
+    Compared at every boundary, when the step has driven all of it out of the caches: so that
+    touches as little memory as can tell, by identity and not by equality.
+    """
+
+    def __init__(
+        self, parameters: Sequence[torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]
+    ) -> None:
+        self._optimizers = optimizers
+        self._counts, self._objects = self._found(parameters)
+        tensors = [*parameters, *_moments(optimizers)]
+        self._plain = [t for t in tensors if not is_dtensor(t) and _is_dense(t)]
+        self._sharded = [t for t in parameters if is_dtensor(t)]
+        self._pointers = self._addresses()
+
+    def unmoved(self, parameters: Sequence[torch.Tensor]) -> bool:
+        """Whether all is as it was."""
+        counts, objects = self._found(parameters)
+        return (
+            counts == self._counts  # first: only then the addresses are those of what is there
+            and same(objects, self._objects)
+            and self._addresses() == self._pointers
+        )
+
+    def _found(self, parameters: Sequence[torch.Tensor]) -> tuple[list[int], list[object]]:
+        """All tensors in an order that their numbers, which come first, make unambiguous."""
+        states = [kept_by(optimizer) for optimizer in self._optimizers]
+        owned = [group["params"] for o in self._optimizers for group in o.param_groups]
+        moments = _moments(self._optimizers)
+        counts = [len(parameters), *map(len, owned), *map(len, states)]
+        counts += [len(values) for values in _values(states)]
+        objects: list[object] = [*parameters, *chain(*owned), *chain(*states), *moments]
+        return [*counts, len(moments)], objects
+
+    def _addresses(self) -> list[int]:
+        sharded = [local_part(tensor).data_ptr() for tensor in self._sharded]
+        return [*map(torch.Tensor.data_ptr, self._plain), *sharded]
+
+
+class TrainingState:
+    """The registered objects of one rank.
+
+    ``models`` and ``optimizers`` map a name to the object; ``objects`` are anything else with
+    ``state_dict``/``load_state_dict``, or lists or dicts of such.  Raises :class:`SessionError` for
+    objects without state.
+    """
+
+    def __init__(
+        self,
+        models: Mapping[str, torch.nn.Module],
+        optimizers: Mapping[str, torch.optim.Optimizer],
+        objects: Mapping[str, Any],
+        rank: int,
+        world_size: int = 1,
+        *,
+        override_hyperparameters: bool = False,
+    ) -> None:
+        for name, model in models.items():
+            _require_dense(name, model)
+        self.models = dict(models)
+        self.optimizers = dict(optimizers)
+        self.objects = _stateful(objects)
+        self._optimizers = self.optimizers  # later with those inside of them
+        self._wrappers = any(
+            not type(o).__module__.startswith("torch.optim.") for o in optimizers.values()
+        )
+        self._override = override_hyperparameters
+        self._entries: Mapping[str, Any] = {}  # for finish_load()
+        self._unsaved: tuple[str, ...] = ()  # prefixes of tensors that the loaded state lacks
+        self._attached: dict[str, tuple[Sequence[StateTensor], str]] = {}
+        self.rank = rank
+        self.world_size = world_size
+        self.adopted_topology = ""  # set if a restore has switched to the layout of an older run
+        self._layout: StateLayout | None = None
+        self._holdings: dict[int, Holding] = {}
+        self._names: dict[int, str] = {}
+        self._modules = {name: Modules(model) for name, model in self.models.items()}
+        self._groups: dict[str, int] = {}  # how many the script gave an optimizer by itself
+        self._parameters: list[torch.Tensor] = []  # once each; in an order that all ranks share
+        self._descriptions = b""  # of the models, for exports; encoded
+        self._take_parameters()
+        self._initial_shapes = encode_tree({n: m.initial_shapes for n, m in self._modules.items()})
+        self.hyperparameters = Hyperparameters(self._with_inner(), self.objects)
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the first parameter that is not on the CPU, or else the CPU."""
+        return next((p.device for p in self._parameters if not p.is_cpu), torch.device("cpu"))
+
+    def hookable(self) -> list[torch.optim.Optimizer]:
+        """The optimizers to put step hooks on.  A wrapper that did not call ``Optimizer.__init__``
+        runs no hooks, so those inside of it stand in."""
+        found = []
+        for name, optimizer in self.optimizers.items():
+            inner = filter(_has_hooks, inner_optimizers(name, optimizer).values())
+            usable = [optimizer] if _has_hooks(optimizer) else list(inner)
+            if not usable:
+                raise SessionError(
+                    f"{name} runs no step hooks: call super().__init__(params, defaults) in "
+                    f"{type(optimizer).__name__}"
+                )
+            found += usable
+        return found
+
+    def topology(self) -> str:
+        """Names, global shapes and types of the parameters, as 32 hex characters: equal for any
+        number of ranks and any way to lay them out, different for another model."""
+        digest = hashlib.blake2b(digest_size=16)
+        for parameter in self._parameters:
+            name = self._names[id(parameter)]
+            digest.update(f"{name} {self._shape(parameter)} {parameter.dtype}\n".encode())
+        return digest.hexdigest()
+
+    def named_parameters(self) -> dict[str, torch.Tensor]:
+        """All parameters, by their names in a snapshot."""
+        return {self._names[id(parameter)]: parameter for parameter in self._parameters}
+
+    def attach(self, prefix: str, tensors: Sequence[StateTensor], signature: str) -> None:
+        """Add ftrain's own tensors, named ``prefix/…``, to every snapshot.  They are restored only
+        from one that was saved with the same ``signature``."""
+        self._attached[prefix], self._layout = (tensors, signature), None
+
+    def restored(self, prefix: str) -> bool:
+        """Whether the loaded snapshot had the tensors attached under ``prefix``."""
+        return f"{prefix}/" not in self._unsaved
+
+    # ---- capture
+
+    def layout(self) -> StateLayout:
+        """The tensors as they are now; the same object as last time while nothing moved."""
+        exchanged = [name for name, modules in self._modules.items() if modules.changed()]
+        if exchanged:
+            self._take_parameters()
+            self._descriptions = encode_tree(
+                {n: describe(m, pretrained=self.rank == 0) for n, m in self.models.items()}
+            )
+        if self._wrappers:
+            self._find_inner()
+        if self._layout is None or not self._layout.places.unmoved(self._watched()):
+            self._layout = self._lay_out()  # some optimizers exchange their tensors
+        return self._layout
+
+    def expected(self) -> tuple[StateTensor, ...]:
+        """The tensors as they will be after the first step; those that it makes have no memory."""
+        layout = self.layout()
+        ahead: list[StateTensor] = []
+        for name, optimizer in self._optimizers.items():
+            for parameter, key, value in moments_ahead(optimizer):
+                inner, mine = self._names[id(parameter)], self._holdings[id(parameter)]
+                held = moment_holding(parameter, mine, value, self.world_size)
+                ahead.append(StateTensor(f"{name}/{inner}/{key}", value, held.key, held.place))
+        return (*layout.tensors, *ahead)
+
+    def small(self, layout: StateLayout) -> dict[str, Any]:
+        """Everything but the tensors of ``layout``, as a tree of plain values and small tensors."""
+        return {
+            "layout": layout.skeleton,
+            "attached": {prefix: signature for prefix, (_, signature) in self._attached.items()},
+            "buffers": {name: modules.buffers() for name, modules in self._modules.items()},
+            "extra": {name: modules.extra_state() for name, modules in self._modules.items()},
+            "initial_shapes": self._initial_shapes,
+            "descriptions": self._descriptions,
+            "groups": groups_of(self._optimizers),
+            "hyperparameters": self.hyperparameters.in_effect,
+            "state_dict": self._overridden(layout),
+            "numbers": self._numbers() if layout.numbers else {},
+            "objects": {name: _state_of(value) for name, value in self.objects.items()},
+        }
+
+    def _overridden(self, layout: StateLayout) -> dict[str, Any]:
+        """What the models and optimizers with a ``state_dict`` of their own add."""
+        found = {name: entries for name, m in self._modules.items() if (entries := m.entries())}
+        for name in layout.overriding:
+            found[name] = optimizer_entries(self._optimizers[name], layout.live)
+        return found
+
+    def _numbers(self) -> dict[str, dict[str, Any]]:
+        return {
+            f"{name}/{self._names[id(parameter)]}": numbers
+            for name, optimizer in self._optimizers.items()
+            for parameter, values in kept_by(optimizer).items()
+            if (numbers := _numbers(values))
+        }
+
+    def _lay_out(self) -> StateLayout:
+        tensors: list[StateTensor] = []
+        owned = _owned(self._optimizers.values())
+        if not self._names.keys() >= set(owned):  # optimizer.add_param_group
+            self._take_parameters()
+        in_groups = self._trained()
+        live = self.named_parameters()
+        for parameter in self._parameters:
+            changes = Changes.ANYTIME if parameter.requires_grad else Changes.NEVER
+            if id(parameter) in in_groups:
+                changes = Changes.IN_STEP
+            name, holding = self._names[id(parameter)], self._holdings[id(parameter)]
+            local = self._local(parameter)
+            tensors.append(StateTensor(name, local, holding.key, holding.place, changes))
+        skeleton: dict[str, Any] = {}
+        for name, optimizer in self._optimizers.items():
+            own = key_of([self.rank]) if is_zero(optimizer) else ""
+            kept, groups = kept_by(optimizer), []
+            self._require_names(name, kept)
+            state: dict[str, Any] = {}
+            for group in optimizer.param_groups:
+                groups.append([self._names[id(parameter)] for parameter in group["params"]])
+                for parameter in group["params"]:
+                    values = kept.get(parameter, {})
+                    inner = self._names[id(parameter)]
+                    places = state.setdefault(inner, {})
+                    for key, value in values.items():
+                        if _is_dense(value):
+                            places[str(key)] = _placeholder(value, parameter)
+                            mine = self._holdings[id(parameter)]
+                            held = moment_holding(parameter, mine, value, self.world_size, own)
+                            path = f"{name}/{inner}/{key}"
+                            live[path], local = value, local_part(value)
+                            tensors.append(StateTensor(path, local, held.key, held.place))
+            skeleton[name] = {"groups": groups, "state": state}
+            if own:
+                skeleton[name]["own"] = self._own_names(optimizer)
+        for attached, _ in self._attached.values():
+            tensors += attached
+        _refuse_twins(tensors)
+        self._forget({*map(id, self._parameters), *owned})
+        return StateLayout(
+            tuple(tensors),
+            encode_tree(skeleton),
+            bool(self._numbers()),
+            _Places(self._watched(), list(self._optimizers.values())),
+            live,
+            tuple(name for name, o in self._optimizers.items() if optimizer_overrides(o)),
+        )
+
+    # ---- restore
+
+    def load_small(self, small: Mapping[str, Any], *, from_peer: bool = False) -> None:
+        """Load the small tree, and create the optimizers' state tensors.  The caller then fills
+        :meth:`unfilled` and calls :meth:`finish_load`.
+
+        ``from_peer``: it is another replica group's, whose hyperparameters always win.
+        Raises :class:`StateError` naming the first thing that does not fit.
+        """
+        skeleton = decode_tree(small["layout"])
+        self._find_inner()
+        unsaved = self._optimizers.keys() - self.optimizers.keys() - skeleton.keys()
+        saved = small.get("attached", {})
+        unsaved |= {name for name, (_, own) in self._attached.items() if saved.get(name) != own}
+        self._unsaved = tuple(f"{name}/" for name in unsaved)
+        optimizers = {name: o for name, o in self._optimizers.items() if name not in unsaved}
+        for kind, mine, theirs in (
+            ("model", self.models, small["buffers"]),
+            ("optimizer", optimizers, skeleton),
+        ):
+            if set(theirs) != set(mine):
+                raise StateError(
+                    f"the saved run has the {kind}s {sorted(theirs)}, this script registers "
+                    f"{sorted(mine)}; use another run directory, or register the same objects"
+                )
+        self.hyperparameters.reconcile(small, override=self._override and not from_peer)
+        self._load_modules(small)
+        for name, optimizer in optimizers.items():
+            self._load_optimizer(name, optimizer, skeleton[name], small["groups"][name])
+            for parameter in [p for group in optimizer.param_groups for p in group["params"]]:
+                numbers = small["numbers"].get(f"{name}/{self._names[id(parameter)]}")
+                if numbers:
+                    kept_by(optimizer)[parameter].update(_moved(numbers, parameter.device))
+        missing = set(self.objects) - set(small["objects"])
+        if missing:
+            raise StateError(f"the saved run has no state for {sorted(missing)}")
+        for name, value in self.objects.items():
+            value.load_state_dict(small["objects"][name])
+        self._layout, self._entries = None, small.get("state_dict", {})
+
+    def unfilled(self) -> list[StateTensor]:
+        """The tensors that belong to the small tree that was loaded."""
+        return [one for one in self.layout().tensors if not one.name.startswith(self._unsaved)]
+
+    def finish_load(self) -> None:
+        """The tensors are filled: call the overridden ``load_state_dict`` methods, once."""
+        entries, self._entries = self._entries, {}
+        for name, saved in entries.items():
+            layout = self.layout()
+            if name in self._modules:
+                self._modules[name].load_entries(saved)
+            elif name in layout.overriding:
+                load_optimizer(self._optimizers[name], saved, layout.live)
+
+    def fill_parameters(
+        self, tensors: Sequence[StateTensor], fill: Callable[[Sequence[StateTensor]], None]
+    ) -> None:
+        """Fill parameters and buffers from imported weights, which are whole tensors."""
+        fill(tensors)
+
+    def all_ranks_loaded(self) -> None:
+        """Every rank has restored the same step and makes this call, so it may run collectives."""
+
+    def reload_small(self, small: Mapping[str, Any]) -> None:
+        """Undo this process's changes to buffers, hyperparameters and objects since ``small``."""
+        self._load_modules(small)
+        for name, optimizer in self._optimizers.items():
+            for group, values in zip(optimizer.param_groups, small["groups"][name], strict=False):
+                group.update(values)
+        for name, value in self.objects.items():
+            value.load_state_dict(small["objects"][name])
+        self._entries = small["state_dict"]
+        self.finish_load()
+
+    # ---- how parameters are stored; DeepSpeed's are stored another way
+
+    def _find_holdings(self) -> dict[int, Holding]:
+        return holdings(self.models.values(), self.rank, self.world_size)
+
+    def _shape(self, parameter: torch.Tensor) -> tuple[int, ...]:
+        return tuple(parameter.shape)
+
+    def _local(self, parameter: torch.Tensor) -> torch.Tensor:
+        return local_part(parameter)
+
+    def _trained(self) -> set[int]:
+        """``id()`` of each parameter that changes only in a hooked step."""
+        return set(_owned(self._optimizers.values()))
+
+    def _watched(self) -> Sequence[torch.Tensor]:
+        """The tensors, besides torch's optimizer state, whose memory a layout refers to."""
+        return self._parameters
+
+    # ---- details
+
+    def _aliases(self) -> dict[str, torch.Tensor]:
+        """The models' parameters under all their names."""
+        return {
+            f"{name}/{plain_name(inner)}": parameter
+            for name, model in self.models.items()
+            for inner, parameter in model.named_parameters(remove_duplicate=False)
+        }
+
+    def _load_modules(self, small: Mapping[str, Any]) -> None:
+        shapes = decode_tree(small["initial_shapes"]) if "initial_shapes" in small else {}
+        for name, modules in self._modules.items():
+            extra = small.get("extra", {}).get(name, {})
+            modules.load(name, small["buffers"][name], extra, shapes.get(name))
+
+    def _with_inner(self) -> dict[str, torch.optim.Optimizer]:
+        """The registered optimizers, and those inside of them that have a state of their own."""
+        found = dict(self.optimizers)
+        for name, optimizer in self.optimizers.items():
+            for path, inner in inner_optimizers(name, optimizer).items():
+                if all(kept_by(inner) is not kept_by(known) for known in found.values()):
+                    found[path] = inner
+        return found
+
+    def _find_inner(self) -> None:
+        if (found := self._with_inner()) != self._optimizers:
+            self._optimizers, self._layout = found, None
+            self._take_parameters()
+
+    def _take_parameters(self) -> None:
+        """Name every parameter that has no name yet, and keep it.
+
+        FSDP2's modules do not always show the same ones, between a forward and its backward they
+        may show the unsharded copies: of theirs only what an optimizer holds is taken later.
+        """
+        missing = set(_owned(self._optimizers.values())) - self._names.keys()
+        first = not self._names
+        found = self._find_holdings()
+        kept = self.named_parameters()
+        for name, model in self.models.items():
+            sharded = self._modules[name].sharded
+            for inner, parameter in model.named_parameters():
+                if first or not sharded or id(parameter) in missing:
+                    path = f"{name}/{plain_name(inner)}"
+                    self._keep(kept, parameter, path, found.get(id(parameter)))
+        for name, optimizer in self._optimizers.items():
+            for group_index, group in enumerate(optimizer.param_groups):
+                for index, parameter in enumerate(group["params"]):
+                    self._keep(kept, parameter, f"{name}/{group_index}.{index}", None)
+        self._parameters = list(kept.values())
+
+    def _forget(self, known: set[int]) -> None:
+        """Of what was replaced nothing stays: another parameter may get its address."""
+        for gone in self._names.keys() - known:
+            del self._names[gone], self._holdings[gone]
+
+    def _keep(
+        self,
+        kept: dict[str, torch.Tensor],
+        parameter: torch.Tensor,
+        name: str,
+        holding: Holding | None,
+    ) -> None:
+        if id(parameter) not in self._names:
+            # One of the same name was there before and is not part of the model any more.
+            kept.pop(name, None)
+            self._names[id(parameter)] = name
+            self._holdings[id(parameter)] = holding or Holding.of_plain(
+                parameter, [self.rank], self.world_size
+            )
+            kept[name] = parameter
+
+    def _load_optimizer(
+        self,
+        name: str,
+        optimizer: torch.optim.Optimizer,
+        skeleton: Mapping[str, Any],
+        groups: list[dict[str, Any]],
+    ) -> None:
+        # What a version that could not be put back added is taken away again.
+        del optimizer.param_groups[self._groups.setdefault(name, len(optimizer.param_groups)) :]
+        self._add_groups(optimizer, skeleton["groups"], groups)
+        mine = [
+            [self._names[id(parameter)] for parameter in group["params"]]
+            for group in optimizer.param_groups
+        ]
+        if mine != skeleton["groups"]:
+            raise StateError(
+                f"{name} holds other parameters here than in the saved run: "
+                f"{_first_difference(mine, skeleton['groups'])}; use another run directory for "
+                "another model"
+            )
+        if skeleton.get("own", self._own_names(optimizer)) != self._own_names(optimizer):
+            raise StateError(
+                f"{name} is a {type(optimizer).__name__}, of which each rank keeps a part, and "
+                "this rank's was another one in the saved run: launch with as many ranks as then"
+            )
+        for group, values in zip(optimizer.param_groups, groups, strict=True):
+            group.update(values)
+        kept = kept_by(optimizer)
+        kept.clear()
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                places = skeleton["state"].get(self._names[id(parameter)])
+                if places:
+                    kept[parameter] = {
+                        key: _materialise(place, parameter) for key, place in places.items()
+                    }
+
+    def _own_names(self, optimizer: torch.optim.Optimizer) -> list[str]:
+        """The parameters whose moments are this rank's, where not every rank has all of them."""
+        if not is_zero(optimizer):
+            return []
+        inner: Any = optimizer
+        groups = inner.optim.param_groups
+        return sorted(self._names[id(p)] for group in groups for p in group["params"])
+
+    def _require_names(self, name: str, kept: Mapping[Any, Any]) -> None:
+        """SessionError for what an optimizer keeps for something else than a parameter of its."""
+        for key, values in kept.items():
+            if id(key) not in self._names or not isinstance(values, Mapping):
+                raise SessionError(
+                    f"{name} keeps state for {str(key)[:80]!r}, which is none of its parameters: "
+                    "give it to Session apart, as an object with state_dict()/load_state_dict()"
+                )
+
+    def _add_groups(
+        self,
+        optimizer: torch.optim.Optimizer,
+        names: Sequence[Sequence[str]],
+        values: Sequence[Mapping[str, Any]],
+    ) -> None:
+        """Do again what the saved run did with ``optimizer.add_param_group`` on its way."""
+        known = {self._names[id(parameter)]: parameter for parameter in self._parameters}
+        for number in range(len(optimizer.param_groups), len(names)):
+            if not known.keys() >= set(names[number]):
+                return
+            params = [known[name] for name in names[number]]
+            optimizer.add_param_group({**values[number], "params": params})
+
+
+def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """The objects by name, with lists and dicts of them taken apart."""
+    found = {}
+    for name, value in objects.items():
+        several = isinstance(value, list | tuple | Mapping) and not isinstance(value, Stateful)
+        for key, one in (named(value, name, object) if several else {name: value}).items():
+            if not isinstance(one, Stateful):
+                raise SessionError(
+                    f"Session({name}=…) got a {type(one).__name__}, which has no "
+                    "state_dict()/load_state_dict(); give it both, or keep plain values in "
+                    "session.state"
+                )
+            if key in found:
+                raise SessionError(f"two objects of the Session are called {key}: rename one")
+            found[key] = one
+        if several and not value and name != "scheduler":
+            raise SessionError(
+                f"Session({name}=…) is empty, and what is added later would not be saved: keep "
+                "plain values in session.state"
+            )
+    return found
+
+
+def _state_of(value: Any) -> Any:
+    """``value.state_dict()``, but without a GradScaler's two waits for the GPU."""
+    if getattr(type(value), "state_dict", None) is not torch.amp.GradScaler.state_dict:
+        return value.state_dict()
+    on_gpu = {key: vars(value).get(name) for key, name in _SCALER_TENSORS.items()}
+    items = {key: Item(one) for key, one in on_gpu.items() if one is not None and one.is_cuda}
+    if len(items) < len(on_gpu):
+        return value.state_dict()
+    unused: Any = object.__new__(type(value))  # as before its first step, when it has no tensors
+    vars(unused).update(vars(value), **dict.fromkeys(_SCALER_TENSORS.values()))
+    return unused.state_dict() | items
+
+
+def _require_dense(name: str, model: torch.nn.Module) -> None:
+    for inner, tensor in chain(model.named_parameters(), model.named_buffers()):
+        if torch.nn.parameter.is_lazy(tensor):
+            raise SessionError(
+                f"{name}'s {inner} has no shape yet: run one forward pass through lazy modules "
+                "before creating the Session"
+            )
+    for inner, parameter in model.named_parameters():
+        if not _is_dense(parameter):
+            raise SessionError(
+                f"{name}'s parameter {inner} is sparse, which can't be saved: keep its values as a "
+                "dense parameter and its indices as a buffer"
+            )
+
+
+def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    # torch wraps the class's step() when it initialises an instance.
+    hooked = any(
+        getattr(vars(kind).get("step"), "hooked", False) for kind in type(optimizer).__mro__
+    )
+    return hooked and hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
+def _is_dense(value: Any) -> bool:
+    """Whether it is captured as a tensor.  Sparse ones change their size, and are small state."""
+    return isinstance(value, torch.Tensor) and value.layout is torch.strided
+
+
+def _refuse_twins(tensors: Iterable[StateTensor]) -> None:
+    names: set[str] = set()
+    for tensor in tensors:
+        if tensor.name in names:
+            raise SessionError(
+                f"two tensors are called {tensor.name}: was a parameter replaced whose predecessor "
+                "is still in an optimizer's groups? take that out of them"
+            )
+        names.add(tensor.name)
+
+
+def _owned(optimizers: Iterable[torch.optim.Optimizer]) -> list[int]:
+    """``id()`` of each parameter in the optimizers' groups."""
+    return [id(p) for o in optimizers for group in o.param_groups for p in group["params"]]
+
+
+def _moments(optimizers: Iterable[torch.optim.Optimizer]) -> list[torch.Tensor]:
+    """Every tensor in the optimizers' state."""
+    states = [kept_by(optimizer) for optimizer in optimizers]
+    return [
+        value
+        for values in _values(states)
+        for value in values.values()
+        if isinstance(value, torch.Tensor)
+    ]
+
+
+def _values(states: Iterable[Mapping[Any, Any]]) -> list[Mapping[Any, Any]]:
+    """What optimizers keep for one parameter each; what is none of that is told elsewhere."""
+    return [values for state in states for values in state.values() if isinstance(values, Mapping)]
+
+
+def _moved(values: Any, device: torch.device) -> Any:
+    """Tensors in plain values, which come back on the CPU, where the parameter is."""
+    if isinstance(values, torch.Tensor):
+        return values.to(device) if values.dim() else values  # step counts stay on the CPU
+    if type(values) is dict:
+        return {key: _moved(value, device) for key, value in values.items()}
+    if type(values) in (list, tuple):
+        return type(values)([_moved(value, device) for value in values])
+    return values
+
+
+def _numbers(values: Mapping[Any, Any]) -> dict[str, Any]:
+    return {str(key): value for key, value in values.items() if not _is_dense(value)}
+
+
+def _first_difference(mine: Sequence[Sequence[str]], saved: Sequence[Sequence[str]]) -> str:
+    """Where two optimizers' groups of parameters first differ, in words."""
+    here = {inner: None for group in mine for inner in group}
+    there = {inner: None for group in saved for inner in group}
+    added = next((inner for inner in here if inner not in there), "")
+    lacking = next((inner for inner in there if inner not in here), "")
+    if added and lacking:
+        return f"{added!r} is only here, {lacking!r} only there"
+    if added or lacking:
+        return f"{added!r} is not there" if added else f"{lacking!r} is not here"
+    return "they are the same, in other groups or in another order"
+
+
+def _placeholder(tensor: torch.Tensor, parameter: torch.Tensor) -> dict[str, Any]:
+    shape = local_part(tensor).shape
+    return {
+        "dtype": str(tensor.dtype).removeprefix("torch."),
+        "shape": list(shape),
+        "like": shape == local_part(parameter).shape,  # laid out as the parameter, then and now
+        "device": tensor.device.type,
+    }
+
+
+def _materialise(place: Mapping[str, Any], parameter: torch.Tensor) -> torch.Tensor:
+    """An optimizer's state tensor as the placeholder describes it, not filled yet."""
+    dtype = getattr(torch, place["dtype"])
+    shape = tuple(place["shape"])
+    if place["like"]:
+        return torch.empty_like(parameter, dtype=dtype, requires_grad=False)
+    device = "cpu" if place["device"] == "cpu" else parameter.device
+    return torch.empty(shape, dtype=dtype, device=device)
+
+
+def named(value: Any, name: str, kind: type, *others: type) -> dict[str, Any]:
+    """One object, a sequence or a mapping of them, by name; each is a ``kind`` or of ``others``."""
+    if isinstance(value, Mapping):
+        named = {f"{name}.{key}": entry for key, entry in value.items()}
+    elif isinstance(value, Sequence):
+        named = {f"{name}{index}": entry for index, entry in enumerate(value)}
+    else:
+        named = {name: value}
+    for key, entry in named.items():
+        if not isinstance(entry, (kind, *others)):
+            raise SessionError(
+                f"Session({name}=…) got a {type(entry).__name__} for {key!r}, "
+                f"expected a torch {kind.__name__}"
+            )
+    return named
