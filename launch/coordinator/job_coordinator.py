@@ -2,8 +2,8 @@
 
 ``python -m ftrain.launch.coordinator --job J --listen-fd N --pulse-fd P``: N is the supervisor's
 listening socket, so a new coordinator has the same address, and P carries the supervisor's
-heartbeats.  :class:`Membership` makes all decisions; this module does its I/O.  With ``store=etcd``
-every host has such a process, and it serves only once it is elected (job_election.py).
+heartbeats.  :class:`Membership` and :class:`RestorePolicy` decide; this module does their I/O.  With
+``store=etcd`` every host has such a process, which serves only once elected (job_election.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -111,11 +111,7 @@ from ftrain.launch.reporting.incidents import (
 from ftrain.launch.reporting.protection import write_sample
 from ftrain.launch.reporting.summary import SummarizingLog
 from ftrain.recovery.injection.coordinator_hold import write_pid
-from ftrain.recovery.protocol.bad_versions import BadVersions
-from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end, rebuild_warning
-from ftrain.recovery.protocol.donors import needed_donors
-from ftrain.recovery.protocol.handover import plan_handover
-from ftrain.recovery.protocol.planner import Memory
+from ftrain.recovery.protocol.restore_policy import RestorePolicy
 
 TICK_S = 0.05
 _RESEND_TICKS = 5
@@ -152,10 +148,11 @@ class Coordinator:
         self._events = SummarizingLog(events_path, config.events.bytes_max, self._files)
         self._recovery = RecoveryStore(self._state)
         self._recovery.import_log(self._events.summary)  # before a write can drop old events
-        self._bad_versions = BadVersions()  # what can't be restored a new process finds out again
+        none_usable = partial(none_usable_text, self._checkpoint_store.directory)
+        self._policy = RestorePolicy(config.recovery, none_usable)
         self._machine = self._make_machine(self._load_state())
         formation = self._machine.hard.formation
-        self._bad_versions.trusted = formation is not None and formation.restore.trusted
+        self._policy.bad_versions.trusted = formation is not None and formation.restore.trusted
         self._driver: BackgroundDriver[MembershipHard] = BackgroundDriver(
             self._machine, self._persist, self._guard.send, self._guard.perform, self._fail
         )
@@ -166,7 +163,7 @@ class Coordinator:
         self._checkpoints = CheckpointAccess(
             job,
             self._checkpoint_store,
-            self._bad_versions,
+            self._policy.bad_versions,
             self._events,
             published=self._recovery.state.published,
             copies=self._uploads,
@@ -179,11 +176,9 @@ class Coordinator:
         self._save_requested = False
         self._next_batch: asyncio.TimerHandle | None = None
         self._tracebacks = Tracebacks()
-        self._rebuilds = RebuildLog()
         self._failed_starts = FailedStarts(config.launch.max_restarts)
         self._disk_failing = False
         self._grace = GraceCheck(config, self._checkpoint_store.directory, self._warn)
-        self._reported_unusable: tuple[str, ...] = ()
         self._phase = self._machine.phase
         self._incident_reported_ns = 0  # when the open incident was heard of
         self._progress, self._last_step = Progress(self._account), LastStep()
@@ -203,7 +198,7 @@ class Coordinator:
         hard = self._store.load()
         if self._term is not None:
             hard = self._term.take_over(hard, self._recovery)
-        self._bad_versions.withdraw(withdrawn := self._recovery.state.withdrawn)
+        self._policy.bad_versions.withdraw(withdrawn := self._recovery.state.withdrawn)
         return begin_with(hard, self._launch, self._checkpoint_store, withdrawn)
 
     def _make_machine(self, hard: MembershipHard) -> Membership:
@@ -388,29 +383,17 @@ class Coordinator:
     async def _rendezvous(self, effect: Form, recorded: asyncio.Event) -> None:
         try:
             durable, problems = await asyncio.to_thread(self._checkpoints.versions)
-            memory = Memory(
-                effect.places, effect.held, effect.parity, effect.reached, self._account.step_s
-            )
-            choice = self._bad_versions.choose(memory, durable, self._job.config.recovery)
+            decision = self._policy.decide(effect, durable, problems, self._account.step_s)
         except FtrainError as error:
             recorded.set()
             self._input(self._machine.formed, effect.epoch, Obstacle(str(error)))
             return
-        restore, donors = needed_donors(effect, choice.plan)
-        unusable = (*problems, *choice.remarks)
-        if why := dead_end(restore):
+        self._warn_about(effect.epoch, decision.warnings)
+        if decision.error:
             recorded.set()
-            self._input(self._machine.formed, effect.epoch, Obstacle(why, lasting=True))
+            self._input(self._machine.formed, effect.epoch, Obstacle(decision.error, lasting=True))
             return
-        self._rebuilds.add(effect.epoch, restore)
-        for text in (choice.news, restore.lost, rebuild_warning(restore)):
-            if text:
-                self._notifier.announce(Notice("warning", text, {"epoch": effect.epoch}))
-        if restore.level == "fresh" and unusable:
-            recorded.set()
-            why = none_usable_text(self._checkpoint_store.directory, unusable)
-            self._input(self._machine.formed, effect.epoch, Obstacle(why, lasting=True))
-            return
+        restore = decision.plan
         await self._begin_fence(effect.epoch, restore.parent)
         recorded.set()
         first = effect.places[0]
@@ -426,7 +409,7 @@ class Coordinator:
             store_port=port,
             restore=restore,
             restarts=effect.restarts,
-            donors=donors,
+            donors=decision.donors,
             snapshots=self._machine.hard.snapshots,
         )
         self._log(FormationEvent(formation=formation))
@@ -434,8 +417,9 @@ class Coordinator:
             where, start = self._job.run_dir, begins(restore, self._recovery.state.published)
             self._notifier.announce(Notice("info", f"ftrain: run directory {where}; {start}", {}))
             self._advise_interval()
-        if restore.level == "durable" and restore.version is not None and unusable:
-            self._report_unusable(unusable, restore.version.step)
+        if restore.version is not None and self._policy.should_report_unusable(decision):
+            folder = self._checkpoint_store.directory
+            self._warn(not_all_usable_text(folder, decision.unusable, restore.version.step))
         self._input(self._machine.formed, effect.epoch, formation)
 
     async def _plan_handover(self, effect: PlanHandover) -> None:
@@ -447,19 +431,11 @@ class Coordinator:
         except FtrainError as error:
             self._input(machine.planned, effect.epoch, Obstacle(str(error)))
             return
-        handover, choice = plan_handover(effect, durable, self._bad_versions)
-        for text in filter(None, (choice.news, choice.plan.lost)):
-            self._notifier.announce(Notice("warning", text, {"epoch": effect.epoch}))
+        handover, warnings = self._policy.decide_handover(effect, durable)
+        self._warn_about(effect.epoch, warnings)
         if handover.version is not None:
             await self._begin_fence(effect.epoch, handover.version)
         self._input(machine.planned, effect.epoch, handover)
-
-    def _report_unusable(self, problems: tuple[str, ...], step: int) -> None:
-        """Warn about unusable checkpoints whenever the list changes."""
-        if problems != self._reported_unusable:
-            self._reported_unusable = problems
-            text = not_all_usable_text(self._checkpoint_store.directory, problems, step)
-            self._notifier.announce(Notice("warning", text, {}))
 
     async def _begin_fence(self, epoch: int, parent: VersionId | None) -> None:
         """Before a rank of ``epoch`` runs; what can't be written now, or is deleted later, is tried
@@ -610,7 +586,8 @@ class Coordinator:
         if any(report.fleet_bytes):
             self._account.fleet_bytes[report.node, report.epoch] = report.fleet_bytes
         if report.failures:
-            self._refuse_bad_version(report)
+            warnings = self._policy.on_failures(self._machine.hard.formation, report)
+            self._warn_about(report.epoch, warnings)
         if report.withdrawn:
             self._withdraw(report.withdrawn)
         self._inbox.append(report)
@@ -621,23 +598,8 @@ class Coordinator:
         self._input(lambda: why_not.append(self._machine.request_swap(node, epoch, cause)))
         return "".join(why_not)
 
-    def _refuse_bad_version(self, report: NodeReport) -> None:
-        """What a rank could not restore, or what its loss speaks against, is not taken again."""
-        formation = self._machine.hard.formation
-        if formation is None or formation.epoch != report.epoch:
-            return
-        data: dict[str, object] = {"epoch": report.epoch}
-        damaged = [failure for failure in report.failures if failure.kind == "restore"]
-        if damaged and self._bad_versions.add(formation.restore):
-            text = f"a damaged snapshot or checkpoint is skipped: {damaged[0].cause}"
-            self._notifier.announce(Notice("warning", text, data))
-        odd = [failure for failure in report.failures if failure.kind == "loss"]
-        if odd and self._bad_versions.suspect(formation, odd):
-            text = f"trying an older snapshot or checkpoint: {odd[0].cause}"
-            self._notifier.announce(Notice("warning", text, data))
-
     def _withdraw(self, versions: Collection[VersionId]) -> None:
-        if self._bad_versions.withdraw(versions):
+        if self._policy.bad_versions.withdraw(versions):
             self._driver.queue.call(  # so it is stored before the next generation begins
                 partial(self._recovery.record, withdrawn=versions),
                 lambda _: self._spawn(asyncio.to_thread(self._checkpoints.remove_withdrawn)),
@@ -675,6 +637,10 @@ class Coordinator:
     def _warn(self, text: str) -> None:
         self._notifier.announce(Notice("warning", text, {}))
 
+    def _warn_about(self, epoch: int, warnings: Iterable[str]) -> None:
+        for text in warnings:
+            self._notifier.announce(Notice("warning", text, {"epoch": epoch}))
+
     def _show_tracebacks(self, epoch: int) -> None:
         for text in self._tracebacks.take(epoch):
             self._notifier.announce(Notice("traceback", text, {"epoch": epoch}), node=0)
@@ -688,7 +654,7 @@ class Coordinator:
             heard_ns=self._incident_reported_ns or now_ns,
             closed_ns=now_ns,
             one_host=bool(launch.local_nodes) or launch.nnodes == 1,
-            rebuilt=self._rebuilds.take(incident.restore),
+            rebuilt=self._policy.rebuilds.take(incident.restore),
         )
         self._incident_reported_ns = 0
         self._log(self._last_step.annotate(record.event(self._launch)))

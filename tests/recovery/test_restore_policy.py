@@ -1,0 +1,128 @@
+"""The coordinator's decisions about restores, without a coordinator."""
+
+from dataclasses import replace
+
+import pytest
+from test_checkfree_plan import memory as pipeline_memory
+
+from ftrain.comms.membership.protocol.effects import Form, PlanHandover
+from ftrain.comms.protocol.messages import (
+    Formation,
+    Held,
+    NodePlace,
+    NodeReport,
+    NodeState,
+    RankFailure,
+    Share,
+    VersionId,
+)
+from ftrain.configs.schema import RecoveryConfig
+from ftrain.recovery.protocol.plan import DurableVersion
+from ftrain.recovery.protocol.restore_policy import RestorePolicy
+
+PLACE = NodePlace(0, 1, 0, 1, "", "")
+CHECKPOINTS = [DurableVersion(1, step, f"1/{step}.json", 1, 1) for step in (20, 10)]
+
+
+def new_policy(**config):
+    return RestorePolicy(RecoveryConfig(**config), lambda problems: " & ".join(problems))
+
+
+def report(node=0, snapshots=(), epoch=1, **fields):
+    held = tuple(Held(VersionId(1, s), 0, "", (Share("0", 0, 0, 1),), True, -1) for s in snapshots)
+    return NodeReport(node, 1, 1, epoch, NodeState.STOPPED, 1, "", "", **{"held": held, **fields})
+
+
+def decide(policy, epoch=2, snapshots=(), checkpoints=CHECKPOINTS, problems=()):
+    form = Form(epoch, (PLACE,), (report(snapshots=snapshots),), restarts=1, reached=30)
+    return policy.decide(form, checkpoints, problems, step_s=1.0)
+
+
+def fail(policy, decision, kind, epoch=2, reported_in=None, step=-1):
+    failure = RankFailure(0, kind, "the cause", 1, step=step)
+    formation = Formation(epoch, (PLACE,), "", 1, decision.plan, 1)
+    return policy.on_failures(formation, report(epoch=reported_in or epoch, failures=(failure,)))
+
+
+def source(decision):
+    return decision.plan.level, decision.plan.version and decision.plan.version.step
+
+
+def test_a_new_run_starts_at_step_0_but_one_with_unusable_checkpoints_does_not():
+    new = decide(new_policy(), checkpoints=[])
+    assert (source(new), new.error, new.warnings) == (("fresh", None), "", ())
+    assert decide(new_policy(), checkpoints=[], problems=("a", "b")).error == "a & b"
+
+
+def test_each_failed_restore_leads_to_the_next_source_and_at_last_to_an_error():
+    policy = new_policy()
+    for epoch, expected in enumerate([("memory", 30), ("durable", 20), ("durable", 10)], 2):
+        decision = decide(policy, epoch, snapshots=[30])
+        assert (source(decision), decision.error) == (expected, "")
+        (warning,) = fail(policy, decision, "restore", epoch)
+        assert "damaged" in warning
+        assert warning.endswith("the cause")
+        assert fail(policy, decision, "restore", epoch) == []  # agents repeat their reports
+    error = decide(policy, 5, snapshots=[30]).error
+    assert "step 20" in error
+    assert "step 10" in error
+
+
+@pytest.mark.parametrize(("kind", "reported_in"), [("signal", 2), ("restore", 1), ("loss", 1)])
+def test_other_failures_and_those_of_earlier_generations_rule_nothing_out(kind, reported_in):
+    policy = new_policy()
+    assert fail(policy, decide(policy), kind, reported_in=reported_in) == []
+    assert policy.on_failures(None, report(failures=(RankFailure(0, kind, "", 1),))) == []
+    assert source(decide(policy, 3)) == ("durable", 20)
+
+
+def test_a_non_finite_loss_rolls_back_until_it_repeats_at_the_same_step():
+    policy = new_policy()
+    (warning,) = fail(policy, decide(policy), "loss", step=21)
+    assert "older" in warning
+    older = decide(policy, 3)
+    assert (source(older), older.unusable) == (("durable", 10), ())
+    assert fail(policy, older, "loss", epoch=3, step=21) == []
+    newest = decide(policy, 4)
+    assert (source(newest), newest.plan.trusted) == (("durable", 20), True)
+    assert (len(newest.warnings), decide(policy, 5).warnings) == (1, ())
+
+
+def test_unusable_checkpoints_are_reported_when_the_list_changes_and_a_checkpoint_is_restored():
+    policy = new_policy()
+    assert not policy.should_report_unusable(decide(policy, snapshots=[30], problems=("a",)))
+    lists = [(), ("a",), ("a",), (), ("a",), ("a", "b")]
+    reported = [policy.should_report_unusable(decide(policy, problems=one)) for one in lists]
+    assert reported == [False, True, False, False, False, True]
+
+
+def test_a_replaced_node_is_read_only_if_no_member_has_the_snapshot():
+    donor = replace(PLACE, node=1)
+    for own, donors in (([], (donor,)), ([30], ())):
+        form = Form(2, (PLACE,), (report(0, own), report(1, [30])), 1, 30, (donor,))
+        decision = new_policy().decide(form, CHECKPOINTS, (), 1.0)
+        assert (source(decision), decision.donors) == (("memory", 30), donors)
+
+
+def test_checkfree_is_announced_and_remembered_or_ends_the_job():
+    def after_losing(*nodes):
+        policy, memory = new_policy(checkfree=True), pipeline_memory(nodes)
+        reports = tuple(report(node, held=tuple(held)) for node, held in memory.held.items())
+        return policy, policy.decide(Form(2, memory.places, reports, 1, 30), [], (), 1.0)
+
+    policy, rebuilt = after_losing(1)
+    assert (source(rebuilt), rebuilt.error) == (("checkfree", 30), "")
+    assert ["stage 1" in warning for warning in rebuilt.warnings] == [True]
+    later = replace(rebuilt.plan, level="memory", version=VersionId(2, 30), stages=())
+    assert policy.rebuilds.take(later) == rebuilt.plan.stages
+    _, stuck = after_losing(1, 2)
+    assert "adjacent stages 1 and 2" in stuck.error
+    assert stuck.warnings == ()
+
+
+def test_a_resize_does_not_save_a_snapshot_that_failed_to_restore():
+    policy, request = new_policy(), PlanHandover(3, (0,), (report(snapshots=[30]),))
+    assert policy.decide_handover(request, CHECKPOINTS)[0].version == VersionId(1, 30)
+    fail(policy, decide(policy, snapshots=[30]), "restore")
+    handover, _ = policy.decide_handover(request, CHECKPOINTS)
+    assert (handover.version, handover.checkpoint) == (None, VersionId(1, 20))
