@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.background import FileQueue
 from ftrain.comms.clock import Clock, SystemClock
 
@@ -109,7 +110,6 @@ class EventLog:
 
     def _drop_oldest(self) -> bool:
         """Whether there is room again; a crash within leaves the old file or the new one."""
-        fresh = self._path.with_name(self._path.name + ".new")
         try:
             content = self._path.read_bytes()
             cut = content.find(b"\n", len(content) // 2) + 1 or len(content)
@@ -120,11 +120,9 @@ class EventLog:
                 "kind": "dropped",
                 "events": dropped,
             }
-            fresh.write_bytes(msgspec.json.encode(note) + b"\n" + content[cut:])
-            fresh.replace(self._path)
+            write_atomically(self._path, msgspec.json.encode(note) + b"\n" + content[cut:])
             fd = _open(self._path)
         except OSError:
-            fresh.unlink(missing_ok=True)
             return False
         os.close(self._fd)
         self._fd = fd

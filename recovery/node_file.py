@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.process import start_ticks
 from ftrain.comms.wire import BAD_INPUT
 
@@ -64,9 +65,7 @@ def write_node_file(run_dir: str | os.PathLike[str], file: NodeFile) -> None:
             starts[pid] = start_ticks(pid)
         except ProcessLookupError:
             continue  # gone already: a reader finds no start time and leaves the number alone
-    fresh = path.with_suffix(".json.new")
-    fresh.write_bytes(msgspec.json.encode(dataclasses.replace(file, starts=starts)))
-    fresh.replace(path)
+    write_atomically(path, msgspec.json.encode(dataclasses.replace(file, starts=starts)))
 
 
 def read_node_file(path: str | os.PathLike[str]) -> NodeFile | None:

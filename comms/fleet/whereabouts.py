@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.store.base import Leader
 from ftrain.comms.wire import BAD_INPUT
@@ -17,9 +18,7 @@ from ftrain.comms.wire import BAD_INPUT
 
 def write_leader(path: Path, leader: Leader) -> None:
     """Replace what the file says; raises OSError."""
-    fresh = path.with_name(f"{path.name}.new")
-    fresh.write_bytes(msgspec.json.encode(leader))
-    fresh.replace(path)
+    write_atomically(path, msgspec.json.encode(leader))
 
 
 def read_leader(path: Path) -> Leader | None:

@@ -24,6 +24,7 @@ import msgspec
 
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
 from ftrain.checkpoint.storage.directory import fresh_name
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.background import off_loop
 from ftrain.comms.wire import BAD_INPUT
 
@@ -195,10 +196,5 @@ async def _heartbeat(path: Path, content: Callable[[int], object]) -> AsyncItera
 
 
 def _write(path: Path, content: object) -> None:
-    fresh = fresh_name(path)
     with suppress(OSError):
-        try:
-            fresh.write_bytes(msgspec.json.encode(content))
-            fresh.replace(path)
-        finally:
-            fresh.unlink(missing_ok=True)
+        write_atomically(path, msgspec.json.encode(content), fresh_name(path))

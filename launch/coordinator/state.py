@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -25,6 +24,7 @@ import msgspec
 from ftrain.checkpoint.storage.directory import replace_file
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.disk_faults import before_write
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.membership.protocol.records import MembershipHard
@@ -82,18 +82,14 @@ class HardStore:
         hard = self._unsaved
         if hard is None:
             return ""
-        fresh = self._path.with_suffix(".json.new")
         try:
             if hard.epoch > self._epoch:
                 before_write()
                 os.pwrite(self._fd, b"%0*d" % (_DIGITS, hard.epoch), 0)
                 os.fdatasync(self._fd)
                 self._epoch = hard.epoch
-            fresh.write_bytes(msgspec.json.encode(hard))
-            fresh.replace(self._path)
+            write_atomically(self._path, msgspec.json.encode(hard))
         except OSError as error:
-            with suppress(OSError):
-                fresh.unlink()  # a part of it would take what room there is
             return error.strerror or str(error)
         self._unsaved = None
         return ""

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from ftrain.checkpoint import device
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.storage.files import LocalFile, NewFile
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.launch.selftest.results import Host
 from ftrain.snapshot.memory import Region
@@ -93,9 +94,7 @@ def main() -> None:
     options = parser.parse_args()
 
     def saved(host: Host) -> Host:
-        fresh = options.file.with_suffix(".new")
-        fresh.write_bytes(msgspec.json.encode(host))
-        fresh.replace(options.file)
+        write_atomically(options.file, msgspec.json.encode(host), options.file.with_suffix(".new"))
         return host
 
     host = msgspec.json.decode(options.file.read_bytes(), type=Host)

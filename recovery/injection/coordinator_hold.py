@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.background import briefly
 
 HOLD_POLL_S = 0.02  # between two looks of a supervisor
@@ -38,9 +39,7 @@ def _path(run_dir: Path, node: int) -> Path:
 
 
 def _hold(path: Path, down_s: float) -> None:
-    fresh = path.with_name(f"{path.name}.new")
-    fresh.write_text(f"{time.time() + down_s}\n")
-    fresh.replace(path)
+    write_atomically(path, f"{time.time() + down_s}\n".encode())
 
 
 def let_go(run_dir: Path, node: int = -1) -> None:
