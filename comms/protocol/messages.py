@@ -34,6 +34,38 @@ class Order(StrEnum):
     FINISH = "finish"  # the job is over: exit with `exit_code`
 
 
+class RestoreLevel(StrEnum):
+    """Where a generation's state comes from.  Compare with ``==``: callers may pass strings."""
+
+    FRESH = "fresh"  # nowhere: the script's initial state
+    MEMORY = "memory"
+    PARITY = "parity"
+    DURABLE = "durable"  # a checkpoint
+    CHECKFREE = "checkfree"
+
+
+class FailureKind(StrEnum):
+    """How a rank failed.  Compare with ``==``: callers may pass strings."""
+
+    SIGNAL = "signal"
+    EXIT = "exit"  # with a non-zero code and no exception
+    EXCEPTION = "exception"
+    USAGE = "usage"  # the script misuses ftrain, so a restart would not help
+    RESIZE = "resize"  # the same, but caused by the job's new size
+    UNSAVED = "unsaved"  # it finished, but its last checkpoint was not written
+    RESTORE = "restore"  # the snapshot or checkpoint could not be restored
+    LOSS = "loss"  # not finite soon after a restore
+    OOM = "oom"  # killed for lack of host memory
+    MEMORY = "memory"  # no memory for a snapshot
+    FORK = "fork"  # it could not be started
+    STOPPED = "stopped"  # as by SIGSTOP
+    GIL = "gil"  # a thread holds the GIL
+    DESYNC = "desync"  # its collectives differ from its peers'
+    STALL = "stall"  # no progress
+    CUDA = "cuda"
+    CUDA_OOM = "cuda_oom"
+
+
 @dataclass(frozen=True, slots=True, order=True)
 class VersionId:
     """A version's identity. A later epoch supersedes every version of an earlier one."""
@@ -100,9 +132,7 @@ class RankFailure:
     """A rank that ended, hung or broke."""
 
     rank: int  # global rank
-    # signal | exit | exception | usage | unsaved | restore | loss | oom | stopped | gil | desync
-    # | stall | fork | memory | cuda | cuda_oom
-    kind: str
+    kind: FailureKind
     cause: str  # plain words: "SIGKILL", "exit code 3", "ValueError: bad shape"
     noticed_ns: int  # CLOCK_MONOTONIC on that node
     traceback: str = ""  # of the user's script, for kind=exception
@@ -206,7 +236,7 @@ class StageRebuild:
 class RestorePlan:
     """Where the ranks of a formation get their state from, and why."""
 
-    level: str  # "fresh" | "memory" | "parity" | "durable" | "checkfree"
+    level: RestoreLevel
     version: VersionId | None = None  # None for fresh
     fence: int = 0  # of the durable version
     epoch: int = 0  # in which that was captured
@@ -227,14 +257,14 @@ class RestorePlan:
     @property
     def parent(self) -> VersionId | None:
         """The version that training goes on from, by the epoch it was captured in."""
-        if self.level == "durable" and self.version is not None:
+        if self.level == RestoreLevel.DURABLE and self.version is not None:
             return VersionId(self.epoch, self.version.step)
         return self.version if self.in_memory else None
 
     @property
     def in_memory(self) -> bool:
         """Whether the version is, or is going to be, in the nodes' memory."""
-        return self.level in ("memory", "parity", "checkfree")
+        return self.level in (RestoreLevel.MEMORY, RestoreLevel.PARITY, RestoreLevel.CHECKFREE)
 
 
 @dataclass(frozen=True, slots=True)
