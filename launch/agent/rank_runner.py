@@ -21,6 +21,7 @@ from ftrain.comms.membership.protocol.effects import (
 )
 from ftrain.comms.membership.protocol.node import NodeMember, Phase
 from ftrain.comms.protocol.messages import (
+    FailureKind,
     NodeState,
     RankFailure,
 )
@@ -212,7 +213,9 @@ class RankRunner:
         if group is None:
             return
         rank = next((r for r in group.ranks if not r.pid), group.ranks[0])
-        failure = RankFailure(rank.rank, "fork", f"not started: {cause}", time.monotonic_ns())
+        failure = RankFailure(
+            rank.rank, FailureKind.FORK, f"not started: {cause}", time.monotonic_ns()
+        )
         self._report_failure(group, failure)
         self._settle(group)
 

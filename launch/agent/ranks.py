@@ -20,7 +20,7 @@ from ftrain.comms.protocol.error_classes import (
     classify,
     gpu_error_line,
 )
-from ftrain.comms.protocol.messages import Formation, Phases, RankFailure
+from ftrain.comms.protocol.messages import FailureKind, Formation, Phases, RankFailure
 from ftrain.comms.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
 from ftrain.launch.agent.output import OutputTail
 from ftrain.launch.agent.rank_environment import RankPlacement
@@ -269,14 +269,17 @@ class RankGroup:
         """Why a rank ends with another status than 0; ``error``: its error, if that was read."""
         status, error = rank.status or rank.pending_status, error or rank.read_error()
         cause = describe_exit(status)
-        kind = "signal" if os.WIFSIGNALED(status) else "exit"
-        if error.kind == "exception" and (gpu_kind := GPU_KINDS.get(classify(error.line))):
+        kind = FailureKind.SIGNAL if os.WIFSIGNALED(status) else FailureKind.EXIT
+        if error.kind == FailureKind.EXCEPTION and (
+            gpu_kind := GPU_KINDS.get(classify(error.line))
+        ):
             kind, cause = gpu_kind, gpu_error_line(error.line)
-        elif error.line and (kind == "exit" or rank.aborted):
-            kind, cause = error.kind, error.line
+        elif error.line and (kind == FailureKind.EXIT or rank.aborted):
+            known = error.kind in list(FailureKind)  # the script may write the error file itself
+            kind, cause = FailureKind(error.kind) if known else FailureKind.EXCEPTION, error.line
         ooms = oom_kills()
         if cause == "SIGKILL" and (how := ooms.explain(self.ooms)):
-            kind, cause = "oom", f"{how} (SIGKILL)"
+            kind, cause = FailureKind.OOM, f"{how} (SIGKILL)"
         self.ooms = ooms
         rank.blamed = True
         return RankFailure(rank.rank, kind, cause, now_ns, _shortened(error.traceback), error.step)
@@ -291,7 +294,7 @@ class RankGroup:
         """The failure of a rank that ended with code 0 while others need it."""
         rank.blamed = True
         cause = "it ended with code 0 while others wait for it in a collective"
-        return RankFailure(rank.rank, "desync", cause, now_ns)
+        return RankFailure(rank.rank, FailureKind.DESYNC, cause, now_ns)
 
     def _latest(self, word: Word) -> int:
         return max(rank.page[word] for rank in self.ranks)

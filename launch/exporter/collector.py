@@ -21,6 +21,7 @@ import ftrain
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
 from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.comms.protocol.messages import FailureKind, RestoreLevel
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     CopiedEvent,
@@ -230,7 +231,7 @@ def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
 
 def _gpu_error_samples(incidents: Sequence[IncidentEvent]) -> Iterator[Sample]:
     counts = Counter(
-        (failure.rank, failure.cause if failure.kind == "cuda" else "CUDA out of memory")
+        (failure.rank, failure.cause if failure.kind == FailureKind.CUDA else "CUDA out of memory")
         for incident in incidents
         for failure in incident.failures
         if failure.kind in GPU_KINDS.values()
@@ -273,8 +274,8 @@ def _cause(incident: IncidentEvent) -> str:
 def _source(incident: IncidentEvent) -> str:
     if incident.healed_step:
         return "fleet"
-    level = incident.restore.level if incident.restore else "fresh"
-    return "disk" if level == "durable" else level
+    level = incident.restore.level if incident.restore else RestoreLevel.FRESH
+    return "disk" if level == RestoreLevel.DURABLE else level
 
 
 class FleetSource:

@@ -18,7 +18,13 @@ from ftrain.comms.membership.protocol.roster import (
     name_some,
 )
 from ftrain.comms.membership.protocol.transitions import Phase
-from ftrain.comms.protocol.messages import Phases, RankFailure, RestorePlan, StageRebuild
+from ftrain.comms.protocol.messages import (
+    Phases,
+    RankFailure,
+    RestoreLevel,
+    RestorePlan,
+    StageRebuild,
+)
 from ftrain.launch.common.events import (
     IncidentEvent,
 )
@@ -133,7 +139,7 @@ def _with_weights(incident: Incident, earlier: Iterable[StageRebuild]) -> Restor
         stages[one.stage] = replace(one, weights=(first, 1 - first)[: len(one.sources)])
     if not stages:
         return incident.restore
-    return replace(incident.restore, level="checkfree", stages=tuple(stages.values()))
+    return replace(incident.restore, level=RestoreLevel.CHECKFREE, stages=tuple(stages.values()))
 
 
 def _approximation(rebuild: StageRebuild) -> str:
@@ -212,13 +218,13 @@ def complete_at(hard: MembershipHard, total_steps: int) -> int:
 
 
 def _source(restore: RestorePlan) -> str:
-    if restore.level == "memory":
+    if restore.level == RestoreLevel.MEMORY:
         return "from memory"
-    if restore.level == "checkfree":
+    if restore.level == RestoreLevel.CHECKFREE:
         return "with CheckFree"
-    if restore.level == "parity":
+    if restore.level == RestoreLevel.PARITY:
         return "from memory, rebuilt from other nodes' parity"
-    if restore.level == "durable" and restore.version is not None:
+    if restore.level == RestoreLevel.DURABLE and restore.version is not None:
         return f"from the checkpoint of step {restore.version.step}"
     return "from the beginning"
 

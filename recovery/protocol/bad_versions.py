@@ -10,7 +10,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
-from ftrain.comms.protocol.messages import Formation, RankFailure, RestorePlan, VersionId
+from ftrain.comms.protocol.messages import (
+    Formation,
+    RankFailure,
+    RestoreLevel,
+    RestorePlan,
+    VersionId,
+)
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.checkfree import with_checkfree
 from ftrain.recovery.protocol.nearest import with_nearest
@@ -61,7 +67,7 @@ class BadVersions:
 
     def add(self, plan: RestorePlan) -> bool:
         """What ``plan`` names is bad; False when that is known already, or it names nothing."""
-        found = self._durable if plan.level == "durable" else self._memory
+        found = self._durable if plan.level == RestoreLevel.DURABLE else self._memory
         if plan.version is None or plan.version in found:
             return False
         found.add(plan.version)
@@ -129,7 +135,7 @@ class BadVersions:
         """
         recovery = recovery or RecoveryConfig()
         choice = self._choose(memory, durable, recovery)
-        if choice.plan.level == "fresh" and self._suspects:
+        if choice.plan.level == RestoreLevel.FRESH and self._suspects:
             self.trust("the loss went bad soon after a restore, and no older version is left")
             choice = self._choose(memory, durable, recovery)
         news, self._news = self._news, ""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from ftrain.checkpoint.protocol.agreement import collectives_agree, key_of, whole_keys
-from ftrain.comms.protocol.messages import RestorePlan, StageRebuild, VersionId
+from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, StageRebuild, VersionId
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.plan import choose_restore
 from ftrain.recovery.protocol.planner import Memory
@@ -29,7 +29,7 @@ def with_checkfree(
     """
     if not config.checkfree:
         return exact
-    if choose_restore(memory.held, memory.world_size, None, refused).level == "memory":
+    if choose_restore(memory.held, memory.world_size, None, refused).level == RestoreLevel.MEMORY:
         return exact
     exact_step = exact.version.step if exact.version is not None else 0
     candidates = [
@@ -45,7 +45,7 @@ def with_checkfree(
         text = _IMPOSSIBLE + best.obstacle
         return replace(exact, reason=f"{exact.reason}; {text}", lost=text)
     return RestorePlan(
-        level="checkfree",
+        level=RestoreLevel.CHECKFREE,
         version=best.version,
         sources=best.sources,
         reason=f"step {best.version.step} of epoch {best.version.epoch} by CheckFree, approximate; "
@@ -57,7 +57,7 @@ def with_checkfree(
 
 def dead_end(plan: RestorePlan) -> str:
     """The error message if neither CheckFree nor any other tier can continue the run."""
-    if plan.level != "fresh" or not plan.lost.startswith(_IMPOSSIBLE):
+    if plan.level != RestoreLevel.FRESH or not plan.lost.startswith(_IMPOSSIBLE):
         return ""
     return (
         f"{plan.lost}, and no parity or checkpoint is usable. The same command starts at step 0; "

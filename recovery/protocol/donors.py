@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ftrain.comms.membership.protocol.effects import Form
-from ftrain.comms.protocol.messages import NodePlace, RestorePlan
+from ftrain.comms.protocol.messages import NodePlace, RestoreLevel, RestorePlan
 from ftrain.recovery.protocol.plan import choose_restore
 
 
@@ -24,7 +24,10 @@ def needed_donors(form: Form, plan: RestorePlan) -> tuple[RestorePlan, tuple[Nod
         if node in members
     }
     world_size = sum(place.local_world for place in form.places)
-    if plan.level == "parity" or choose_restore(held, world_size, None).level == "memory":
+    if (
+        plan.level == RestoreLevel.PARITY
+        or choose_restore(held, world_size, None).level == RestoreLevel.MEMORY
+    ):
         return replace(plan, sources=tuple(n for n in plan.sources if n in members)), ()
     nodes = " and ".join(f"node {donor.node}" for donor in donors)
     return replace(plan, reason=f"{plan.reason}; read in part from replaced {nodes}"), donors

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from ftrain.checkpoint.protocol.agreement import collectives_agree, whole_keys
-from ftrain.comms.protocol.messages import Held, RestorePlan, VersionId
+from ftrain.comms.protocol.messages import Held, RestoreLevel, RestorePlan, VersionId
 from ftrain.recovery.protocol.holdings import Holdings, by_version
 
 _REASONS_MAX = 4  # incomplete versions that a reason names
@@ -49,7 +49,7 @@ def choose_restore(
             if durable.world_size != world_size:
                 choice += f" of {durable.world_size} ranks, resharded to {world_size}"
             return RestorePlan(
-                level="durable",
+                level=RestoreLevel.DURABLE,
                 version=durable_id,
                 fence=durable.fence,
                 path=durable.path,
@@ -59,9 +59,9 @@ def choose_restore(
         else:
             notes.append(f"checkpoint step {durable.step} of epoch {durable.fence} is no newer")
     if memory is None:
-        return RestorePlan(level="fresh", reason=_reason("a fresh start", notes))
+        return RestorePlan(level=RestoreLevel.FRESH, reason=_reason("a fresh start", notes))
     return RestorePlan(
-        level="memory",
+        level=RestoreLevel.MEMORY,
         version=memory,
         sources=tuple(sorted(inventories[memory])),
         reason=_reason(f"step {memory.step} of epoch {memory.epoch} from memory", notes),

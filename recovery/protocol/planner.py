@@ -19,6 +19,7 @@ from ftrain.comms.protocol.messages import (
     Held,
     HeldParity,
     NodePlace,
+    RestoreLevel,
     RestorePlan,
     RoundId,
     VersionId,
@@ -133,7 +134,7 @@ def _rebuilt(
             continue
         have = {n for n, held in memory.held.items() if of_version(held, version)}
         plan = RestorePlan(
-            level="parity",
+            level=RestoreLevel.PARITY,
             version=version,
             sources=tuple(sorted(have.union(rebuild.node for rebuild in rebuilds))),
             rebuilds=rebuilds,
@@ -148,12 +149,12 @@ def _priced(plan: RestorePlan, memory: Memory, rates: Rates) -> _Rung:
     again, step_s = max(0, memory.reached - step), memory.step_s or _STEP_S
     seconds = again * step_s
     words = f"{again} steps of {step_s:.3g} s again"
-    if plan.level == "parity":
+    if plan.level == RestoreLevel.PARITY:
         nbytes = _rebuilt_bytes(plan, memory)
         moving_s = nbytes / rates.parity_bytes_per_s
         seconds += moving_s + rates.parity_s
         words += f" + {nbytes / 1e6:.1f} MB in {moving_s:.2g} s + {rates.parity_s:g} s"
-    elif plan.level == "durable":
+    elif plan.level == RestoreLevel.DURABLE:
         seconds += rates.durable_s
         words += f" + {rates.durable_s:g} s"
     else:

@@ -9,7 +9,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ftrain.comms.membership.protocol.effects import Form, Handover, PlanHandover
-from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, RestorePlan
+from ftrain.comms.protocol.messages import (
+    FailureKind,
+    Formation,
+    NodePlace,
+    NodeReport,
+    RestoreLevel,
+    RestorePlan,
+)
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end, rebuild_warning
@@ -55,7 +62,9 @@ class RestorePolicy:
         self.rebuilds.add(form.epoch, plan)
         warnings = tuple(filter(None, (choice.news, plan.lost, rebuild_warning(plan))))
         unusable = (*problems, *choice.remarks)
-        if plan.level == "fresh" and unusable:  # a run with checkpoints never starts over silently
+        if (
+            plan.level == RestoreLevel.FRESH and unusable
+        ):  # a run with checkpoints never starts over silently
             error = self._none_usable(unusable)
         return RestoreDecision(plan, donors, warnings, unusable, error)
 
@@ -68,7 +77,10 @@ class RestorePolicy:
 
     def should_report_unusable(self, decision: RestoreDecision) -> bool:
         """Whether a checkpoint is restored and the list of unusable ones is new to the user."""
-        if decision.plan.level != "durable" or decision.unusable in ((), self._reported_unusable):
+        if decision.plan.level != RestoreLevel.DURABLE or decision.unusable in (
+            (),
+            self._reported_unusable,
+        ):
             return False
         self._reported_unusable = decision.unusable
         return True
@@ -78,10 +90,10 @@ class RestorePolicy:
         if formation is None or formation.epoch != report.epoch:
             return []
         warnings = []
-        damaged = [failure for failure in report.failures if failure.kind == "restore"]
+        damaged = [failure for failure in report.failures if failure.kind == FailureKind.RESTORE]
         if damaged and self.bad_versions.add(formation.restore):
             warnings.append(f"a damaged snapshot or checkpoint is skipped: {damaged[0].cause}")
-        diverged = [failure for failure in report.failures if failure.kind == "loss"]
+        diverged = [failure for failure in report.failures if failure.kind == FailureKind.LOSS]
         if diverged and self.bad_versions.suspect(formation, diverged):
             warnings.append(f"trying an older snapshot or checkpoint: {diverged[0].cause}")
         return warnings

@@ -27,6 +27,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
 
@@ -85,7 +86,7 @@ class Verdict:
     """What is wrong with one rank."""
 
     rank: int
-    kind: str  # stopped | gil | desync | stall, as in RankFailure.kind
+    kind: FailureKind  # STOPPED, GIL, DESYNC or STALL
     evidence: str  # plain words
     action: str  # RESTART: stop the group and start it again; WARN: say so, with its stack
 
@@ -196,7 +197,7 @@ class Watchdog:
         self._tracks: dict[int, _Track] = {}
         self._counts: dict[int, dict[int, int]] = {}  # boundary step -> rank -> collectives
         self._counting: set[int] = set()  # ranks that ever told a count
-        self._said: set[tuple[int, str, str]] = set()
+        self._said: set[tuple[int, FailureKind, str]] = set()
 
     def record_boundary(self, rank: int, step: int, collectives: int) -> None:
         """Another node's ``rank`` had enqueued so many collectives at boundary ``step``."""
@@ -231,7 +232,9 @@ class Watchdog:
             track = self._tracks[sample.rank] = _Track(sample, self._now_ns)
         if track.update(sample, self._now_ns):
             # What it does next is a new case; a count that differed stays the old one.
-            self._said = {s for s in self._said if s[0] != sample.rank or s[1] == "desync"}
+            self._said = {
+                s for s in self._said if s[0] != sample.rank or s[1] == FailureKind.DESYNC
+            }
         for step, collectives in sample.boundaries:
             self.record_boundary(sample.rank, step, collectives)
 
@@ -264,7 +267,7 @@ class Watchdog:
         if track.stopped_ns >= 0 and held_ns > patience_ns:
             state = track.sample.state
             how = f"the process has been stopped (state {state}) for {_seconds(held_ns)}"
-            yield Verdict(track.sample.rank, "stopped", how, RESTART)
+            yield Verdict(track.sample.rank, FailureKind.STOPPED, how, RESTART)
 
     def _judge_gil(self, track: _Track, patience_ns: float) -> Iterator[Verdict]:
         frozen_ns = track.beat_frozen_ns(self._now_ns)
@@ -275,7 +278,7 @@ class Watchdog:
             how = f"the GIL has been held for {_seconds(frozen_ns)}, with CPU time or I/O going on"
         else:
             return
-        yield Verdict(track.sample.rank, "gil", how, RESTART)
+        yield Verdict(track.sample.rank, FailureKind.GIL, how, RESTART)
 
     def _judge_user(self, track: _Track) -> Iterator[Verdict]:
         """User code that merely takes long (also imports, compiles, downloads, data loading)."""
@@ -292,9 +295,9 @@ class Watchdog:
         how = f"no progress in phase {phase} after step {sample.step} for {_seconds(held_ns)}"
         # A restart does not help a rank whose file system has stalled.
         if held_ns > self._config.user_stall_s * _SECOND_NS and sample.phase is not Phase.SAVING:
-            yield Verdict(sample.rank, "stall", how, RESTART)
+            yield Verdict(sample.rank, FailureKind.STALL, how, RESTART)
         elif held_ns > self._config.user_warn_s * _SECOND_NS:
-            yield Verdict(sample.rank, "stall", how, WARN)
+            yield Verdict(sample.rank, FailureKind.STALL, how, WARN)
 
     def _judge_counts(self) -> Iterator[Verdict]:
         """Ranks that had enqueued another number of collectives than most at the same boundary."""
@@ -311,7 +314,7 @@ class Watchdog:
             usual = max(told, key=lambda count: (told[count], count))
             for rank in sorted(rank for rank in wanted if counts[rank] != usual):
                 how = f"{counts[rank]} collectives up to boundary {step}, other ranks {usual}"
-                yield Verdict(rank, "desync", how, RESTART)
+                yield Verdict(rank, FailureKind.DESYNC, how, RESTART)
             return
 
     def _judge_waiting(self, patience_ns: float) -> Iterator[Verdict]:
@@ -357,11 +360,11 @@ class Watchdog:
         since_ns = max(max(t.process.since_ns, t.since_ns) for t in tracks.values())
         if self._now_ns - since_ns > patience_ns:
             how = f"every rank has waited in the same collective for {_seconds(patience_ns)}"
-            yield from (Verdict(rank, "stall", how, RESTART) for rank in sorted(tracks))
+            yield from (Verdict(rank, FailureKind.STALL, how, RESTART) for rank in sorted(tracks))
 
     def _blame(self, ranks: Iterable[int], how: str) -> Iterator[Verdict]:
         for rank in sorted(ranks):
-            yield Verdict(rank, "desync", how, RESTART)
+            yield Verdict(rank, FailureKind.DESYNC, how, RESTART)
 
 
 def _left(sample: RankSample) -> bool:

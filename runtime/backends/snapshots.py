@@ -24,7 +24,7 @@ from ftrain.comms.errors import (
     RestoreError,
     StateError,
 )
-from ftrain.comms.protocol.messages import RestorePlan, VersionId
+from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.backends.standalone import AloneKeeper, Writing
 from ftrain.runtime.pipeline.stage import StageState
@@ -144,10 +144,10 @@ class SnapshotKeeper:
         """
         self._topology = state.topology()
         plan = self._context.formation.restore
-        if plan.level == "fresh" or plan.version is None:
+        if plan.level == RestoreLevel.FRESH or plan.version is None:
             return None
         try:
-            if plan.level == "durable":
+            if plan.level == RestoreLevel.DURABLE:
                 return self._restore_from_files(state, plan)
             return self._restore_from_memory(state, plan, plan.version)
         except CorruptionError as error:

@@ -21,10 +21,17 @@ from ftrain.comms.membership.protocol.roster import (
     ranks_to_nodes,
 )
 from ftrain.comms.protocol.error_classes import error_type, is_hardware_error
-from ftrain.comms.protocol.messages import NodePlace, RankFailure
+from ftrain.comms.protocol.messages import FailureKind, NodePlace, RankFailure
 
 # Failures that are not the node's fault.
-_SCRIPT_KINDS = ("usage", "unsaved", "restore", "loss", "desync", "memory")
+_SCRIPT_KINDS = (
+    FailureKind.USAGE,
+    FailureKind.UNSAVED,
+    FailureKind.RESTORE,
+    FailureKind.LOSS,
+    FailureKind.DESYNC,
+    FailureKind.MEMORY,
+)
 _NUMBER = re.compile(r"0x[0-9a-f]+|\d+")
 _SYMPTOM_CHARACTERS_MAX = 200
 

@@ -33,6 +33,7 @@ from ftrain.comms.membership.protocol.roster import Trouble, is_at_rest, name_so
 from ftrain.comms.membership.protocol.transitions import Event, Phase
 from ftrain.comms.protocol.messages import (
     Directive,
+    FailureKind,
     Formation,
     NodeReport,
     NodeState,
@@ -43,7 +44,6 @@ from ftrain.comms.protocol.messages import (
 
 _TRIES = 3  # to write one snapshot, before an older one is tried
 _RETRY_TICKS, _RETRY_TICKS_MAX = 10, 600
-_UNFIT = "resize"  # kind of a failure that comes from the size, and not from the script
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -412,7 +412,10 @@ class ElasticMembership(Membership):
         trouble = super()._trouble(started=started)
         if self._hard.size.proven in (0, self._nodes):
             return trouble
-        failures = (replace(f, kind=_UNFIT) if f.kind == "usage" else f for f in trouble.failures)
+        failures = (
+            replace(f, kind=FailureKind.RESIZE) if f.kind == FailureKind.USAGE else f
+            for f in trouble.failures
+        )
         return replace(trouble, failures=tuple(failures))
 
     def _break(self, trouble: Trouble) -> None:
@@ -425,7 +428,7 @@ class ElasticMembership(Membership):
 
     def _pin_size(self, trouble: Trouble) -> None:
         """Return to the last size that worked, for the rest of the launch."""
-        cause = next((f.cause for f in trouble.failures if f.kind == _UNFIT), "")
+        cause = next((f.cause for f in trouble.failures if f.kind == FailureKind.RESIZE), "")
         if not cause or self._hard.size.pinned:
             return
         self._change_size(pinned=f"it can't run on {self._nodes} nodes: {cause}")

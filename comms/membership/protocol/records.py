@@ -8,6 +8,7 @@ from ftrain.comms.membership.protocol.effects import Incident
 from ftrain.comms.membership.protocol.quarantine import QuarantineState
 from ftrain.comms.membership.protocol.roster import Trouble
 from ftrain.comms.protocol.messages import (
+    FailureKind,
     Formation,
     NodePlace,
     NodeReport,
@@ -147,8 +148,12 @@ def count_trouble(
     """Count what ended ``hard.epoch``, once per epoch, whoever counts."""
     # A version that can't be put back is refused from then on, so such failures are finite.
     named = hard.formation is not None and hard.formation.restore.version is not None
-    finite = named and any(f.kind in ("restore", "loss") for f in trouble.failures)
-    finite = finite or (hard.snapshots and any(f.kind == "memory" for f in trouble.failures))
+    finite = named and any(
+        f.kind in (FailureKind.RESTORE, FailureKind.LOSS) for f in trouble.failures
+    )
+    finite = finite or (
+        hard.snapshots and any(f.kind == FailureKind.MEMORY for f in trouble.failures)
+    )
     if hard.epoch in (hard.counted_epoch, hard.judged_epoch) or finite:
         return hard
     return count_failure(hard, committed, reached, trouble.nature(), counted)

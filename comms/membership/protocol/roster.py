@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.error_classes import ErrorClass, classify
 from ftrain.comms.protocol.messages import (
+    FailureKind,
     NodeGone,
     NodePlace,
     NodeReport,
@@ -15,8 +16,8 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
 )
 
-GPU_KINDS = {ErrorClass.DEVICE: "cuda", ErrorClass.OUT_OF_MEMORY: "cuda_oom"}  # of a RankFailure
-RAISED_KINDS = ("exception", *GPU_KINDS.values())
+GPU_KINDS = {ErrorClass.DEVICE: FailureKind.CUDA, ErrorClass.OUT_OF_MEMORY: FailureKind.CUDA_OOM}
+RAISED_KINDS = (FailureKind.EXCEPTION, *GPU_KINDS.values())
 AT_REST = (NodeState.IDLE, NodeState.STOPPED)
 _UNHEARD = "was lost: it did not report to the new coordinator"
 _PATIENCE_LEASES = 5  # how long a graceful stop waits for a silent node's memory
@@ -48,12 +49,14 @@ class Trouble:
     def mistakes(self) -> Trouble:
         """Only what comes again however often the ranks are started: what the script does wrongly,
         and an end that no disk took."""
-        return Trouble(tuple(f for f in self.failures if f.kind in ("usage", "unsaved")))
+        return Trouble(
+            tuple(f for f in self.failures if f.kind in (FailureKind.USAGE, FailureKind.UNSAVED))
+        )
 
     @property
     def exit_code(self) -> int:
         """Of a job that ends because of :meth:`mistakes`."""
-        return 2 if any(f.kind == "usage" for f in self.failures) else 1
+        return 2 if any(f.kind == FailureKind.USAGE for f in self.failures) else 1
 
     def joined(self, later: Trouble) -> Trouble:
         """With what became known since: each failure once, of each node the newest word."""
@@ -78,7 +81,11 @@ class Trouble:
         telling, where = self.telling(), ranks_to_nodes(places)
         ranks: dict[str, dict[int, None]] = {}  # who it happened to, in order, each once
         for f in (one for one in telling.failures if not one.job_wide):
-            what = "had no memory for a snapshot" if f.kind == "memory" else f"{_verb(f)} {f.cause}"
+            what = (
+                "had no memory for a snapshot"
+                if f.kind == FailureKind.MEMORY
+                else f"{_verb(f)} {f.cause}"
+            )
             ranks.setdefault(what, {})[f.rank] = None
         said = list(dict.fromkeys(f.cause for f in telling.failures if f.job_wide))
         for what, who in ranks.items():
@@ -99,7 +106,7 @@ def name_some(items: Sequence[str], separator: str) -> str:
 
 def is_consequence(failure: RankFailure) -> bool:
     """Whether a rank only says that it lost another one."""
-    return failure.kind == "exception" and classify(failure.cause) is ErrorClass.PEER
+    return failure.kind == FailureKind.EXCEPTION and classify(failure.cause) is ErrorClass.PEER
 
 
 def is_at_rest(report: NodeReport, epoch: int) -> bool:
@@ -108,10 +115,10 @@ def is_at_rest(report: NodeReport, epoch: int) -> bool:
 
 
 def _verb(failure: RankFailure) -> str:
-    if failure.kind in ("signal", "exit", "oom"):
+    if failure.kind in (FailureKind.SIGNAL, FailureKind.EXIT, FailureKind.OOM):
         return "died:"
-    if failure.kind in ("usage", "unsaved"):
-        return "can't continue:" if failure.kind == "usage" else "ended:"
+    if failure.kind in (FailureKind.USAGE, FailureKind.UNSAVED):
+        return "can't continue:" if failure.kind == FailureKind.USAGE else "ended:"
     return "raised" if failure.kind in RAISED_KINDS else "failed:"
 
 

@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, MembershipHard
 from ftrain.comms.protocol.messages import (
+    FailureKind,
     Formation,
     NodeReport,
     RankFailure,
+    RestoreLevel,
     RestorePlan,
     VersionId,
 )
@@ -62,7 +64,7 @@ def _durable_now(known: VersionId | None, restore: RestorePlan) -> VersionId | N
     """
     if restore.in_memory:
         return known
-    return restore.version if restore.level == "durable" else None
+    return restore.version if restore.level == RestoreLevel.DURABLE else None
 
 
 def unsaved_end(step: int, durable: VersionId | None, why: str) -> str:
@@ -76,7 +78,7 @@ def unsaved_end(step: int, durable: VersionId | None, why: str) -> str:
 
 def no_snapshots_warning(failures: Collection[RankFailure]) -> str:
     """What to tell the user if one of these ranks had no memory for its snapshot; else ""."""
-    cause = next((failure.cause for failure in failures if failure.kind == "memory"), "")
+    cause = next((failure.cause for failure in failures if failure.kind == FailureKind.MEMORY), "")
     return cause and (
         "snapshots do not fit in memory, so this launch goes on without them: the ranks pause to "
         "write each checkpoint, and a failure goes back to the newest checkpoint. The cause: "

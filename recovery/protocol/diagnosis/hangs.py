@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.diagnosis_messages import StalledRank
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import FailureKind, RankFailure
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import (
@@ -63,9 +63,9 @@ class HangRules:
         same = [failure for failure in findings if failure.kind == first.kind]
         ranks = [failure.rank for failure in same]
         syndrome, location = Syndrome.NONCOMMUNICATION_HANG, Location.RANK
-        if first.kind == "desync":
+        if first.kind == FailureKind.DESYNC:
             syndrome = Syndrome.MISMATCH
-        if first.kind == "stall" and all(map(self.graph.waits_of, ranks)):
+        if first.kind == FailureKind.STALL and all(map(self.graph.waits_of, ranks)):
             if found := replace(self, timeout_s=0.0, probed=True).judge():
                 return replace(found, failures=found.failures or tuple(findings))
             syndrome, location = Syndrome.COMMUNICATION_HANG, Location.UNKNOWN
@@ -147,7 +147,7 @@ class HangRules:
             return None
         text = f"no GPU has made progress for {limit_s:g} s; {self._name(ranks)} may be stuck"
         found = self._diagnosis(Syndrome.NONCOMMUNICATION_HANG, ranks, text, {"section": "gpu"})
-        failures = self._failures("stall", ranks, text)
+        failures = self._failures(FailureKind.STALL, ranks, text)
         return replace(found, location=Location.UNKNOWN, failures=failures)
 
     def _in_transit(self) -> Diagnosis | None:
@@ -259,10 +259,12 @@ class HangRules:
             "waited_s": round(self._waited_s(wait), 3),
         }
         found = self._diagnosis(syndrome, ranks, text, evidence)
-        kind = "desync" if syndrome is Syndrome.MISMATCH else "stall"
+        kind = FailureKind.DESYNC if syndrome is Syndrome.MISMATCH else FailureKind.STALL
         return replace(found, failures=self._failures(kind, ranks, text))
 
-    def _failures(self, kind: str, ranks: Collection[int], text: str) -> tuple[RankFailure, ...]:
+    def _failures(
+        self, kind: FailureKind, ranks: Collection[int], text: str
+    ) -> tuple[RankFailure, ...]:
         # One failure restarts all ranks. With a second node's, no single node takes the blame.
         first = {self.node_of[rank]: rank for rank in sorted(ranks, reverse=True)}
         return tuple(

@@ -9,7 +9,7 @@ from statistics import median
 from typing import Any
 
 from ftrain.comms.membership.protocol.roster import is_consequence
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import FailureKind, RankFailure, RestoreLevel
 from ftrain.recovery.protocol.exploration.probes import (
     RECOVERY,
     SPARE,
@@ -211,7 +211,9 @@ class Trace:
         if self._stop is None:
             return
         for part in text.split("; "):
-            if " raised " in part and is_consequence(RankFailure(0, "exception", part, 0)):
+            if " raised " in part and is_consequence(
+                RankFailure(0, FailureKind.EXCEPTION, part, 0)
+            ):
                 continue
             for fault in _match(_REASONS, part):
                 if fault not in self._stop_faults:
@@ -222,7 +224,11 @@ class Trace:
         if 0 < self._generation < formation["epoch"]:
             self.add(at_s, "rank_restart", f"generation {formation['epoch']} starts")
             level = formation["restore"]["level"]
-            if self.steps_s and self._snapshot_steps and level in ("durable", "fresh"):
+            if (
+                self.steps_s
+                and self._snapshot_steps
+                and level in (RestoreLevel.DURABLE, RestoreLevel.FRESH)
+            ):
                 self.add(at_s, "rollback", "no snapshot in memory could be restored")
         self._generation = formation["epoch"]
         # A node that was replaced stays one: the incident that names its loss comes later.
