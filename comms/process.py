@@ -124,14 +124,19 @@ def pidfd_open(pid: int) -> int:
     return os.pidfd_open(pid)
 
 
+def stat_fields(pid: int | str) -> list[str]:
+    """The fields of ``/proc/<pid>/stat`` after the name: state, parent, and so on.  Raises OSError."""
+    # The name in brackets may hold any bytes.
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
+
+
 def start_ticks(pid: int) -> int:
     """When ``pid`` started, in clock ticks since boot; with it a pid can't be mistaken for a later
     process of the same number. Raises ProcessLookupError when there is no such process."""
     try:
-        text = Path(f"/proc/{pid}/stat").read_text()
+        return int(stat_fields(pid)[19])
     except (FileNotFoundError, ProcessLookupError):
         raise ProcessLookupError(f"there is no process {pid}") from None
-    return int(text.rpartition(")")[2].split()[19])  # the name in brackets may hold anything
 
 
 def allow_many_descriptors() -> None:
