@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from ftrain.comms.process import scheduler_times_s
+from ftrain.comms.process import scheduler_times_s, stat_fields
 
 POLL_S = 0.25
 _BUSY_SHARE = 0.02  # of a poll; an idle event loop or a thread that waits for the GIL uses less
@@ -62,6 +62,6 @@ def _is_runnable(pid: int) -> bool:
     """The kernel counts a wait for a CPU only when it ends, and some kernels not at all."""
     with suppress(OSError):  # the process or a thread has ended
         for thread in Path(f"/proc/{pid}/task").iterdir():
-            if (thread / "stat").read_bytes().rpartition(b")")[2].split()[0] == b"R":
+            if stat_fields(f"{pid}/task/{thread.name}")[0] == "R":
                 return True
     return False

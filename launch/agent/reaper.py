@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from ftrain.comms.process import become_subreaper, start_module
-from ftrain.launch.common.children import children_of, ended_child
+from ftrain.comms.process import become_subreaper, start_module, stat_fields
+from ftrain.launch.common.children import children_of, ended_child, signal_child
 
 OnEnd = Callable[[int], None]  # called with the wait status
 
@@ -46,9 +46,7 @@ class Reaper:
     ) -> int:
         """Start ``python -m module arguments`` in a process group of its own; returns its pid."""
         popen = start_module(module, arguments, environment=environment, pass_fds=pass_fds)
-        self._started[popen.pid] = popen
-        self._watched[popen.pid] = on_end
-        return popen.pid
+        return self._adopt(popen, on_end)
 
     def start_program(
         self,
@@ -67,9 +65,7 @@ class Reaper:
             env=environment,
             process_group=0,
         )
-        self._started[popen.pid] = popen
-        self._watched[popen.pid] = on_end
-        return popen.pid
+        return self._adopt(popen, on_end)
 
     def watch(self, pid: int, on_end: OnEnd) -> None:
         """Call ``on_end`` when ``pid``, which is or soon will be a child, ends (or has ended)."""
@@ -83,12 +79,12 @@ class Reaper:
         """SIGKILL a watched child and its process group; nothing happens when it has ended."""
         if pid in self._watched:
             _kill_group(pid)
-            _signal(pid, signal.SIGKILL)
+            signal_child(pid, signal.SIGKILL)
 
     def terminate(self, pid: int) -> None:
         """SIGTERM a watched child; nothing happens when it has ended."""
         if pid in self._watched:
-            _signal(pid, signal.SIGTERM)
+            signal_child(pid, signal.SIGTERM)
 
     def strays(self) -> list[int] | None:
         """Living children that nobody watches: processes that a dead rank started.
@@ -105,7 +101,7 @@ class Reaper:
         deadline = time.monotonic() + deadline_s
         while (left := self.strays()) != [] and time.monotonic() < deadline:
             for pid in left or ():
-                _signal(pid, signal.SIGKILL)
+                signal_child(pid, signal.SIGKILL)
             await asyncio.sleep(_POLL_S)
             self._reap()
         return left == []
@@ -119,6 +115,10 @@ class Reaper:
             await asyncio.sleep(_POLL_S)
             self._reap()
         return await self.kill_strays(deadline - time.monotonic()) and not self._watched
+
+    def _adopt(self, popen: subprocess.Popen[bytes], on_end: OnEnd) -> int:
+        self._started[popen.pid], self._watched[popen.pid] = popen, on_end
+        return popen.pid
 
     def _reap(self) -> None:
         while (pid := ended_child()) is not None:
@@ -147,7 +147,7 @@ def pending_status(pid: int) -> int:
     Dumping core, or releasing pinned and GPU memory, can delay the exit for tens of seconds.
     """
     try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        fields = stat_fields(pid)
         return int(fields[49]) if int(fields[6]) & _EXITING_FLAGS else 0
     except (OSError, IndexError):
         return 0
@@ -170,10 +170,3 @@ def _kill_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
     except (ProcessLookupError, PermissionError):
         return  # PermissionError: only a zombie of another user is left
-
-
-def _signal(pid: int, number: int) -> None:
-    try:
-        os.kill(pid, number)
-    except ProcessLookupError:
-        return

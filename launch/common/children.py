@@ -12,7 +12,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from contextlib import suppress
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.process import (
@@ -20,6 +20,7 @@ from ftrain.comms.process import (
     become_subreaper,
     describe_returncode,
     start_module,
+    stat_fields,
 )
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
 
@@ -151,10 +152,13 @@ class Children:
             return
         for pid in found:
             if pid not in self._children:
-                try:
-                    os.kill(pid, signal.SIGKILL)
-                except ProcessLookupError:
-                    continue
+                signal_child(pid, signal.SIGKILL)
+
+
+def signal_child(pid: int, number: int) -> None:
+    """Send a signal; nothing happens if the process is gone."""
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
 
 
 def children_of(parent: int) -> list[int]:
@@ -164,7 +168,7 @@ def children_of(parent: int) -> list[int]:
         if not entry.name.isdigit():
             continue
         try:
-            fields = Path(entry.path, "stat").read_text().rpartition(")")[2].split()
+            fields = stat_fields(entry.name)
         except OSError as error:
             if error.errno in NO_DESCRIPTOR:
                 raise

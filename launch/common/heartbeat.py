@@ -11,7 +11,8 @@ import asyncio
 import math
 import socket
 from contextlib import suppress
-from pathlib import Path
+
+from ftrain.comms.process import stat_fields
 
 PERIOD_S = 0.5
 _READ_BYTES = 4096
@@ -89,7 +90,6 @@ def answer_heartbeats(fd: int) -> None:
 def _state(pid: int) -> str:
     """The letter of ``/proc/<pid>/stat``; empty when the process is gone."""
     try:
-        text = Path(f"/proc/{pid}/stat").read_text()
+        return stat_fields(pid)[0]
     except OSError:
         return ""
-    return text.rpartition(")")[2].split()[0]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
-from ftrain.comms.process import die_with_parent, python_command
+from ftrain.comms.process import die_with_parent, python_command, stat_fields
 from ftrain.launch.common.events import EVENTS_FILE
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.recovery.injection.injector import FAULTS_FILE
@@ -220,6 +220,6 @@ class TrialRun:
 
 def _runs(pid: int) -> bool:
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
+        return stat_fields(pid)[0] not in "ZX"
     except OSError:
         return False

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.process import start_ticks
+from ftrain.comms.process import start_ticks, stat_fields
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.launch.common.checkpoint_location import versions_folder
 from ftrain.launch.common.events import (
@@ -214,9 +214,9 @@ def read_nodes(run_dir: Path, node: int | None = None) -> list[NodeStatus]:
 def coordinator_up(directory: Path) -> bool:
     """Whether the coordinator with a pid file in ``directory`` runs here and is not stopped."""
     try:
-        process = Path(f"/proc/{int((directory / PID_FILE).read_text())}")
-        state = (process / "stat").read_bytes().rpartition(b")")[2].split()[0]
-        return state != b"T" and b"ftrain.launch.coordinator" in (process / "cmdline").read_bytes()
+        pid = int((directory / PID_FILE).read_text())
+        command = Path(f"/proc/{pid}/cmdline")
+        return stat_fields(pid)[0] != "T" and b"ftrain.launch.coordinator" in command.read_bytes()
     except (OSError, ValueError):
         return False
 
@@ -304,7 +304,7 @@ def _is_alive(file: NodeFile, pid: int) -> bool:
     """Whether the process that the file means still runs (a zombie does not)."""
     try:
         same = start_ticks(pid) == file.starts.get(pid)
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        state = stat_fields(pid)[0]
     except (ProcessLookupError, FileNotFoundError):
         return False
     return same and state not in "ZX"

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 
 from ftrain.comms.errors import ConfigError
-from ftrain.comms.process import start_ticks
+from ftrain.comms.process import start_ticks, stat_fields
 from ftrain.recovery.node_file import NodeFile
 
 _SCANS_MAX = 100
@@ -124,10 +124,9 @@ def _is_same(pid: int, start: int | None) -> bool:
 def _parent(pid: int) -> tuple[int, str]:
     """Parent and state of a process; state X when it is gone."""
     try:
-        text = Path(f"/proc/{pid}/stat").read_text()
+        state, parent = stat_fields(pid)[:2]
     except (FileNotFoundError, ProcessLookupError):
         return 0, "X"
-    state, parent = text.rpartition(")")[2].split()[:2]
     return int(parent), state
 
 

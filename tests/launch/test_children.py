@@ -66,6 +66,13 @@ def test_grandchildren_of_a_killed_child_are_killed(tmp_path: Path) -> None:
     assert not Path("/proc", marker.read_text()).exists()
 
 
+def test_a_process_name_that_is_not_utf8_does_not_break_the_search(tmp_path):
+    program = os.fsencode(tmp_path) + b"/\xff) Z 1"
+    os.symlink("/bin/sh", program)
+    with subprocess.Popen([program], stdin=subprocess.PIPE) as child:
+        assert child.pid in children_of(os.getpid())
+
+
 def test_children_of_sees_direct_children_that_live() -> None:
     with subprocess.Popen(["sleep", "60"]) as child:
         assert child.pid in children_of(os.getpid())
