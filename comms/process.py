@@ -125,7 +125,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def stat_fields(pid: int | str) -> list[str]:
-    """The fields of ``/proc/<pid>/stat`` after the name: state, parent, and so on.  Raises OSError."""
+    """Fields of ``/proc/<pid>/stat`` after the name: state, parent, etc.  Raises OSError."""
     # The name in brackets may hold any bytes.
     return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
 

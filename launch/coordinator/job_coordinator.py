@@ -2,8 +2,8 @@
 
 ``python -m ftrain.launch.coordinator --job J --listen-fd N --pulse-fd P``: N is the supervisor's
 listening socket, so a new coordinator has the same address, and P carries the supervisor's
-heartbeats.  :class:`Membership` and :class:`RestorePolicy` decide; this module does their I/O.  With
-``store=etcd`` every host has such a process, which serves only once elected (job_election.py).
+heartbeats.  :class:`Membership` and :class:`RestorePolicy` decide; this module does their I/O.
+With ``store=etcd`` every host has one, which serves only once it is elected (job_election.py).
 """
 
 from __future__ import annotations
