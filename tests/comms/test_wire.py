@@ -65,6 +65,30 @@ SAMPLES = [
 ]
 
 
+@pytest.mark.parametrize(
+    ("enum", "make", "field", "values"),
+    [
+        (messages.RestoreLevel, RestorePlan, "level", "fresh memory parity durable checkfree"),
+        (
+            messages.FailureKind,
+            lambda kind: RankFailure(0, kind, "", 1),
+            "kind",
+            "signal exit exception usage resize unsaved restore loss oom memory fork stopped gil"
+            " desync stall cuda cuda_oom",
+        ),
+    ],
+)
+def test_enum_fields_are_sent_and_stored_as_the_released_strings(enum, make, field, values):
+    for value in values.split():
+        plain, typed = make(value), make(enum(value))
+        assert (typed, hash(typed), f"{enum(value)}") == (plain, hash(plain), value)
+        assert wire.encode(typed) == wire.encode(plain)
+        assert msgspec.json.encode(typed) == msgspec.json.encode(plain)
+        assert getattr(wire.decode(wire.encode(plain)), field) is enum(value)
+    with pytest.raises(RemoteProtocolError):
+        wire.decode(wire.encode(make("misspelled")))
+
+
 class Colour(Enum):
     RED = 1
 
