@@ -1,1 +1,1 @@
-"""Messages, membership, telemetry and the driver; knows nothing of training."""
+"""Messages, channels, membership, ring collectives, fleets, stores and shared utilities."""

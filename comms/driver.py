@@ -1,4 +1,4 @@
-"""The only loop that turns a machine's :class:`Ready` into storage, messages and work."""
+"""Executes a state machine's :class:`Ready`: persist, then send, then perform its effects."""
 
 from __future__ import annotations
 

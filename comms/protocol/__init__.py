@@ -1,1 +1,1 @@
-"""Pure machines: membership, frames, handshake."""
+"""Pure protocol code: messages, frames, the handshake, the ring algorithm and error classes."""

@@ -116,7 +116,7 @@ def _torch(source: bytes) -> Iterator[Finding]:
 
 def _kernel() -> Iterator[Finding]:
     yield _tried("memfd", "snapshots live in memory files", _make_memory_file)
-    yield _tried("pidfd", "a rank's exit is detected at once", _open_pidfd)
+    yield _tried("pidfd", "helper processes are watched and signalled safely", _open_pidfd)
     yield _tried("subreaper", "nothing is left behind", become_subreaper)
 
 
