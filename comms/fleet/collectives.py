@@ -31,16 +31,15 @@ def all_reduce(
 ) -> FleetHandle:
     """Reduce ``tensor`` over all members, into ``out`` or in place.
 
-    In place, what the result overwrites is copied first, so that it can be put back when a member
-    is lost in the middle; that takes as much memory again, from a pool.  With ``restore=False`` the
-    tensor holds anything after an operation that was undone, and it is not tried again.
-
     Args:
-        tensor: contiguous, on the CPU, of any shape; of the same size and dtype on all members.
-        out: the same, for the result; ``tensor`` stays as it is, unless this is its memory.
-        retry: see :meth:`Fleet.begin`.
+        tensor: contiguous, on the CPU, of any shape; the same size and dtype on all members.
+        out: receives the result. ``tensor`` is then unchanged, unless the two are the same memory.
+        retry: if a failure aborts the operation, repeat it among the survivors.
+        restore: in place, keep a copy of the input in a pooled buffer. With False, an aborted
+            operation leaves ``tensor`` undefined and is not retried.
 
-    Raises UsageError for tensors that can't be reduced.
+    Raises:
+        UsageError: the tensors can't be reduced.
     """
     target = tensor if out is None else out
     if (target.shape, target.dtype) != (tensor.shape, tensor.dtype):
@@ -74,12 +73,13 @@ def reduce_scatter(
     *,
     tag: int = 0,
 ) -> FleetHandle:
-    """Reduce ``tensor`` over all members and leave each its segment of the result, flat.
+    """Reduce ``tensor`` over all members, and give each member its flat segment of the result.
 
-    Segments are cut as :class:`~ftrain.comms.protocol.ring.Layout` says.  An operation that a
-    change undoes is not tried again, because the segments' sizes depend on how many there are.
+    :class:`ftrain.comms.protocol.ring.Layout` defines the segments. An aborted operation is not
+    retried, because their sizes depend on the number of members.
 
-    Raises UsageError where ``out`` has another dtype, or memory of ``tensor``.
+    Raises:
+        UsageError: ``out`` has another dtype, or overlaps ``tensor``.
     """
     _require_apart(tensor, out)
     work = Work(
@@ -98,7 +98,7 @@ def all_gather(
 ) -> FleetHandle:
     """Put all members' segments, flat and in the order of ``fleet.members``, into ``out``.
 
-    Not tried again, and raises, as :func:`reduce_scatter`.
+    Like :func:`reduce_scatter`, it is not retried, and it raises the same errors.
     """
     _require_apart(tensor, out)
     work = Work(Kind.ALL_GATHER, out.numel(), out.element_size(), memory(tensor), memory(out))
@@ -108,10 +108,9 @@ def all_gather(
 def broadcast(
     fleet: Fleet, tensor: torch.Tensor, root: int, *, tag: int = 0, restore: bool = True
 ) -> FleetHandle:
-    """Send ``tensor`` from member ``root`` to all.
+    """Send ``tensor`` from member ``root`` to all members.
 
-    An operation that a change undoes is not tried again, and ``tensor`` is what it was before:
-    ``restore`` is as of :func:`all_reduce`.
+    An aborted broadcast is not retried. It restores ``tensor`` unless ``restore`` is False.
     """
     data = memory(tensor)
 

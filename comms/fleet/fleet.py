@@ -78,21 +78,20 @@ _EVICTION_ERRORS: Mapping[Farewell, type[FtrainError]] = {
 
 
 class Fleet:
-    """One peer's place in a fleet, from now on.
+    """One peer's connection to a fleet.
 
     Args:
-        coordinator: where it listens, or a file that says so (:mod:`.whereabouts`), or how to
-            find out.
-        peer: number of this peer: that of its member times the members' width, plus its rank there.
-        incarnation: of the member; higher than in every life before, equal for all its ranks.
-        bind: host to listen on for the other peers.
-        host: under which others reach it; "": as ``bind`` says.
-        state: where this peer gives its state to newcomers.
-        rank, ranks: in its member.  Where there are several, they have to :meth:`meet`.
-        ways: addresses of this host's other interfaces, by which the others reach it as well.
-        terms: names and values of what has to be equal in all members; who differs is not let in.
-        launch: what this peer belongs to in all its lives; no other takes its place while it lives.
-        ending: whether this peer is about to leave, and waits for no more members.
+        coordinator: its address, a file that holds the address, or a function that finds it.
+        peer: the member's number times the ranks per member, plus this rank.
+        incarnation: higher at each start of the member, and equal on all its ranks.
+        bind: the address on which to listen for other peers.
+        host: the address at which other peers reach this one; by default that of ``bind``.
+        state: the address at which this peer serves its state to joining members.
+        rank, ranks: within the member. Several ranks have to call :meth:`meet`.
+        ways: addresses of this host's other network interfaces.
+        terms: names and values of settings that must match. A member that differs is refused.
+        launch: identifies this peer's launch. Another launch can't replace a live peer.
+        ending: returns whether this peer is about to leave, and so waits for no more members.
         on_traffic: called with :meth:`traffic` on every tick, from another thread.
     """
 
@@ -194,12 +193,12 @@ class Fleet:
 
     @property
     def view(self) -> int:
-        """Number of the present membership; 0 before the first."""
+        """The number of the current view; 0 before the first."""
         return self._view
 
     @property
     def members(self) -> tuple[int, ...]:
-        """The members at present, in the ring's order."""
+        """The current members, in ring order."""
         return self._members
 
     @property
@@ -211,7 +210,7 @@ class Fleet:
             return self._view, tuple(places[peer] for peer in self._order if peer in places)
 
     def links(self) -> LinkTraffic | None:
-        """What has gone to and from the neighbours in the present ring; None: there is no ring."""
+        """The traffic to and from this peer's neighbours in the current ring; None without one."""
         with self._lock:
             return self._ring.links() if self._ring is not None else None
 
@@ -238,9 +237,9 @@ class Fleet:
             return self._ops.next(tag)
 
     def wait_for_view(self, timeout_s: float) -> int:
-        """Return the number of the membership once this peer is in one.
+        """Wait until this peer is in a view, and return the view's number.
 
-        Raises TimeoutError, which says why, if that is known; FleetLeftError.
+        Raises TimeoutError, with the reason if it is known, or FleetLeftError.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._view or self._error, timeout_s)
@@ -263,9 +262,10 @@ class Fleet:
             return self._changed.wait_for(lambda: {*members} <= {*self._members}, timeout_s)
 
     def begin_round(self) -> None:
-        """From now on newcomers are let in here, and nowhere else: those that came since take part
-        from the next operation on, and nobody comes before this is called again.  Members are lost
-        at any time.  Every peer calls it between the same operations."""
+        """Start a round. After the first call, members can join only at the start of a round.
+
+        Members can still fail at any time. Every peer calls it between the same operations.
+        """
         with self._changed:
             self._require_view()
             self._ops.begin_round()
@@ -329,15 +329,16 @@ class Fleet:
             self._ops.take_back(op)
 
     def leave(self, timeout_s: float = 10.0) -> None:
-        """Leave in order: the others go on without this member from the next operation that none
-        has begun; what is under way is finished first."""
+        """Finish the open operations and leave. The other members continue without this one from
+        the first operation that nobody has started.
+        """
         self._link.call(partial(self._machine.leave, ended_s=self.ended_s))
         with self._changed:
             self._changed.wait_for(lambda: self._error is not None, timeout_s)
         self.close()
 
     def close(self) -> None:
-        """Be gone at once; what is under way ends with FleetLeftError."""
+        """Disconnect at once. Open operations end with FleetLeftError."""
         self._end(FleetLeftError("the fleet was closed here"))
         self._link.stop()
         self._meeting.close()

@@ -50,10 +50,10 @@ class BufferPool:
 
 
 class FleetHandle(Handle):
-    """An operation among the members of a fleet.
+    """A collective in progress; ``wait(timeout_s)`` blocks until it has ended.
 
-    ``view``, ``members`` and ``lost`` are known once it is over: those whose elements are in the
-    result, and those that had been lost and were not back.
+    After that, ``view`` is the view in which it ran, ``members`` contributed to the result, and
+    ``lost`` holds the members that had failed and not rejoined.
     """
 
     def __init__(self, op: OpId) -> None:

@@ -11,8 +11,8 @@ again among the rest when one is lost, so every member gets the same words.  Lis
 longer than a word: they are fetched where they differ, so that equal members need one word each.
 Whatever goes wrong, or whoever comes in between, everything begins again with what there is then.
 
-PCCL's shared state (Keiblinger et al., arXiv:2505.14065) is the model; what differs is said in
-``docs/shared_state.md``.
+PCCL's shared state (Keiblinger et al., arXiv:2505.14065) is the model. ``docs/fleet.md``
+describes the behaviour.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ _WHY_BYTES_MAX = 300
 
 @dataclass(frozen=True, slots=True)
 class Synchronised:
-    """What came of it; ``members`` and ``revision`` are the same for all of them.
+    """The result of a transfer. ``members`` and ``revision`` are the same on all members.
 
     Args:
-        bytes_received: of tensors; 0 when this peer had everything.
-        donors: how many of them came from each member.
-        rounds: 1 unless it had to begin again.
-        faults: what went wrong on the way and was mended, a sentence each.
+        bytes_received: tensor bytes fetched; 0 if this peer was up to date.
+        donors: the bytes that came from each member.
+        rounds: the number of attempts.
+        faults: a message for each error from which the transfer recovered.
     """
 
     revision: int
@@ -73,23 +73,24 @@ def synchronise(
     expect_unchanged: bool = False,
     patience_s: float = PATIENCE_S,
 ) -> Synchronised:
-    """Make ``tensors`` the same on all members: a collective, which every peer of the lane calls.
+    """Make ``tensors`` identical on all members. This is a collective.
 
-    Returns once all have everything; until then nobody may change the tensors.  A peer whose
-    content counts keeps it until all have received everything, for which it needs as much memory as
-    it lacks; one that is RECEIVE_ONLY receives in place, and has anything in its tensors when this
-    raises.
+    It returns when all members have the state; do not modify the tensors until then. A voting peer
+    buffers what it receives until all members have everything, which takes that much extra memory.
+    A RECEIVE_ONLY peer receives in place, and its tensors are undefined after an error.
 
     Args:
         tensors: dense, of any dtype and device; the same keys, dtypes and shapes everywhere.
-        revision: of what this peer has; the newest is elected, see
-            :mod:`ftrain.comms.fleet.protocol.shared_state`.
-        expect_unchanged: raise StateError on all members if one that says this lacks something.
-        patience_s: with a donor that sends nothing.
+        revision: the revision of this peer's state. The newest one is elected.
+        expect_unchanged: raise StateError on all members if this peer's state would change.
+        patience_s: timeout for a donor that sends nothing.
 
-    Raises UsageError for tensors that can't be shared, StateError (the same on all members) for
-    offers that do not go together, PeerLostError when nobody has any more what was elected or it
-    can't be had, FleetLeftError, CorruptionError when a tensor does not hold what was written.
+    Raises:
+        UsageError: the tensors can't be shared.
+        StateError: the members' states are incompatible. All members raise it.
+        PeerLostError: the elected state is lost or can't be fetched.
+        FleetLeftError: this peer is no longer in the fleet.
+        CorruptionError: a tensor does not hold what was written to it.
     """
     fleet.begin_round()
     offered: dict[str, Snapshot] = {}
@@ -283,12 +284,13 @@ def serve(
     copy: bool = True,
     patience_s: float = PATIENCE_S,
 ) -> Serving:
-    """Offer tensors as they are now, under a name, for :func:`fetch`, until it is closed.
+    """Offer the tensors' current values to :func:`fetch` until the result is closed.
 
     Args:
-        copy: serve a copy, so that training may go on; else nobody may change the tensors.
+        copy: serve a copy, so that training can continue. Otherwise do not modify the tensors.
 
-    Raises UsageError for tensors that can't be shared.
+    Raises:
+        UsageError: the tensors can't be shared.
     """
     frozen = {key: one.clone() for key, one in tensors.items()} if copy else dict(tensors)
     snapshot = Snapshot(frozen, revision)
@@ -304,13 +306,15 @@ def fetch(
     name: str = "",
     patience_s: float = PATIENCE_S,
 ) -> Synchronised:
-    """Make ``tensors`` what the servers at ``addresses`` offer under a name: the newest revision,
-    the most popular content of it, from all of them at once that have it.
+    """Fetch the state that the servers at ``addresses`` offer under ``name``, in place.
 
-    In place: when this raises there is anything in the tensors.  In the result members are peers.
+    The most common state of the newest revision is fetched from all servers that have it. The
+    result's ``members`` are peer numbers. The tensors are undefined after an error.
 
-    Raises UsageError for tensors that can't be shared, StateError for offers that do not go
-    together, PeerLostError when nobody offers it or not all is to be had.
+    Raises:
+        UsageError: the tensors can't be shared.
+        StateError: the offered states are incompatible.
+        PeerLostError: no server offers the state, or a part of it can't be fetched.
     """
     fetcher = Fetcher(access, patience_s)
     snapshot = Snapshot(tensors, -1)

@@ -30,18 +30,18 @@ _MARK = "_ftrain_chooses_tags"
 
 
 def use(*, lazy: bool = True, bytes_per_s: float = 0.0, build_operators: bool = False) -> None:
-    """Let every engine that ``deepspeed.initialize`` makes from now on save with ftrain.
+    """Make every engine that ``deepspeed.initialize`` creates from now on save with ftrain.
 
     Args:
-        lazy: whether the optimizer's state and its parameters are copied behind forward and
-            backward; False for scripts that write to them between ``save_checkpoint`` and ``step``.
-        bytes_per_s: limit of each rank's writing; 0: none.
+        lazy: overlap the copy of parameters and optimizer state with forward and backward. Pass
+            False if the script writes to them between ``save_checkpoint`` and ``step``.
+        bytes_per_s: each rank's write rate limit; 0 for none.
         build_operators: on CPUs, let DeepSpeed compile its shared-memory operator at first use.
-            Such a build takes minutes, and one that was killed leaves a lock that every later
-            process waits for without end; gloo serves without it.
+            That takes minutes, and a killed build leaves a lock that blocks every later process.
+            gloo works without the operator.
 
     Raises:
-        UsageError: no DeepSpeed, or one that makes its checkpoint engines another way.
+        UsageError: DeepSpeed is not installed, or its version is not supported.
     """
     try:
         engine: Any = importlib.import_module("deepspeed.runtime.engine")
@@ -149,7 +149,7 @@ def _reads_files_itself(engine: Any, given: dict[str, Any]) -> bool:
 
 
 def complete_tags(save_dir: str | Path) -> list[str]:
-    """Tags of complete checkpoints, newest first; what is in the files is not looked at."""
+    """Tags of complete checkpoints, newest first. The files are not verified."""
     return tags.complete_tags(Path(save_dir))
 
 
@@ -173,8 +173,8 @@ def verify(save_dir: str | Path, tag: str) -> int:
 
 
 def export(save_dir: str | Path, tag: str, target: str | Path) -> None:
-    """Write a checkpoint again as DeepSpeed's own engine would, verified on the way: for
-    ``zero_to_fp32.py``, ``ds_to_universal.py`` and whatever else reads its files.
+    """Verify a checkpoint and rewrite it in DeepSpeed's own format, for ``zero_to_fp32.py``,
+    ``ds_to_universal.py`` and other tools.
 
     Raises:
         RunDirectoryError: ``target`` has this tag already; nothing is overwritten.
