@@ -8,6 +8,21 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+# Fields, and so job.json and the logs, keep their released names. Users may write either name.
+NEW_KEYS = {
+    "checkpoint.durable_every_s": "checkpoint.every_s",
+    "checkpoint.durable_every_steps": "checkpoint.every_steps",
+    "fleet.patience_s": "fleet.idle_timeout_s",
+    "fleet.ways": "fleet.extra_addresses",
+}
+NEW_FAULT_KINDS = {"smp": "snapshot_manager", "worker_server": "fork_server"}
+_STORED_FAULT_KINDS = {new: old for old, new in NEW_FAULT_KINDS.items()}
+
+
+def public_name(name: str) -> str:
+    """What the manual calls a stored key or fault kind."""
+    return NEW_KEYS.get(name) or NEW_FAULT_KINDS.get(name, name)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaunchConfig:
@@ -31,9 +46,9 @@ class LaunchConfig:
     tee: str = "3"  # torchrun's Std: 0 none, 1 stdout, 2 stderr, 3 both, or "0:1,1:3"
     redirects: str = "0"
     max_restarts: int = 3  # in a row without getting any further
-    preload: tuple[str, ...] = ()  # modules imported once by the worker server
+    preload: tuple[str, ...] = ()  # modules imported once by the fork server
     preload_imports: bool = True  # also the libraries that the script imports first, if safe
-    stop_grace_s: float = 30.0  # from a stop signal to the durable version; half for the last step
+    stop_grace_s: float = 30.0  # from a stop signal to the checkpoint; half for the last step
     drain: bool = False  # SIGTERM to one node moves its ranks to a spare; the job goes on
     replace_timeout_s: float = 0.0  # the job stops if a lost node is not replaced; 0: it waits
     threads_per_rank: int = 0  # 0: cores / local ranks, at least 1
@@ -48,7 +63,7 @@ class LaunchConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotConfig:
-    """``snapshot``: the in-memory levels, on the node itself (L1) and as parity on others (L2)."""
+    """``snapshot``: copies in memory, on the node itself and as parity on others."""
 
     enabled: bool = True
     every_steps: int = 1
@@ -58,7 +73,7 @@ class SnapshotConfig:
     chunk_bytes: int = 16 * 1024 * 1024
     memory_share_max: float = 0.5  # of the memory available at start
     finish_capture_s: float = 0.2  # survivors' time to finish a dead rank's capture
-    barrier_s_max: float = 10.0  # longest wait before optimizer.step; then the version is skipped
+    barrier_s_max: float = 10.0  # longest wait before optimizer.step; then the snapshot is skipped
     verify_restore: bool = True
     rehash: bool = True  # look for writes outside optimizer.step
     parity: int = 1  # nodes of a group that may be lost at once; 0: no parity
@@ -75,13 +90,13 @@ class SnapshotConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointConfig:
-    """``checkpoint``: the durable levels, local files (L3) and an object store (L4)."""
+    """``checkpoint``: files on disk, and their copies in an object store."""
 
     enabled: bool = True
     durable_every_s: float = 300.0
-    durable_every_steps: int = 0  # > 0: of boundaries that are multiples of it, instead
+    durable_every_steps: int = 0  # > 0: at multiples of this step count instead
     keep_last: int = 2
-    keep_every: int = 0  # > 0: for good, the first version of every so many steps
+    keep_every: int = 0  # > 0: also keep the first checkpoint of every so many steps
     dir: str = ""  # default: <run_dir>/checkpoints
     bytes_per_s_max: float = 0.0  # of each node's writing; 0: no limit
     stall_timeout_s: float = 600.0  # a checkpoint is given up if no node makes progress this long
@@ -90,12 +105,22 @@ class CheckpointConfig:
     mtbf_s: float = 0.0  # > 0: mean time between failures, for the interval that is proposed
     remote: str = ""  # URI of an object store for copies: s3:// gs:// hdfs:// file://; "": none
     remote_every_s: float = 1800.0
-    remote_every_steps: int = 0  # > 0: instead, the first durable version in each so many steps
+    remote_every_steps: int = 0  # > 0: instead, the first checkpoint in each so many steps
     remote_keep_last: int = 2
     remote_keep_every: int = 0  # steps; 0: none but the last ones
     remote_bytes_per_s_max: float = 0.0  # of the copying; 0: no limit
     remote_streams: int = 4  # concurrent requests of each node
-    remote_end_s: float = 600.0  # for copying the last version once the run is over; 0: not done
+    remote_end_s: float = 600.0  # for uploading the last checkpoint at the end; 0: no upload
+
+    @property
+    def every_s(self) -> float:
+        """The time between checkpoints."""
+        return self.durable_every_s
+
+    @property
+    def every_steps(self) -> int:
+        """The steps between checkpoints; 0: ``every_s`` applies."""
+        return self.durable_every_steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,8 +165,7 @@ class DetectionConfig:
 class FaultConfig:
     """One deliberate fault. Exactly one of ``at_step``, ``at_s``, ``mtbf_s`` is set."""
 
-    kind: str  # sigkill sigstop segfault exit exception gil_hang oom node smp worker_server agent
-    #            coordinator fleet_coordinator skip_collective
+    kind: str  # see configs/faults/none.yaml
     at_step: int = -1
     at_s: float = -1.0
     mtbf_s: float = -1.0
@@ -160,6 +184,9 @@ class FaultConfig:
     bytes_per_s: float = 1e6  # slow_link, slow_disk
     latency_s: float = 0.1  # slow_disk: of each open and sync
     period_s: float = 2.0  # flapping_link: down for half of it, then up
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "kind", _STORED_FAULT_KINDS.get(self.kind, self.kind))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -209,6 +236,16 @@ class FleetConfig:
     silence_s: float = 0.5  # of a rank that stands still in the middle of an average
     patience_s: float = 10.0  # ... while the others wait for it to begin one
     join_timeout_s: float = 600.0  # for a group to find the coordinator
+
+    @property
+    def extra_addresses(self) -> tuple[str, ...]:
+        """Addresses of this host's other network interfaces."""
+        return self.ways
+
+    @property
+    def idle_timeout_s(self) -> float:
+        """The timeout for a silent rank outside an all-reduce."""
+        return self.patience_s
 
     @property
     def numbers(self) -> range:

@@ -1,8 +1,8 @@
 enabled: true
-durable_every_s: 300.0
-durable_every_steps: 0  # > 0: of boundaries that are multiples of it, instead
+every_s: 300.0
+every_steps: 0  # > 0: at multiples of this step count instead
 keep_last: 2
-keep_every: 0  # > 0: for good, the first version of every so many steps
+keep_every: 0  # > 0: also keep the first checkpoint of every so many steps
 dir: ""  # "": <run_dir>/checkpoints
 bytes_per_s_max: 0.0  # of each node's writing; 0: no limit
 stall_timeout_s: 600.0  # a checkpoint is given up if no node makes progress this long
@@ -11,9 +11,9 @@ verify: always  # always | sampled | off
 mtbf_s: 0.0  # > 0: mean time between failures, for the interval that is proposed
 remote: ""  # s3://bucket/prefix, gs://, hdfs://, file://; "": no copies in an object store
 remote_every_s: 1800.0
-remote_every_steps: 0  # > 0: instead, the first durable version in each so many steps
+remote_every_steps: 0  # > 0: instead, the first checkpoint in each so many steps
 remote_keep_last: 2
 remote_keep_every: 0
 remote_bytes_per_s_max: 0.0  # 0: no limit
 remote_streams: 4  # concurrent requests of each node
-remote_end_s: 600.0  # for copying the last version once the run is over; 0: not done
+remote_end_s: 600.0  # for uploading the last checkpoint at the end; 0: no upload

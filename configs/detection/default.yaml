@@ -6,7 +6,7 @@ user_stall_s: 600.0
 user_warn_s: 30.0
 poll_s: 0.25
 node_lease_s: 5.0
-suspect_steps: 10  # a NaN this soon after a restore: an older version is tried; 0: off
+suspect_steps: 10  # a NaN this soon after a restore: older state is restored; 0: off
 diagnosis: true  # record collectives, and compare the ranks of the whole job
 slow_ratio: 1.25  # a rank or link is slow if it makes steps this many times longer
 stragglers: report  # report | swap

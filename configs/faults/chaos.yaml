@@ -8,7 +8,7 @@ schedule:
   - {kind: segfault, mtbf_s: 120.0, count_max: 1000000}
   - {kind: sigstop, mtbf_s: 120.0, count_max: 1000000}
   - {kind: gil_hang, mtbf_s: 240.0, count_max: 1000000}
-  - {kind: smp, mtbf_s: 120.0, count_max: 1000000}
-  - {kind: worker_server, mtbf_s: 120.0, count_max: 1000000}
+  - {kind: snapshot_manager, mtbf_s: 120.0, count_max: 1000000}
+  - {kind: fork_server, mtbf_s: 120.0, count_max: 1000000}
   - {kind: node, mtbf_s: 240.0, count_max: 1000000}
   - {kind: coordinator, mtbf_s: 240.0, count_max: 1000000}

@@ -4,10 +4,10 @@ replay: ""  # path of a faults.jsonl, or of a run directory
 
 # One single fault, without writing a schedule: faults.kind=sigkill faults.at_step=50
 kind: ""  # sigkill sigstop segfault exit exception gil_hang oom skip_collective slow_rank
-#           slow_loader hung_loader bit_flip (in a rank), node smp worker_server agent bad_node
-#           slow_link cut_link flapping_link slow_snapshot_manager slow_fork_server slow_agent
-#           (of a node), coordinator slow_coordinator fleet_coordinator slow_disk full_disk
-#           failing_disk
+#           slow_loader hung_loader bit_flip (in a rank), node snapshot_manager fork_server agent
+#           bad_node slow_link cut_link flapping_link slow_snapshot_manager slow_fork_server
+#           slow_agent (of a node), coordinator slow_coordinator fleet_coordinator slow_disk
+#           full_disk failing_disk
 at_step: -1  # at most one of at_step, at_s and mtbf_s; with none of them: at step 20
 at_s: -1.0
 mtbf_s: -1.0

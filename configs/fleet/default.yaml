@@ -7,11 +7,11 @@ run_id: ""
 bind: 127.0.0.1
 host: ""
 port: 0
-ways: []
+extra_addresses: []
 connections: 1
 congestion: ""
 measure_links: true
 gather_s: 20.0
 silence_s: 0.5
-patience_s: 10.0
+idle_timeout_s: 10.0
 join_timeout_s: 600.0

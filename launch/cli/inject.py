@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.configs.schema import public_name
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.injection.faults import parse_fault
@@ -28,7 +29,8 @@ def inject(run_dir: str, words: Sequence[str]) -> int:
     with _interrupted_by(signal.SIGTERM), _interrupted_by(signal.SIGHUP):
         done = inject_now(path, fault, lambda text: print(f"ftrain: {text}", file=sys.stderr))
     keys = [key for key in ("group", "rank", "node", "peer", "pid") if done.get(key, -1) >= 0]
-    print(f"{done['fault']} ({', '.join(f'{key} {done[key]}' for key in keys)}): {done['outcome']}")
+    target = ", ".join(f"{key} {done[key]}" for key in keys)
+    print(f"{public_name(done['fault'])} ({target}): {done['outcome']}")
     return 0
 
 

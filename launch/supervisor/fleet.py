@@ -56,7 +56,7 @@ _STOPPED_S, _SILENT_TIMES = 2.0, 5  # the coordinator's HeartbeatMonitor
 _OWN = ("fleet.", "store", "faults", "launch.run_dir=")
 _KEPT = (  # of these, what groups are told as well
     *("fleet.bind", "fleet.host", "fleet.join_timeout_s"),
-    *("fleet.ways", "fleet.connections", "fleet.congestion"),
+    *("fleet.extra_addresses", "fleet.connections", "fleet.congestion"),
 )
 
 

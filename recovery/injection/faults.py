@@ -24,7 +24,7 @@ import msgspec
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.configs.schema import FaultConfig, FaultsConfig, FleetConfig
+from ftrain.configs.schema import FaultConfig, FaultsConfig, FleetConfig, public_name
 from ftrain.recovery.node_file import NodeFile as NodeFile
 from ftrain.recovery.node_file import NodeRank as NodeRank
 from ftrain.recovery.node_file import read_node_file as read_node_file
@@ -138,7 +138,7 @@ class FaultSpec:
 
     @property
     def name(self) -> str:
-        """As written in the configuration."""
+        """As stored in ``job.json`` and ``faults.jsonl``."""
         return self.kind.name.lower()
 
     @property
@@ -179,6 +179,7 @@ _ROWS = (
     FaultSpec(FaultKind.FAILING_DISK, Target.JOB, False, "checkpoint reads and writes get EIO"),
 )
 CATALOGUE: dict[str, FaultSpec] = {row.name: row for row in _ROWS}
+KINDS = tuple(map(public_name, CATALOGUE))
 
 PHASES: dict[str, tuple[Phase, ...]] = {
     "any": tuple(Phase),
@@ -204,8 +205,8 @@ def check_fault(
     """
     spec = CATALOGUE.get(fault.kind)
     if spec is None:
-        raise ConfigError(f"faults: kind={fault.kind!r} is none of {', '.join(CATALOGUE)}")
-    where = f"fault {fault.kind}"
+        raise ConfigError(f"faults: kind={fault.kind!r} is none of {', '.join(KINDS)}")
+    where = f"fault {public_name(fault.kind)}"
     times = (fault.at_step >= 0, fault.at_s >= 0, fault.mtbf_s > 0)
     if sum(times) > 1 or not (now or any(times)):
         wanted = "at most" if now else "exactly"
@@ -243,7 +244,7 @@ def check_fault(
 
 
 def _check_settings(fault: FaultConfig, kind: FaultKind) -> None:
-    where = f"fault {fault.kind}"
+    where = f"fault {public_name(fault.kind)}"
     for key, kinds in _KINDS_BY_KEY.items():
         if kind not in kinds and getattr(fault, key) != getattr(_DEFAULTS, key):
             names = ", ".join(each.name.lower() for each in kinds)
@@ -265,7 +266,7 @@ def _check_settings(fault: FaultConfig, kind: FaultKind) -> None:
 
 
 def _check_link(fault: FaultConfig, nodes: int) -> None:
-    where = f"fault {fault.kind}"
+    where = f"fault {public_name(fault.kind)}"
     if nodes < 2:
         raise ConfigError(f"{where}: a job of one node has no link; see --local-nodes")
     if not -1 <= fault.peer < nodes:
@@ -277,7 +278,7 @@ def _check_link(fault: FaultConfig, nodes: int) -> None:
 
 
 def _check_in_fleet(fault: FaultConfig, fleet: FleetConfig) -> None:
-    where = f"fault {fault.kind}"
+    where = f"fault {public_name(fault.kind)}"
     of_fleet = CATALOGUE[fault.kind].kind is FaultKind.FLEET_COORDINATOR
     if not fleet.numbers and (fault.group != -1 or of_fleet):
         raise ConfigError(f"{where}: this job has no replica groups; see --replica-groups")
@@ -330,7 +331,7 @@ def parse_fault(pairs: Sequence[str]) -> FaultConfig:
         key, equals, value = pair.partition("=")
         keys[key if equals else "kind"] = value if equals else pair
     if "kind" not in keys:
-        raise ConfigError(f"a fault needs kind=…, one of {', '.join(CATALOGUE)}")
+        raise ConfigError(f"a fault needs kind=…, one of {', '.join(KINDS)}")
     allowed = FaultConfig.__dataclass_fields__
     for key in keys:
         if key not in allowed:

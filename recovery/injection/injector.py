@@ -28,7 +28,7 @@ from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.process import die_with_parent, ignore_stop_signals
 from ftrain.comms.protocol.phases import Phase
-from ftrain.configs.schema import FaultConfig, FaultsConfig, LaunchConfig
+from ftrain.configs.schema import FaultConfig, FaultsConfig, LaunchConfig, public_name
 from ftrain.recovery.injection.actions import FaultAction, Tools
 from ftrain.recovery.injection.degradations import DEGRADATIONS, SUSTAINED, Degradation
 from ftrain.recovery.injection.fault_log import read_faults
@@ -261,7 +261,7 @@ def missed_faults(job: JobSpec, injector_pid: int) -> list[str]:
         if fault.mtbf_s > 0 or f"{injector_pid}-{index}-0" in begun:
             continue
         when = f"step {fault.at_step}" if fault.at_step >= 0 else f"{fault.at_s:g} s"
-        missed.append(f"{fault.kind} at {when}")
+        missed.append(f"{public_name(fault.kind)} at {when}")
     return missed
 
 

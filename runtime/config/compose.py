@@ -15,6 +15,8 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.errors import ConfigError
+from ftrain.configs.schema import NEW_KEYS
+from ftrain.runtime.config.aliases import check_aliases, stored_key, with_stored_keys
 from ftrain.runtime.config.keys import (
     OVERRIDE,
     group_types,
@@ -47,11 +49,15 @@ def compose(overrides: Sequence[str], user: UserConfig, origins: dict[str, str])
     config = OmegaConf.create()
     for layer in layers:
         _merge(config, layer, variables, origins)
+    assigned = {}
     for match in assignments:
         _check_assignment(match, config, variables, repository)
+        key = match["key"]
         with _reporting(f"'{match[0]}' does not compose"):
-            OmegaConf.update(config, match["key"], _parse_value(match["key"], match["value"]))
-        _forget(origins, match["key"])
+            assigned[key] = _parse_value(key, match["value"])
+            OmegaConf.update(config, stored_key(key), assigned[key])
+        _forget(origins, stored_key(key))
+    check_aliases(assigned)
     return _interpolated(config)
 
 
@@ -106,6 +112,7 @@ def _merge(config: DictConfig, layer: Layer, variables: set[str], origins: dict[
             key = join_key(layer.package, inner)
             if inner and _top(key) not in variables and (problem := _problem(key, value, layer)):
                 raise ConfigError(f"{document.where(inner)}: {problem}")
+            key = stored_key(key)
             if key in known_keys():
                 if value == "???" and key not in origins:  # a merge would keep the default
                     required.append(key)
@@ -113,6 +120,7 @@ def _merge(config: DictConfig, layer: Layer, variables: set[str], origins: dict[
             origins[key] = document.where(inner)
     for name in reversed(layer.package.split(".") if layer.package else []):
         tree = {name: tree}
+    tree = with_stored_keys(tree, document.name)
     with _reporting(document.name):
         # A group whose keys are all commented out is null.
         config.merge_with(
@@ -173,6 +181,11 @@ def _parse_value(key: str, text: str) -> Any:
 def _interpolated(config: DictConfig) -> dict[str, Any]:
     if not OmegaConf.has_resolver("now"):
         setup_globals()
+    written: Any = OmegaConf.to_container(config)
+    for old, new in NEW_KEYS.items():  # so that ${...} finds either name
+        group, _, name = old.partition(".")
+        if isinstance(written.get(group), dict) and name in written[group]:
+            OmegaConf.update(config, new, f"${{{old}}}")
     _check_interpolations(OmegaConf.to_container(config))
     tree = {}
     with _reporting("the configuration does not compose"):
@@ -187,7 +200,7 @@ def _interpolated(config: DictConfig) -> dict[str, Any]:
         for name in tree[group]:
             if f"{group}.{name}" not in known_keys():
                 raise ConfigError(unknown_key(f"{group}.{name}"))
-    return tree
+    return with_stored_keys(tree)
 
 
 def _check_interpolations(tree: Any) -> None:

@@ -11,7 +11,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from ftrain.configs.schema import FaultConfig, FtrainConfig
+from ftrain.configs.schema import NEW_KEYS, FaultConfig, FtrainConfig, public_name
 
 BUILT_IN = Path(str(resources.files("ftrain.configs")))
 OVERRIDE = re.compile(
@@ -45,7 +45,7 @@ def known_keys() -> Mapping[str, Any]:
     known: dict[str, Any] = {"seed": int}
     for group, kind in (*group_types().items(), ("faults", FaultConfig)):
         known |= {f"{group}.{name}": hint for name, hint in get_type_hints(kind).items()}
-    return known
+    return known | {new: known[old] for old, new in NEW_KEYS.items()}
 
 
 def join_key(*parts: object) -> str:
@@ -79,8 +79,8 @@ def unknown_key(key: str, also: Iterable[str] = ()) -> str:
     by_name = [k for k in known if k.rpartition(".")[2] == name]
     longer = [k for k in known if k.startswith(key)]
     if near := longer or difflib.get_close_matches(key, known, n=1, cutoff=0.6) or by_name:
-        return f"{text}; did you mean '{near[0]}'?"
-    place = [k for k in known if k.startswith(f"{group}.")] if group else top
+        return f"{text}; did you mean '{public_name(near[0])}'?"
+    place = [k for k in known if k.startswith(f"{group}.") and k not in NEW_KEYS] if group else top
     if not place:
         return f"{text}; the groups are {', '.join(groups())}"
     return f"{text}; {f'{group} has' if group else 'there are'} {', '.join(place)}"

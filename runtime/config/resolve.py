@@ -17,8 +17,9 @@ import msgspec
 from ftrain.checkpoint.formats.segment import CHUNK_BYTES_MAX
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.errors import ConfigError
-from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig
-from ftrain.recovery.injection.faults import CATALOGUE, PHASES
+from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, public_name
+from ftrain.recovery.injection.faults import KINDS, PHASES
+from ftrain.runtime.config.aliases import stored_key, with_public_keys
 from ftrain.runtime.config.keys import group_types, join_key, known_keys, nearest, walk
 from ftrain.runtime.config.keys import groups as groups
 from ftrain.runtime.config.keys import is_override as is_override
@@ -57,14 +58,16 @@ def to_yaml(config: FtrainConfig) -> str:
     """The configuration as a config file, as ``--cfg job`` prints it."""
     from omegaconf import OmegaConf
 
-    return OmegaConf.to_yaml(OmegaConf.create(escaped(msgspec.to_builtins(config))))
+    tree = with_public_keys(msgspec.to_builtins(config))
+    return OmegaConf.to_yaml(OmegaConf.create(escaped(tree)))
 
 
 def to_overrides(config: FtrainConfig) -> list[str]:
     """Overrides that give another launch this configuration, without files or environment."""
     from ftrain.runtime.config.compose import override_text
 
-    return [f"{key}={override_text(escaped(value))}" for key, value in changed_keys(config).items()]
+    changed = changed_keys(config).items()
+    return [f"{public_name(key)}={override_text(escaped(value))}" for key, value in changed]
 
 
 def changed_keys(config: FtrainConfig, base: FtrainConfig | None = None) -> dict[str, Any]:
@@ -78,7 +81,7 @@ def _located(message: str, origins: Mapping[str, str]) -> str:
     """The message, led by the file and line of the first key in it that a file has set."""
     if re.match(r"'|Session\(|.*?\.ya?ml(:\d+)?: ", message):  # it names its source already
         return message
-    keys = re.findall(r"^\w+(?= must| is )|\w+(?:\.\w+|\[\d+\])+", message)
+    keys = map(stored_key, re.findall(r"^\w+(?= must| is )|\w+(?:\.\w+|\[\d+\])+", message))
     return next((f"{origins[key]}: {message}" for key in keys if key in origins), message)
 
 
@@ -109,8 +112,11 @@ def _check_faults(
                 f"{place}.{given[0]}: a fault comes at one time, but {' and '.join(given)} are"
                 " both set; set one of at_step, at_s and mtbf_s"
             )
-        for key, choices in (("kind", list(CATALOGUE)), ("phase", list(PHASES))):
-            if f"{place}.{key}" in origins and fault.get(key, "") not in ("", *choices):
+        for key, choices in (("kind", KINDS), ("phase", tuple(PHASES))):
+            if f"{place}.{key}" in origins and public_name(fault.get(key, "")) not in (
+                "",
+                *choices,
+            ):
                 raise ConfigError(
                     f"{place}.{key} must be one of {', '.join(choices)}, not '{fault[key]}'"
                     f"{nearest(fault[key], choices)}"
@@ -157,14 +163,16 @@ def _wrong_type(
     kinds = re.search(r"Expected `([^`]+)`, got `([^`]+)`", text)
     key = join_key(parent, place[1] if place else "")
     name = re.sub(r"\[.*?\]", "", key)
-    given = next((o for o in reversed(overrides) if o.startswith((f"{key}=", f"{name}="))), "")
+    names = (f"{key}=", f"{name}=", f"{public_name(name)}=")
+    given = next((o for o in reversed(overrides) if o.startswith(names)), "")
+    shown = key.replace(name, public_name(name))
     source = f" (in '{given}')" if given else ""
     if kinds is None:
-        return ConfigError(f"{key}: {text}{source}")
+        return ConfigError(f"{shown}: {text}{source}")
     value = dict(walk(tree, parent)).get(key)
     wanted = " or ".join(_WORDS.get(word.strip(), word) for word in kinds[1].split("|"))
     found = f"'{value}'" if isinstance(value, str) else msgspec.json.encode(value).decode()
-    return ConfigError(f"{key} must be {wanted}, not {found}{source}{unit_hint(key)}")
+    return ConfigError(f"{shown} must be {wanted}, not {found}{source}{unit_hint(key)}")
 
 
 _STD = re.compile(r"[0-3]|\d+:[0-3](,\d+:[0-3])*")
@@ -225,9 +233,9 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "snapshot.node_mtbf_s": (lambda v: v > 0, "more than 0"),
     "snapshot.rack_mtbf_s": _at_least(0),
     "snapshot.barrier_s_max": _at_least(0),
-    "checkpoint.durable_every_s": (lambda v: v > 0, "more than 0"),
+    "checkpoint.every_s": (lambda v: v > 0, "more than 0"),
     "checkpoint.stall_timeout_s": _at_least(1),
-    "checkpoint.durable_every_steps": _at_least(0),
+    "checkpoint.every_steps": _at_least(0),
     "checkpoint.keep_last": _at_least(1),
     "checkpoint.keep_every": _at_least(0),
     "checkpoint.bytes_per_s_max": _at_least(0),
@@ -272,7 +280,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "fleet.connections": (lambda v: 1 <= v <= 64, "1 to 64"),
     "fleet.gather_s": _at_least(0),
     "fleet.silence_s": (lambda v: v > 0, "more than 0"),
-    "fleet.patience_s": (lambda v: v > 0, "more than 0"),
+    "fleet.idle_timeout_s": (lambda v: v > 0, "more than 0"),
     "fleet.join_timeout_s": (lambda v: v > 0, "more than 0"),
     "diloco.inner_steps": _at_least(1),
     "diloco.outer_lr": (lambda v: v > 0, "more than 0"),
@@ -293,7 +301,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
 def _check_ranges(config: FtrainConfig) -> None:
     for group in group_types():
         for name, value in dataclasses.asdict(getattr(config, group)).items():
-            key = f"{group}.{name}"
+            key = public_name(f"{group}.{name}")
             if isinstance(value, float) and not math.isfinite(value):
                 raise ConfigError(f"{key} must be a finite number, not '{value}'")
             allowed, words = _RANGES.get(key, _ANYTHING)
@@ -313,7 +321,7 @@ def _check_ranges(config: FtrainConfig) -> None:
     snapshot, launch = config.snapshot, config.launch
     if snapshot.parity >= snapshot.group:
         raise ConfigError(
-            f"snapshot.group={snapshot.group} nodes can't stand the loss of "
+            f"snapshot.group={snapshot.group} nodes can't survive the loss of "
             f"snapshot.parity={snapshot.parity}: make the group larger or the parity smaller"
         )
     if launch.local_nodes and launch.nnodes not in (1, launch.local_nodes):

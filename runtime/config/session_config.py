@@ -13,7 +13,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import ConfigError, SessionError
-from ftrain.configs.schema import FtrainConfig
+from ftrain.configs.schema import FtrainConfig, public_name
 from ftrain.runtime.config.keys import is_override
 from ftrain.runtime.config.resolve import changed_keys, resolve
 from ftrain.runtime.config.sources import UserConfig, locate
@@ -49,7 +49,7 @@ def configured(
         return environment
     settings = _resolve(config)
     ignored = [
-        key
+        public_name(key)
         for key, value in changed_keys(settings).items()
         if key not in STANDALONE_KEYS and not (key.endswith(".enabled") and not value)
     ]
@@ -65,7 +65,7 @@ def _compare_with_launcher(config: Any, used: FtrainConfig, warn: Callable[[str]
         warn(f"Session(config=) is ignored under `ftrain launch`, and is invalid: {error}")
         return
     differing = changed_keys(settings, used)
-    if ignored := [key for key in changed_keys(settings) if key in differing]:
+    if ignored := [public_name(key) for key in changed_keys(settings) if key in differing]:
         warn(
             f"Session(config=) sets {', '.join(ignored)}, but the launcher's values apply: give"
             " them to `ftrain launch`, as overrides or with --config-name"

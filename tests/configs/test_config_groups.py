@@ -13,6 +13,7 @@ from omegaconf import OmegaConf
 
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.recovery.injection.faults import check_schedule
+from ftrain.runtime.config.aliases import with_public_keys, with_stored_keys
 from ftrain.runtime.config.resolve import groups, resolve, to_yaml
 
 
@@ -22,7 +23,7 @@ def test_yaml_defaults_are_the_dataclass_defaults() -> None:
 
 def test_yaml_names_every_key_once() -> None:
     root = resources.files("ftrain.configs")
-    defaults = msgspec.to_builtins(FtrainConfig())
+    defaults = with_public_keys(msgspec.to_builtins(FtrainConfig()))
     for group in groups():
         name = "none" if group == "faults" else "default"
         text = (root / group / f"{name}.yaml").read_text()
@@ -56,7 +57,7 @@ def test_off_switches_off() -> None:
 def test_printed_configuration_names_every_value() -> None:
     config = resolve(["launch.tee=0:1,1:3", "launch.run_id=007", "faults=kill_rank"])
     printed = OmegaConf.to_container(OmegaConf.create(to_yaml(config)))
-    assert msgspec.convert(printed, FtrainConfig) == config
+    assert msgspec.convert(with_stored_keys(printed), FtrainConfig) == config
 
 
 def test_resolving_needs_no_torch() -> None:
