@@ -111,5 +111,5 @@ def _decode_inventory(data: bytes) -> _Inventory:
             for version, rank, digest, share, whole, collectives in rows
         ]
     except IndexError:
-        raise ValueError("an inventory refers to a version or share that it lacks") from None
+        raise ValueError("an inventory refers to a snapshot or shard that it lacks") from None
     return tuple(held), parity

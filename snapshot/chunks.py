@@ -83,13 +83,15 @@ def _sealed_images(store: SlotStore, version: VersionId) -> list[Image]:
     """The same as they were once sealed, whatever became of them."""
     ranks = {rank for rank, _ in store.custody.sealed(version)}
     if not ranks or not ranks.issuperset(store.custody.local_ranks):
-        raise StateError(f"step {version.step} of epoch {version.epoch} is not whole here")
+        raise StateError(
+            f"step {version.step} of generation {version.epoch} is incomplete on this node"
+        )
     return [image for image in store.images(version) if image.whole]
 
 
 def _digest(image: Image) -> str:
     """That of its header; StateError, CorruptionError unless that says that it is whole."""
-    return sealed_header(image.view, f"rank {image.rank}'s image").digest
+    return sealed_header(image.view, f"rank {image.rank}'s snapshot").digest
 
 
 class ChunkServer:
@@ -253,7 +255,7 @@ def sound_chunks(
     """
     protected = record.of(record.holder)
     if [image.rank for image in images] != [row.rank for row in protected.images]:
-        return (), ("the images here are of other ranks than those that were protected",)
+        return (), ("the snapshots here are of other ranks than those that were protected",)
     damaged: list[tuple[int, int]] = []
     words: list[str] = []
     first = 0
@@ -276,7 +278,7 @@ def sound_chunks(
 
 def _damage(image: Image, row: ImageRow) -> Iterator[tuple[int, int, str]]:
     """First byte, last one + 1, and the words for everything that is not as it was protected."""
-    where = f"rank {image.rank}'s image"
+    where = f"rank {image.rank}'s snapshot"
     try:
         reader = ImageReader(image.view, where=where)
         if reader.digest != row.digest:  # a damaged header as well: then the digests are not known
@@ -341,7 +343,7 @@ class Source:
             rows = zip(answer.ranks, answer.nbytes, answer.digests, strict=True)
             return NodeRow(self.node, tuple(ImageRow(*row) for row in rows))
         except ValueError:
-            raise RemoteProtocolError(f"node {self.node} sent a broken list of images") from None
+            raise RemoteProtocolError(f"node {self.node} sent a broken list of snapshots") from None
 
     def sound(self, round_: RoundId, lost: int) -> SoundAnswer:
         """What it has of a round that is as it was, if ``lost`` is of its group; takes long."""

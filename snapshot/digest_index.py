@@ -32,7 +32,7 @@ class DigestIndex:
                 for found, offset in _chunks(image)
             }
         if chunk not in self._places:
-            raise StateError(f"no image of step {version.step} here has that chunk")
+            raise StateError(f"no snapshot of step {version.step} here has that chunk")
         rank, offset = self._places[chunk]
         (image,) = self._store.images(version, [rank])
         return image, image.view[offset : offset + chunk.nbytes]

@@ -109,7 +109,7 @@ class Flusher:
             return
         if version.epoch > waiting.version.epoch:
             self._waiting = None
-            self._refuse(waiting, f"epoch {waiting.version.epoch} is over")
+            self._refuse(waiting, f"generation {waiting.version.epoch} is over")
         elif version.step >= waiting.version.step:
             self._waiting = None
             self._write(waiting, version)
@@ -123,7 +123,7 @@ class Flusher:
         waiting = self._waiting
         if waiting is not None and waiting.version.epoch < self._store.custody.epoch:
             self._waiting = None
-            self._refuse(waiting, f"epoch {waiting.version.epoch} is over")
+            self._refuse(waiting, f"generation {waiting.version.epoch} is over")
 
     def rank_ended(self) -> None:
         """A local rank ended: perhaps nobody is left to capture what is waited for."""
@@ -153,7 +153,7 @@ class Flusher:
         elif asked.epoch < custody.epoch and custody.complete(asked):
             self._write(flush, asked)  # named by the coordinator, who sees all nodes hold it
         elif asked.epoch != custody.epoch:
-            self._refuse(flush, f"this node has no step {asked.step} of epoch {asked.epoch}")
+            self._refuse(flush, f"this node has no step {asked.step} of generation {asked.epoch}")
         elif newest is not None and newest >= asked:
             self._refuse(flush, f"step {asked.step} was passed: step {newest.step} is committed")
         elif self._hopeless(asked):

@@ -113,7 +113,7 @@ class HandoverWriter:
             if whole:
                 yield rank, image.view
             else:
-                reader = ImageReader(image.view, where=f"rank {rank}'s image")
+                reader = ImageReader(image.view, where=f"rank {rank}'s snapshot")
                 yield rank, memoryview(small_image(reader))
         for order in task.rebuilds:
             yield from self._rebuild(order, version, task.peers).items()

@@ -362,7 +362,7 @@ class Manager:
         ranks = len(self._store.custody.local_ranks)
         text = (
             f"node {self._setup.node}: snapshots take {-(-nbytes >> 20)} MiB of memory, "
-            f"{slots} slots for each of {ranks} ranks"
+            f"{slots} slots per rank"
         )
         if frozen_bytes := self._store.blocks.memory_bytes:
             text += f" and {-(-frozen_bytes >> 20)} MiB for frozen parameters"

@@ -347,8 +347,8 @@ class _RankSession:
         if hello.epoch < custody.epoch or hello.rank not in custody.local_ranks:
             self._refuse(
                 hello.request,
-                f"rank {hello.rank} of epoch {hello.epoch} is not of this node's group in epoch "
-                f"{custody.epoch}: it should end",
+                f"rank {hello.rank} of generation {hello.epoch} does not belong to this node "
+                f"in generation {custody.epoch}: it should end",
             )
             self.end()
         elif not self._welcomed:
@@ -575,7 +575,7 @@ class _RankSession:
 
     def _require_current(self, version: VersionId) -> None:
         if version.epoch != self._store.custody.epoch:
-            raise LocalProtocolError(f"{version} is not of epoch {self._store.custody.epoch}")
+            raise LocalProtocolError(f"{version} is not of generation {self._store.custody.epoch}")
 
     def _refuse(self, request: int, reason: str, *, short: bool = False) -> None:
         self.link.post(RequestRefused(request, reason, short))

@@ -234,7 +234,7 @@ class SlotStore:
             held = held_of(reader)
             self._shares[rank] = (reader.header.index_digest, reader.shares)
         if held.version != version or not held.whole:
-            raise StateError(f"slot {slot} of rank {rank} is not a whole image of {version}")
+            raise StateError(f"slot {slot} of rank {rank} is not a complete snapshot of {version}")
         self.custody.seal(rank, slot, version)
         self._held[rank, slot] = held
 
@@ -339,7 +339,9 @@ class SlotStore:
     def keep_smalls(self, sealed: Sealed) -> None:
         """Keep another node's small images; RemoteProtocolError when they are not what they say."""
         if len(sealed.smalls) != len(sealed.held):
-            raise RemoteProtocolError(f"node {sealed.node} announced images without small sections")
+            raise RemoteProtocolError(
+                f"node {sealed.node} announced snapshots without non-sharded state"
+            )
         kept: dict[int, tuple[Held, bytes]] = {}
         for held, data in zip(sealed.held, sealed.smalls, strict=True):
             if data:
@@ -385,12 +387,14 @@ class SlotStore:
 
     def _as_small(self, held: Held, data: bytes, version: VersionId) -> Held:
         try:
-            reader = ImageReader(data, where=f"small image of rank {held.rank}")
+            reader = ImageReader(data, where=f"non-sharded state of rank {held.rank}")
             reader.require(run_id=self.run_id, rank=held.rank, state=ImageState.SEALED)
         except (CorruptionError, StateError) as error:
-            raise RemoteProtocolError(f"another node's small image is broken: {error}") from None
+            raise RemoteProtocolError(
+                f"another node's non-sharded state is broken: {error}"
+            ) from None
         if reader.identity.version != version or held.version != version or reader.whole:
-            raise RemoteProtocolError(f"another node's small image is not of {version}")
+            raise RemoteProtocolError(f"another node's non-sharded state is not of {version}")
         return replace(held, whole=False, digest=held_of(reader).digest)
 
     def _trim_smalls(self) -> None:

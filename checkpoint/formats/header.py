@@ -69,7 +69,9 @@ class ImageIdentity:
             and 0 <= self.incarnation <= _UINT64_MAX
         )
         if not fits:
-            raise StateError(f"{self} does not fit an image header: check run id, rank and numbers")
+            raise StateError(
+                f"{self} does not fit a snapshot header: check run id, rank and numbers"
+            )
 
 
 def _aligned(number: int, to: int) -> int:
@@ -101,8 +103,9 @@ class Layout:
             and self.chunks <= CHUNKS_MAX
         ):
             raise StateError(
-                f"{self} is not a possible image: at most {INDEX_BYTES_MAX} bytes of index, "
-                f"{SMALL_BYTES_MAX} of small state, {DATA_BYTES_MAX} of data, chunks of whole pages"
+                f"{self} is not a possible snapshot: at most {INDEX_BYTES_MAX} bytes of index, "
+                f"{SMALL_BYTES_MAX} of non-sharded state, {DATA_BYTES_MAX} of data, chunks "
+                "of whole pages"
             )
 
     @property
@@ -262,7 +265,7 @@ def _unpack(body: bytes) -> Header:
     (rank, world_size, node, _, index_bytes, _, _, _, small_bytes) = field[10:19]
     (_, data_bytes, small_bytes_max, chunk_bytes, _, index_digest, small_digest) = field[19:26]
     if small_bytes > small_bytes_max or whole > 1:
-        raise StateError("the small section is larger than its place")
+        raise StateError("the non-sharded state is larger than its section")
     return Header(
         state=ImageState(state),
         whole=bool(whole),

@@ -64,8 +64,8 @@ class ImageWriter:
         nbytes = plan.total_bytes - block_bytes
         if view.readonly or len(view) < nbytes:
             raise StateError(
-                f"the slot of rank {identity.rank} has {len(view)} writable bytes, its image needs "
-                f"{nbytes}: reserve memory for it first"
+                f"the slot of rank {identity.rank} has {len(view)} writable bytes, its "
+                f"snapshot needs {nbytes}: reserve memory for it first"
             )
         self.plan = plan
         self.identity = identity
@@ -134,8 +134,8 @@ class ImageWriter:
         small_view = memoryview(small).cast("B")
         if len(small_view) > self._layout.small_bytes_max:
             raise StateError(
-                f"the small state of rank {self.identity.rank} has {len(small_view)} bytes, "
-                f"{self._layout.small_bytes_max} were planned: plan a larger image"
+                f"the non-sharded state of rank {self.identity.rank} has {len(small_view)} bytes, "
+                f"{self._layout.small_bytes_max} were planned: plan a larger snapshot"
             )
         return small_view
 
@@ -146,7 +146,7 @@ class ImageWriter:
             StateError: it was not prepared, or given up.
         """
         if self._prepared is None:
-            raise StateError(f"the image of rank {self.identity.rank} is not prepared")
+            raise StateError(f"the snapshot of rank {self.identity.rank} is not prepared")
         self._view[:RECORD_BYTES] = self._prepared.pack()
         self._header = self._prepared
 
@@ -204,7 +204,7 @@ class ImageWriter:
             what = (
                 f"{len(missing)} of {self.chunks} chunks missing" if self._header else "not begun"
             )
-            raise StateError(f"the image of rank {self.identity.rank} can't be sealed: {what}")
+            raise StateError(f"the snapshot of rank {self.identity.rank} can't be sealed: {what}")
         table = self._view[self._layout.table_offset :][: self._layout.table_bytes]
         self._header = replace(self._header, state=ImageState.SEALED, table_digest=digest_of(table))
         sealed = self._header.pack()
@@ -214,7 +214,7 @@ class ImageWriter:
     def held(self) -> Held:
         """The inventory record of the image; ``StateError`` when it is not sealed."""
         if self._header is None or self._header.state is not ImageState.SEALED:
-            raise StateError(f"the image of rank {self.identity.rank} is not sealed")
+            raise StateError(f"the snapshot of rank {self.identity.rank} is not sealed")
         return _held(self._header, self.plan.shares)
 
 
@@ -233,14 +233,14 @@ class ImageReader:
         StateError: an image in another format.
     """
 
-    def __init__(self, buffer: Buffer, *, where: str = "the image") -> None:
+    def __init__(self, buffer: Buffer, *, where: str = "the snapshot") -> None:
         view = memoryview(buffer).cast("B").toreadonly()
         if len(view) < PAGE_BYTES:
             raise CorruptionError(f"{where} has only {len(view)} bytes: it is cut off")
         begun = read_record(bytes(view[:RECORD_BYTES]), where)
         header = read_record(bytes(view[RECORD_BYTES:PAGE_BYTES]), where) or begun
         if header is None:
-            raise CorruptionError(f"{where} has no valid header: it is empty, torn or no image")
+            raise CorruptionError(f"{where} has no valid header: it is empty, torn or no snapshot")
         layout = header.layout
         if len(view) < layout.total_bytes:
             raise CorruptionError(
@@ -319,7 +319,7 @@ class ImageReader:
     def small(self) -> bytes:
         """The small section, verified; ``CorruptionError``."""
         offset, size = self.header.layout.small_offset, self.header.small_bytes
-        return bytes(self._check("small section", offset, size, self.header.small_digest))
+        return bytes(self._check("non-sharded state", offset, size, self.header.small_digest))
 
     def require(
         self,
@@ -432,7 +432,7 @@ class ImageReader:
         return plan
 
 
-def resume_writer(buffer: Buffer, *, where: str = "the image") -> ImageWriter:
+def resume_writer(buffer: Buffer, *, where: str = "the snapshot") -> ImageWriter:
     """A writer for the image that a killed process left unfinished in ``buffer``.
 
     Fill :meth:`ImageWriter.missing_chunks`, then seal.

@@ -129,7 +129,7 @@ class PublishedVersion:
             or (identity.version, identity.rank) != (self.version, rank)
             or identity.world_size != manifest.world_size
         ):
-            raise CorruptionError(f"{where} is of another run, version or rank than its manifest")
+            raise CorruptionError(f"{where} is of another run, step or rank than its manifest")
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +248,7 @@ def parse_fence(content: bytes, where: str, folder: str) -> FenceFile:
     """What the ``fence.json`` at ``where``, in a folder of that name, says."""
     found = _decode(where, content, FenceFile)
     if folder != str(found.fence):
-        raise CorruptionError(f"{where} is of fence {found.fence}, moved from its place")
+        raise CorruptionError(f"{where} is of generation {found.fence}, moved from its place")
     return found
 
 
@@ -336,7 +336,7 @@ def require_place(manifest: Manifest, folder: str, name: str, where: str) -> Non
     """Raise ``CorruptionError`` unless it lies where a manifest of its fence and step does."""
     if (folder, name) != (str(manifest.fence), f"{manifest.step}.json"):
         raise CorruptionError(
-            f"{where} is the manifest of step {manifest.step} under fence {manifest.fence}, "
+            f"{where} is the manifest of step {manifest.step} in generation {manifest.fence}, "
             "moved from its place"
         )
 

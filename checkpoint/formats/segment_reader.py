@@ -217,7 +217,7 @@ class SegmentReader:
         self._require(chunk, hasher.hexdigest())
 
     def _chunk(self, number: int) -> str:
-        what = f"chunk {number}" if number < self.chunks else "the small state"
+        what = f"chunk {number}" if number < self.chunks else "the non-sharded state"
         return f"{self.where}: {what}"
 
 

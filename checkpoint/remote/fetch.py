@@ -92,8 +92,8 @@ def _refuse_another(
             source.close()
         if not same or there.world_size != version.world_size:
             raise StateError(
-                f"{target.directory} has another step {version.step} of epoch {version.fence}, of "
-                f"run {there.run_id}: use another run directory"
+                f"{target.directory} has another step {version.step} of generation "
+                f"{version.fence}, of run {there.run_id}: use another run directory"
             )
 
 

@@ -84,8 +84,9 @@ class RemoteStore:
                 self.place.put(f"{record.fence}/fence.json", record.encode())
             elif (found.run_id, found.ancestors) != (record.run_id, record.ancestors):
                 raise StateError(
-                    f"{self.place.name} has another epoch {record.fence}, of run {found.run_id!r},"
-                    f" than run {record.run_id!r} has: give each run a place of its own"
+                    f"{self.place.name} has another generation {record.fence}, of run "
+                    f"{found.run_id!r}, than run {record.run_id!r} has: give each run a "
+                    "place of its own"
                 )
 
     def upload(
@@ -146,7 +147,7 @@ class RemoteStore:
     def _publish(self, name: str, manifest: Manifest) -> None:
         fence, step = manifest.fence, manifest.step
         if not self._readable(f"{fence}/fence.json"):
-            raise StateError(f"fence {fence} was not begun in {self.place.name}")
+            raise StateError(f"generation {fence} was not begun in {self.place.name}")
         self.place.side_by_side(
             lambda record: require_object(
                 self.place, object_name(fence, step, record.rank), record

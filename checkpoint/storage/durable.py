@@ -162,7 +162,7 @@ class DurableStore:
             CorruptionError: the image does not match its digests.
             RunDirectoryError: no space, or the directory can't be written to. Nothing stays behind.
         """
-        reader = ImageReader(buffer, where=f"rank {rank}'s image of step {version.step}")
+        reader = ImageReader(buffer, where=f"rank {rank}'s snapshot of step {version.step}")
         reader.require(rank=rank, state=ImageState.SEALED)
         if reader.identity.version != version:
             raise StateError(f"{reader.where} is of {reader.identity.version}")
@@ -265,7 +265,7 @@ class DurableStore:
             StateError, RunDirectoryError: as :meth:`publish`.
         """
         if world_size < 1:
-            raise StateError("a version of no ranks can't be published")
+            raise StateError("a checkpoint of no ranks can't be published")
         heads = self._heads(fence, version, world_size)
         expected = (run_id, world_size)  # the topology may differ between ranks
         for head in heads:
@@ -434,7 +434,7 @@ class DurableStore:
 
     def _folder(self, fence: int, step: int) -> Path:
         if fence < 0 or step < 0:
-            raise StateError(f"fence {fence} and step {step} can't be negative")
+            raise StateError(f"generation {fence} and step {step} can't be negative")
         return self.directory / str(fence) / str(step)
 
     def _manifest(self, version: PublishedVersion) -> Path:

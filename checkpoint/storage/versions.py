@@ -139,7 +139,7 @@ def survey_of(
     ]
     if hidden and not (shown or lost):
         lost = [
-            f"{name}/{hidden[0].fence}/{hidden[0].step}.json is not of the history that epoch "
+            f"{name}/{hidden[0].fence}/{hidden[0].step}.json is not of the history that generation "
             f"{granted} resumes from, of which nothing is left"
         ]
     return Survey(

@@ -325,7 +325,7 @@ class Meeting:
             first = arrivals[0]
             peer, sock, fd = first.agreement.peer, first.sock, first.fd
             if (fd >= 0) != self._shares(left, settings):
-                raise garbled(peer, "it opened another kind of lane")
+                raise garbled(peer, "it opened another kind of transport")
             if first.lanes > _CONNECTIONS_MAX:
                 raise garbled(peer, f"its link has {first.lanes} connections")
             for lane in range(1, first.lanes):
@@ -354,7 +354,7 @@ class Meeting:
             while key not in self._arrived:
                 left_s = deadline_s - time.monotonic()
                 if self._closed:
-                    raise PeerLostError("the meeting was closed here")
+                    raise PeerLostError("the ring rendezvous was closed here")
                 if left_s <= 0:
                     raise _unreached(left, "it did not come in time")
                 self._changed.wait(left_s)
@@ -411,7 +411,7 @@ class Meeting:
                 return
             shared = head.phase == _SHARED
             if head.word is not Word.JOIN or len(fds) != shared or not _sealed(fds):
-                raise RemoteProtocolError("a lane begins with JOIN")
+                raise RemoteProtocolError("a connection must begin with JOIN")
             peer = agreement.peer
             with self._changed:
                 strangers.pop(sock, None)

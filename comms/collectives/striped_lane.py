@@ -419,7 +419,7 @@ class StripedIn(BorrowedIn):
         except RemoteProtocolError as raised:
             error = raised
         except BaseException as raised:  # whatever it is, the ring must hear of it
-            error = StateError(f"a lane's thread failed: {raised!r}")
+            error = StateError(f"a transport thread failed: {raised!r}")
         self._error = error
         os.eventfd_write(self._ready, _FRAMES_MAX)
 

@@ -140,7 +140,9 @@ class Mates:
             while True:
                 word = channel.receive()
                 if not isinstance(word, Reached):
-                    raise RemoteProtocolError(f"{channel.peer} said what is no word of a barrier")
+                    raise RemoteProtocolError(
+                        f"{channel.peer} sent something other than a barrier message"
+                    )
                 with self._lock:
                     if word.point[0] < self._oldest:
                         continue

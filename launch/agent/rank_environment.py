@@ -35,7 +35,7 @@ def place_of(formation: Formation, node: int) -> NodePlace:
     for place in formation.places:
         if place.node == node:
             return place
-    raise LookupError(f"node {node} has no place in epoch {formation.epoch}")
+    raise LookupError(f"node {node} has no rank in generation {formation.epoch}")
 
 
 def rank_placements(

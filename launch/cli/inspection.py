@@ -16,9 +16,16 @@ from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, UsageError
 from ftrain.launch.common.checkpoint_location import copies_of, open_place, place_text
-from ftrain.launch.common.formatting import age_text, print_table, progress_bar, size_text
+from ftrain.launch.common.formatting import (
+    age_text,
+    count_text,
+    print_table,
+    progress_bar,
+    size_text,
+)
 
-_COLUMNS = ("step", "age", "level", "ranks", "size", "complete", "verified", "")
+_COLUMNS = ("step", "age", "location", "ranks", "size", "complete", "verified", "")
+_LOCATIONS = {"L3": "disk", "L4": "object store"}
 
 
 @dataclass(slots=True)
@@ -60,7 +67,7 @@ class _Row:
         return (
             str(self.version.step),
             age_text(now_s - self.version.manifest.written_s),
-            self.store.level,
+            _LOCATIONS[self.store.level],
             str(self.version.world_size),
             size_text(self.version.nbytes),
             "no" if self.damage else "yes",
@@ -218,15 +225,16 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
         return 0
     manifest = version.manifest
     written = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.written_s))
+    later = f", published in generation {manifest.fence}" * (manifest.fence != manifest.epoch)
     print(
         f"step {manifest.step} of run {manifest.run_id}, written {written} by "
-        f"{manifest.world_size} ranks in epoch {manifest.epoch} (fence {manifest.fence})"
+        f"{count_text(manifest.world_size, 'rank')} in generation {manifest.epoch}{later}"
     )
     print(f"{size_text(version.nbytes)} in {_folder(store, version)}")
     for key, value in manifest.extra.items():
         print(f"{key}: {value}")
     print()
-    print_table([("file", "size", "tensors", "small state", "footer"), *_file_cells(readers)])
+    print_table([("file", "size", "tensors", "non-sharded", "footer"), *_file_cells(readers)])
     print()
     rows = [
         (t.label, t.dtype, str(list(t.shape)), size_text(t.nbytes), layout_text(t)) for t in tensors

@@ -15,6 +15,11 @@ _ENDS = {0: "done", 1: "failed", 75: "stopped and saved", 130: "forced to stop"}
 _AGES = ((86400.0, "d"), (3600.0, "h"), (60.0, "min"))
 
 
+def count_text(number: int, noun: str, plural: str = "") -> str:
+    """A number with its noun: 1 rank, 2 ranks."""
+    return f"{number} {noun if number == 1 else plural or noun + 's'}"
+
+
 def size_text(nbytes: int) -> str:
     """Bytes with a unit: 1.3 GB."""
     value, unit = float(nbytes), 0

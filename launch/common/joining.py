@@ -23,6 +23,7 @@ from ftrain.comms import wire
 from ftrain.comms.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest
+from ftrain.configs.schema import public_name
 
 # What may differ from host to host: each one's own place, addresses, folders, output and size.
 _OWN_KEYS = frozenset(
@@ -110,7 +111,8 @@ def difference(joining: JoinRequest, ours: JoinRequest) -> str:
             f" coordinator runs {wanted['ftrain']}: install the same version on every host"
         )
     said = [
-        f"{name} is {theirs.get(name, 'not known')} here and {wanted.get(name, 'not known')} there"
+        f"{public_name(name)} is {theirs.get(name, 'not known')} here and "
+        f"{wanted.get(name, 'not known')} there"
         for name in dict.fromkeys((*theirs, *wanted))
         if theirs.get(name) != wanted.get(name)
     ]

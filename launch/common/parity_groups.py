@@ -49,7 +49,7 @@ def protection_text(places: Sequence[NodePlace], config: SnapshotConfig) -> str:
     if len(groups) > 1:
         stands = f"in each of {len(groups)} groups {stands}"
     dear = max(len(group.nodes) / group.data for group in groups)
-    text = f"parity: {stands} may be lost at once, for {dear:.2f} times the memory of snapshots"
+    text = f"parity: {stands} may be lost at once"
     if whole := racks_that_may_fail(groups, racks):
         text += f", as may any one of the racks {', '.join(whole)}"
     losses = f"a node is lost every {config.node_mtbf_s / _HOUR_S:,.0f} h"
@@ -57,6 +57,7 @@ def protection_text(places: Sequence[NodePlace], config: SnapshotConfig) -> str:
         losses += f", a rack every {config.rack_mtbf_s / _HOUR_S:,.0f} h"
     least = "" if risk.exact else "at most "
     return (
-        f"{text}; more than that within {_WINDOW_S:g} s: {least}{float(risk.probability):.1g} a "
-        f"day, if {losses}"
+        f"{text}; snapshots and parity together take {dear:.2f} times the memory of the snapshots; "
+        f"the probability of losing more nodes within {_WINDOW_S:g} s is "
+        f"{least}{float(risk.probability):.1g} per day, if {losses}"
     )

@@ -124,7 +124,7 @@ class RemoteCopies:
     async def begin_fences(self) -> None:
         """Say in the store what the present epoch goes on from, so that what an earlier one may
         still publish there is not seen; each copy does so as well."""
-        await self._guarded("the beginning of an epoch", self._begin_fences())
+        await self._guarded("recording a new generation", self._begin_fences())
 
     async def copy_newest(self) -> bool:
         """Copy the newest version, if it is not there; whether the newest one is there now."""

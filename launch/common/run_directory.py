@@ -16,6 +16,7 @@ from ftrain.checkpoint.storage.files import sync_folder
 from ftrain.checkpoint.storage.lock import hold, hold_versions, is_locked
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.wire import BAD_INPUT
+from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.script import Script
 
 _RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,63}")
@@ -102,9 +103,9 @@ def open_run_directory(
     path = path.absolute()
     if groups := group_directories(path):
         raise RunDirectoryError(
-            f"{path} holds a run of {len(groups)} replica groups, which this launch would not"
-            " resume: launch it with --replica-groups (1 is enough), or choose another with"
-            " --run-dir"
+            f"{path} holds a run of {count_text(len(groups), 'replica group')}, which this "
+            "launch would not resume: launch it with --replica-groups (1 is enough), or choose "
+            "another with --run-dir"
         )
     lock_fd = -1
     try:
@@ -249,7 +250,8 @@ def _settle(
     if found.digest != script.digest:
         notes.append(f"{script.name} was edited since the last launch in {path}")
     if found.world_size != world_size:
-        notes.append(f"{path} was saved by {found.world_size} ranks: resharding to {world_size}")
+        ranks = count_text(found.world_size, "rank")
+        notes.append(f"{path} was saved by {ranks}: resharding to {world_size}")
     record = RunRecord(
         run_id=found.run_id, script=script.path, digest=script.digest, world_size=world_size
     )

@@ -59,6 +59,6 @@ def advise(config: CheckpointConfig, history: History) -> str:
         return ""
     return (
         f"a checkpoint costs {history.cost_s:.2g} s and something breaks every {mtbf_s:.0f} s "
-        f"({source}): checkpoint.durable_every_s={best_s:.0f} would lose {best:.1%} of the time if "
+        f"({source}): checkpoint.every_s={best_s:.0f} would lose {best:.1%} of the time if "
         f"memory did not survive, {now_s:g} loses {min(now, 1.0):.1%} (Young and Daly)"
     )

@@ -446,7 +446,7 @@ class Coordinator:
             await self._as_leader(self._checkpoints.publisher.begin, epoch, parent)
         except FtrainError as error:
             self._notifier.announce(
-                Notice("warning", f"epoch {epoch} can't be recorded yet: {error}", {})
+                Notice("warning", f"generation {epoch} can't be recorded yet: {error}", {})
             )
             return
         if self._uploads is not None:

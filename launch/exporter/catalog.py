@@ -26,7 +26,7 @@ HELP = {
     "failed_starts_total": "Starts that failed before every rank had completed a step.",
     "recomputed_steps_total": "Steps that were repeated after a restore.",
     "recovery_phase_seconds_total": "Time spent in each phase of recovery.",
-    "verdicts_total": "Verdicts of diagnosis, by syndrome.",
+    "verdicts_total": "Verdicts of diagnosis, by type of problem.",
     "stragglers": "Ranks and links that are slow now.",
     "rank_slow": "1 for each rank that is slow now.",
     "link_delay_seconds": "Delay of the slowest links in the newest probe; infinite if cut.",
@@ -48,7 +48,7 @@ HELP = {
     "snapshot_wait_seconds_total": "Time that the rank's optimizer waited for snapshots.",
     "fleet_sent_bytes_total": "Bytes that the rank sent to other replica groups.",
     "fleet_coordinator_up": "Whether this launch's fleet coordinator process is running.",
-    "fleet_groups": "Replica groups in the newest membership that this coordinator formed.",
+    "fleet_groups": "Replica groups in the newest membership of this coordinator.",
     "fleet_groups_lost_total": "Replica groups that were removed after a failure.",
     "exporter_errors_total": "Failed attempts to read the run directory.",
 }

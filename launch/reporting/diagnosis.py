@@ -23,7 +23,7 @@ from ftrain.launch.common.events import (
 
 SYNDROMES = {
     "communication_hang": "communication hang",
-    "noncommunication_hang": "non-communication hang",
+    "noncommunication_hang": "hang outside communication",
     "communication_slow": "slow communication",
     "noncommunication_slow": "slow rank",
     "mismatched_collectives": "mismatched collectives",

@@ -31,13 +31,11 @@ from ftrain.launch.common.events import (
 from ftrain.launch.common.formatting import end_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import Finding, Link, culprit_text
-from ftrain.launch.reporting.incidents import RECOVERY_PHASES
+from ftrain.launch.reporting.incidents import RECOVERY_PHASES, SOURCE_NAMES
 from ftrain.launch.reporting.protection import read_samples
 from ftrain.launch.reporting.status import is_running
 from ftrain.launch.reporting.steps import Floats, Ints, JobSteps, find_superseded
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
-
-_SOURCES = {"durable": "disk", "fresh": "beginning"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +258,7 @@ class JobHistory:
                 durations[phase] = max(0.0, event.phases_s[phase] - done_s)
                 done_s += durations[phase]
         plan, known = event.restore, event.progress_known
-        level = _SOURCES.get(plan.level, plan.level) if plan else None
+        level = SOURCE_NAMES.get(plan.level, plan.level) if plan else None
         return Incident(
             launch=launch,
             generation=event.epoch,

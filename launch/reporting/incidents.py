@@ -28,10 +28,21 @@ from ftrain.comms.protocol.messages import (
 from ftrain.launch.common.events import (
     IncidentEvent,
 )
+from ftrain.launch.common.formatting import count_text
 
 _SECOND_NS = 1_000_000_000
 _TRACEBACKS_MAX = 16  # shown for one generation
-RECOVERY_PHASES = ("stopped", "forked", "script", "formed", "restored", "stepped")
+# What reports call the phases and the restore sources that the event log names.
+PHASE_NAMES = {
+    "stopped": "stop ranks",
+    "forked": "plan and fork",
+    "script": "start script",
+    "formed": "script setup",
+    "restored": "restore state",
+    "stepped": "first step",
+}
+SOURCE_NAMES = {"durable": "disk", "fresh": "beginning"}
+RECOVERY_PHASES = tuple(PHASE_NAMES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +75,7 @@ class IncidentRecord:
             if own := self.own_checkpoint_step:
                 return (
                     f"{where}{cause}. Restarted the script{took} from its own checkpoint of step "
-                    f"{own}; {_count(max(0, self.step - own), 'step')} recomputed."
+                    f"{own}; {count_text(max(0, self.step - own), 'step')} recomputed."
                 )
             return (
                 f"{where}{cause}. Restarted the script{took}; it runs no ftrain.Session loop, so "
@@ -74,8 +85,8 @@ class IncidentRecord:
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
         return (
             f"step {self.step}: {cause}. Restarted {source} in "
-            f"{self.restart_s:.2f} s; {_count(self.steps_recomputed, 'step')} recomputed, "
-            f"{_count(self.samples_lost, 'sample')} lost."
+            f"{self.restart_s:.2f} s; {count_text(self.steps_recomputed, 'step')} recomputed, "
+            f"{count_text(self.samples_lost, 'sample')} lost."
             + "".join(map(_approximation, self.restore.stages))
         )
 
@@ -227,10 +238,6 @@ def _source(restore: RestorePlan) -> str:
     if restore.level == RestoreLevel.DURABLE and restore.version is not None:
         return f"from the checkpoint of step {restore.version.step}"
     return "from the beginning"
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 @dataclass(slots=True)

@@ -21,10 +21,10 @@ from ftrain.launch.common.events import (
     read_log,
     read_records,
 )
-from ftrain.launch.common.formatting import end_text, table_text
+from ftrain.launch.common.formatting import count_text, end_text, table_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
-from ftrain.launch.reporting.incidents import RECOVERY_PHASES
+from ftrain.launch.reporting.incidents import PHASE_NAMES, RECOVERY_PHASES, SOURCE_NAMES
 from ftrain.launch.reporting.status import read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
@@ -44,12 +44,13 @@ def show_report(run_dir: str) -> int:
     summary = RunSummary.read(path / EVENTS_FILE)
     launches, dropped = summary.launches.values(), summary.dropped_events
     faults = sum(1 for _ in read_records(path / "faults.jsonl", FaultRecord))
+    ranks = count_text(summary.world_size or record.world_size, "rank")
+    print(f"run {record.run_id}: {ranks} of {record.script}")
     print(
-        f"run {record.run_id}: {summary.world_size or record.world_size} ranks of {record.script}"
+        f"{count_text(len(launches), 'launch', 'launches')}, {count_text(faults, 'injected fault')}"
     )
-    print(f"{_count(len(launches), 'launch', 'es')}, {_count(faults, 'injected fault')}")
     if dropped:
-        print(f"({_count(dropped, 'older event')} were dropped to stay within events.bytes_max)")
+        print(f"({count_text(dropped, 'older event')} dropped to stay within events.bytes_max)")
     for number, launch in enumerate(launches, start=1):
         print()
         _show_launch(number, launch)
@@ -96,7 +97,7 @@ def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
                 lines.append((event.wall_s, f"{group.name}: {event.text}"))
             elif isinstance(event, VerdictEvent | QuarantineEvent):
                 lines.append((event.wall_s, f"{group.name}: {one_line(event.text)}"))
-    print(f"{_count(len(groups), 'replica group')} of {read_run_record(groups[0]).script}\n")
+    print(f"{count_text(len(groups), 'replica group')} of {read_run_record(groups[0]).script}\n")
     for wall_s, text in sorted(lines):
         print(f"{_date(wall_s)}  {text}")
     print(f"\n{groups_text(groups)}\n\nmore of one group: ftrain report {path}/group-K")
@@ -106,7 +107,7 @@ def _show_launch(number: int, launch: LaunchSummary) -> None:
     code = launch.exit_code
     end = "no end recorded" if code is None else f"exit code {code}"
     restarts = max(0, launch.coordinators - 1)
-    extra = f", {_count(restarts, 'coordinator restart')}" if restarts else ""
+    extra = f", {count_text(restarts, 'coordinator restart')}" if restarts else ""
     print(f"launch {number}, {_date(launch.account.began_s)}: {end}{extra}")
     for problem in launch.problems:
         print(f"  {problem.text}")
@@ -133,16 +134,16 @@ def _show_phases(incidents: Sequence[IncidentEvent]) -> None:
     table = Table(
         "step",
         "source",
-        *RECOVERY_PHASES,
+        *PHASE_NAMES.values(),
         "recomputed",
-        title="seconds after the fault was noticed",
+        title="seconds from detection to the end of each phase",
     )
     for incident in incidents:
         ends = incident.phases_s
         cells = [f"{ends[phase]:.3f}" if phase in ends else "" for phase in RECOVERY_PHASES]
         recomputed = str(incident.steps_recomputed)
         level = incident.restore.level if incident.restore else ""
-        source = "fleet" if incident.healed_step else level
+        source = "fleet" if incident.healed_step else SOURCE_NAMES.get(level, level)
         if not incident.progress_known:
             source, recomputed = "script", "unknown"
         table.add_row(str(incident.step), source, *cells, recomputed)
@@ -151,7 +152,3 @@ def _show_phases(incidents: Sequence[IncidentEvent]) -> None:
 
 def _date(wall_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall_s))
-
-
-def _count(number: int, noun: str, ending: str = "s") -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}{ending}"

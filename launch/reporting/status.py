@@ -25,7 +25,7 @@ from ftrain.launch.common.events import (
     StepRecord,
     read_records,
 )
-from ftrain.launch.common.formatting import age_text, end_text, table_text
+from ftrain.launch.common.formatting import age_text, count_text, end_text, table_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import (
     DiagnosisSummary,
@@ -268,7 +268,7 @@ def saved_text(saved: SavedStatus) -> str:
     if saved.copied_step >= 0:
         parts.append(f"remote copy: step {saved.copied_step}, {age_text(saved.copied_age_s)} old")
     if saved.copies_failed:
-        parts.append(f"{saved.copies_failed} copies failed since")
+        parts.append(f"{count_text(saved.copies_failed, 'copy', 'copies')} failed since")
     return "; ".join(parts)
 
 
@@ -381,7 +381,9 @@ def _past_text(past: PastStatus, *, single_job: bool) -> str:
     text = "killed before it recorded an exit code"
     if code is not None:
         text = f"{end_text(code)} (exit code {code})"
-    text += f"; {past.step} steps completed" if past.step else "; no step was recorded"
+    text += (
+        f"; {count_text(past.step, 'step')} completed" if past.step else "; no step was recorded"
+    )
     if past.durable_step < 0:
         again = (
             "" if code == 0 or not single_job else "; the same command starts from the beginning"
@@ -399,7 +401,7 @@ def _past_text(past: PastStatus, *, single_job: bool) -> str:
 def status_text(status: RunStatus, *, single_job: bool) -> str:
     """A headline, then the table of ranks or how the run ended."""
     state = "running" if status.past is None else "not running"
-    head = f"{status.run_id}: {state}, {status.world_size} ranks of {status.script}\n"
+    head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
     findings = "".join(f"\n{line}" for line in status.diagnosis.lines())
     if status.past is not None:
         return head + _past_text(status.past, single_job=single_job) + findings

@@ -122,7 +122,8 @@ class Account:
         """The summary, one figure a row; ``restarts``: formations after the first."""
         split = self.time_split(now_s)
         elapsed_s, lost_s = split.elapsed_s, split.lost_s
-        failed = f" ({self.failed_starts} of the starts failed)" if self.failed_starts else ""
+        starts = max(restarts + 1, self.failed_starts)
+        failed = f" ({self.failed_starts} of {starts} starts failed)" if self.failed_starts else ""
         if self.counted_step >= 0:
             return {
                 "steps": f"{self.counted_step} (optimizer steps)"

@@ -42,7 +42,7 @@ The command line has three parts:
 
   ftrain launch --nproc-per-node 2 train.py --steps 200
   ftrain launch --nproc-per-node 2 faults=kill_rank faults.at_step=50 train.py
-  ftrain launch checkpoint.durable_every_steps=500 checkpoint.keep_last=3 train.py
+  ftrain launch checkpoint.every_steps=500 checkpoint.keep_last=3 train.py
   ftrain launch checkpoint.remote=s3://bucket/prefix train.py
   ftrain launch --replica-groups 3 train.py       (Session(replicas="sync"))
   ftrain launch --replica-groups 3 faults=kill_rank faults.group=1 train.py

@@ -45,6 +45,7 @@ from ftrain.configs.schema import (
     FleetConfig,
     FtrainConfig,
     LaunchConfig,
+    public_name,
 )
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.devices import virtual_device
@@ -410,7 +411,8 @@ def _check_fault_targets(config: FtrainConfig) -> None:
             continue
         if fault.kind in ("smp", "slow_snapshot_manager") and not config.snapshot.enabled:
             raise ConfigError(
-                f"fault {fault.kind}: snapshot=off starts no snapshot manager: leave one out"
+                f"fault {public_name(fault.kind)}: snapshot=off starts no snapshot manager: "
+                "leave one out"
             )
         on_spare = fault.node >= (settings.local_nodes or settings.nnodes)
         alone = len(config.faults.schedule) == 1  # another fault may move ranks to the spare

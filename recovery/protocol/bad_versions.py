@@ -94,17 +94,15 @@ class BadVersions:
             return False  # other ranks of it were heard before
         if again := self._places & places:
             self.trust(
-                f"the loss is bad at step {min(again)} again, with an older version: the data or "
-                "the script does that, not the version"
+                f"the loss is bad at step {min(again)} again, after restoring an older step: the "
+                "cause is the data or the script, not the restored state"
             )
             return False
         older = last is not None and version < last.version
         self._in_row = self._in_row + 1 if older else 1
         self._places |= places
         if self._in_row > SUSPECTS_IN_ROW_MAX:
-            self.trust(
-                f"the loss went bad soon after {self._in_row} versions in a row were restored"
-            )
+            self.trust(f"the loss went bad soon after each of {self._in_row} restores in a row")
             return False
         self._suspects.append(_Suspects(version, formation.epoch))
         return True
@@ -114,8 +112,8 @@ class BadVersions:
         self.trusted = True
         self._suspects.clear()
         self._news = (
-            f"{why}; training continues from the newest version, and in this launch no loss makes "
-            "a version suspect any more"
+            f"{why}; training continues from the newest state, and in this launch non-finite "
+            "losses no longer cause a rollback"
         )
 
     @property
@@ -136,7 +134,10 @@ class BadVersions:
         recovery = recovery or RecoveryConfig()
         choice = self._choose(memory, durable, recovery)
         if choice.plan.level == RestoreLevel.FRESH and self._suspects:
-            self.trust("the loss went bad soon after a restore, and no older version is left")
+            self.trust(
+                "the loss went bad soon after a restore, and no older snapshot or "
+                "checkpoint is left"
+            )
             choice = self._choose(memory, durable, recovery)
         news, self._news = self._news, ""
         return replace(choice, plan=replace(choice.plan, trusted=self.trusted), news=news)
@@ -161,7 +162,7 @@ class BadVersions:
         passed: list[str] = []
         for version in durable:
             captured = VersionId(version.epoch, version.step)
-            name = f"checkpoint step {version.step} of epoch {version.fence}"
+            name = f"checkpoint step {version.step} of generation {version.fence}"
             if VersionId(version.fence, version.step) in self._durable:
                 unusable.append(f"{name} was found bad")
             elif captured in self._withdrawn:

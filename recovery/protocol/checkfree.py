@@ -48,8 +48,8 @@ def with_checkfree(
         level=RestoreLevel.CHECKFREE,
         version=best.version,
         sources=best.sources,
-        reason=f"step {best.version.step} of epoch {best.version.epoch} by CheckFree, approximate; "
-        f"the newest exact state is of step {exact_step}",
+        reason=f"step {best.version.step} of generation {best.version.epoch} by CheckFree, "
+        f"approximate; the newest exact state is of step {exact_step}",
         round=exact.round,
         stages=best.stages,
     )
@@ -61,7 +61,7 @@ def dead_end(plan: RestorePlan) -> str:
         return ""
     return (
         f"{plan.lost}, and no parity or checkpoint is usable. The same command starts at step 0; "
-        "to survive such a loss, add snapshot.parity=2 or checkpoint.durable_every_steps=N"
+        "to survive such a loss, add snapshot.parity=2 or checkpoint.every_steps=N"
     )
 
 

@@ -47,7 +47,8 @@ def choose_restore(
         if memory is None or durable_id > memory:
             choice = f"step {durable.step} from the checkpoint"
             if durable.world_size != world_size:
-                choice += f" of {durable.world_size} ranks, resharded to {world_size}"
+                ranks = "1 rank" if durable.world_size == 1 else f"{durable.world_size} ranks"
+                choice += f" of {ranks}, resharded to {world_size}"
             return RestorePlan(
                 level=RestoreLevel.DURABLE,
                 version=durable_id,
@@ -57,14 +58,16 @@ def choose_restore(
                 epoch=durable.epoch,
             )
         else:
-            notes.append(f"checkpoint step {durable.step} of epoch {durable.fence} is no newer")
+            notes.append(
+                f"checkpoint step {durable.step} of generation {durable.fence} is no newer"
+            )
     if memory is None:
-        return RestorePlan(level=RestoreLevel.FRESH, reason=_reason("a fresh start", notes))
+        return RestorePlan(level=RestoreLevel.FRESH, reason=_reason("from the beginning", notes))
     return RestorePlan(
         level=RestoreLevel.MEMORY,
         version=memory,
         sources=tuple(sorted(inventories[memory])),
-        reason=_reason(f"step {memory.step} of epoch {memory.epoch} from memory", notes),
+        reason=_reason(f"step {memory.step} of generation {memory.epoch} from memory", notes),
     )
 
 
@@ -81,7 +84,7 @@ def _newest_in_memory(
         lack = "was found bad" if version in refused else _lack(inventories[version], world_size)
         if not lack:
             return version, notes
-        notes.append(f"step {version.step} of epoch {version.epoch} {lack}")
+        notes.append(f"step {version.step} of generation {version.epoch} {lack}")
     return None, notes
 
 

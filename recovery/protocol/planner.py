@@ -125,11 +125,11 @@ def _rebuilt(
         if version in refused or (than is not None and version <= than):
             continue
         rebuilds, lack = rebuilds_for(round_, memory.places, memory.held)
-        name = f"step {version.step} of epoch {version.epoch}"
+        name = f"step {version.step} of generation {version.epoch}"
         if lack:
             notes.append(f"{name} {lack}")
         elif rebuilds and round_.id != kept:
-            notes.append(f"{name} would be lost with fewer nodes more than an older one")
+            notes.append(f"{name} survives fewer further node losses than an older snapshot")
         if lack or not rebuilds or round_.id != kept:
             continue
         have = {n for n, held in memory.held.items() if of_version(held, version)}
@@ -148,7 +148,7 @@ def _priced(plan: RestorePlan, memory: Memory, rates: Rates) -> _Rung:
     step = plan.version.step if plan.version is not None else 0
     again, step_s = max(0, memory.reached - step), memory.step_s or _STEP_S
     seconds = again * step_s
-    words = f"{again} steps of {step_s:.3g} s again"
+    words = f"{again} step{'' if again == 1 else 's'} of {step_s:.3g} s to recompute"
     if plan.level == RestoreLevel.PARITY:
         nbytes = _rebuilt_bytes(plan, memory)
         moving_s = nbytes / rates.parity_bytes_per_s
@@ -175,8 +175,8 @@ def _rebuilt_bytes(plan: RestorePlan, memory: Memory) -> int:
 
 def _name(plan: RestorePlan) -> str:
     step = plan.version.step if plan.version is not None else 0
-    where = {"memory": "in memory", "durable": "durable", "parity": "from parity"}
-    return f"step {step} {where[plan.level]}" if plan.level in where else "a fresh start"
+    where = {"memory": "from memory", "durable": "from the checkpoint", "parity": "from parity"}
+    return f"step {step} {where[plan.level]}" if plan.level in where else "from the beginning"
 
 
 def _rest(reason: str) -> list[str]:

@@ -157,6 +157,6 @@ def _too_many(group: Guarded, images: Mapping[int, frozenset[int]], later: set[i
         return f"can't be rebuilt: its parity is incomplete on {nodes}"
     nodes = ", ".join(map(str, lost))
     return (
-        f"is lost with nodes {nodes}: {len(lost)} of {len(group.nodes)}, and its parity stands "
+        f"is lost with nodes {nodes}: {len(lost)} of {len(group.nodes)}, and its parity survives "
         f"the loss of {group.parity}"
     )

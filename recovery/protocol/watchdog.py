@@ -265,8 +265,8 @@ class Watchdog:
     def _judge_stopped(self, track: _Track, patience_ns: float) -> Iterator[Verdict]:
         held_ns = self._now_ns - track.stopped_ns
         if track.stopped_ns >= 0 and held_ns > patience_ns:
-            state = track.sample.state
-            how = f"the process has been stopped (state {state}) for {_seconds(held_ns)}"
+            by = "a debugger" if track.sample.state == "t" else "a signal"
+            how = f"the process has been stopped by {by} for {_seconds(held_ns)}"
             yield Verdict(track.sample.rank, FailureKind.STOPPED, how, RESTART)
 
     def _judge_gil(self, track: _Track, patience_ns: float) -> Iterator[Verdict]:
@@ -313,7 +313,7 @@ class Watchdog:
             # Most votes win; between equals the higher count, for leaving out is the usual fault.
             usual = max(told, key=lambda count: (told[count], count))
             for rank in sorted(rank for rank in wanted if counts[rank] != usual):
-                how = f"{counts[rank]} collectives up to boundary {step}, other ranks {usual}"
+                how = f"{counts[rank]} collectives up to step {step}, other ranks {usual}"
                 yield Verdict(rank, FailureKind.DESYNC, how, RESTART)
             return
 

@@ -76,7 +76,7 @@ class Folder:
             return make((k, self._fold(v, (*steps, k), depth + 1)) for k, v in value.items())
         if kind in (list, tuple):
             if kind is tuple and value and type(value[0]) is str and value[0] == _MARK:
-                raise StateError(f"{self._path(steps)} begins with a word that ftrain keeps")
+                raise StateError(f"{self._path(steps)} begins with a name that ftrain reserves")
             return kind(self._fold(v, (*steps, i), depth + 1) for i, v in enumerate(value))
         name = f"{kind.__module__}.{kind.__qualname__}"
         if name in _OBJECTS:

@@ -62,6 +62,6 @@ class LossWatch:
         if self.suspects(step):
             raise SuspectError(
                 f"the loss is {loss} at step {step}, {since} step{'s' if since > 1 else ''} after "
-                f"step {self._restored} was restored: that version is suspected",
+                f"step {self._restored} was restored: that state is suspect",
                 step,
             )

@@ -137,7 +137,7 @@ class DonatedImage(ImageReader, ReadsAhead):
         section = ChunkId(self.header.small_digest, self.header.small_bytes)
         if not section.nbytes:
             return b""
-        return bytes(self._fetch(f"{self.where}: small section", [section]))
+        return bytes(self._fetch(f"{self.where}: non-sharded state", [section]))
 
     def announce(self, chunks: Sequence[int]) -> None:
         """See :class:`ReadsAhead`."""

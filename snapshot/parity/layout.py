@@ -135,7 +135,7 @@ class ParityRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         for node in self.nodes:
             ranks = [image.rank for image in node.images]
             if ranks != sorted(set(ranks)) or node.nbytes > self.chunk_bytes * group.data:
-                raise StateError(f"the images of node {node.node} are not those of a stripe")
+                raise StateError(f"the snapshots of node {node.node} are not those of a stripe")
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -209,7 +209,7 @@ class _Mending:
         for part in parts:
             chunk = record.group.stripes_of(part.node).index(stripe)
             if chunk not in self._answers[part.node].chunks:
-                raise StateError(f"node {part.node}'s images are damaged as well")
+                raise StateError(f"node {part.node}'s snapshots are damaged as well")
         return [Term(part.factor, self._open(part, record.chunk_bytes)) for part in parts]
 
     def _open(self, part: Part, nbytes: int) -> RemoteChunk:

@@ -150,8 +150,8 @@ def _held(record: ParityRecord) -> HeldParity:
 def _asked(record: ParityRecord, nbytes: int) -> str:
     nodes = len(record.nodes)
     return (
-        f"parity that stands the loss of {record.parity} of {nodes} nodes takes {in_words(nbytes)} "
-        f"for each snapshot, {_SLOTS_KEPT} snapshots at a time"
+        f"parity that survives the loss of {record.parity} of {nodes} nodes takes "
+        f"{in_words(nbytes)} for each snapshot, {_SLOTS_KEPT} snapshots at a time"
     )
 
 

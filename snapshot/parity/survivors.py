@@ -150,7 +150,7 @@ def _protected(record: ParityRecord) -> object:
 
 def _require(view: memoryview, image: ImageRow) -> None:
     """CorruptionError unless ``view`` is the image that the record names."""
-    where = f"rank {image.rank}'s rebuilt image"
+    where = f"rank {image.rank}'s rebuilt snapshot"
     try:
         reader = ImageReader(view, where=where)
     except StateError as error:  # of another format, as it seems

@@ -67,7 +67,7 @@ class Slot:
         self.state, self.version = state, version
 
 
-_BEHIND = "peers behind"
+_BEHIND = "commit pending"
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,7 +361,9 @@ class Custody:
     def _why_not(self, rank: int, version: VersionId) -> str:
         mine = self._of(rank)
         if version.epoch != self.epoch:
-            return f"stale: epoch {version.epoch} is over, the group is in epoch {self.epoch}"
+            return (
+                f"stale: generation {version.epoch} is over, the job is in generation {self.epoch}"
+            )
         if mine.touched is not None and version <= mine.touched:
             return f"out of order: step {mine.touched.step} came before step {version.step}"
         if self.dead(version):
@@ -397,9 +399,9 @@ class Custody:
 def _summary(kept: Sequence[str]) -> str:
     """One denial out of the reasons for which each slot is kept."""
     for reason, text in (
-        (_BEHIND, f"{_BEHIND}: no free slot until every node sealed the last snapshot"),
-        ("reader", "reader: no free slot while a snapshot is being read or flushed"),
+        (_BEHIND, f"{_BEHIND}: no buffer is free until all ranks finish the last snapshot"),
+        ("reader", "reader: no buffer is free while a snapshot is read or written to disk"),
     ):
         if reason in kept:
             return f"{text} (raise snapshot.slots if this lasts)"
-    return "no free slot: raise snapshot.slots"
+    return "no snapshot buffer is free: raise snapshot.slots"

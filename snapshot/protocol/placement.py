@@ -65,8 +65,8 @@ def groups_of(racks: Mapping[int, str], size: int, parity: int) -> tuple[ParityG
     """
     if not 0 <= parity < size:
         raise StateError(
-            f"a group of {size} nodes can't stand the loss of {parity}: make snapshot.group larger "
-            "or snapshot.parity smaller"
+            f"a group of {size} nodes can't survive the loss of {parity}: make "
+            "snapshot.group larger or snapshot.parity smaller"
         )
     count = max(1, len(racks) // size)
     # Nodes of one rack follow each other here, and go to different groups.

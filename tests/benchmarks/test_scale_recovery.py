@@ -75,5 +75,5 @@ def test_losing_a_node_with_all_its_holders_is_explained_briefly(scale):
     job = scale.Job(64, "hsdp")
     plan = BadVersions().choose(after_losing(job, {9, *job.holders[9]}), ()).plan
     assert plan.level == "fresh"
-    assert "step 100 of epoch 1 lacks ranks 72, 73, " in plan.reason
+    assert "step 100 of generation 1 lacks ranks 72, 73, " in plan.reason
     assert "207 and 16 more;" in plan.reason

@@ -74,7 +74,7 @@ def test_a_version_damaged_in_memory_gives_way_to_an_older_one(
     assert set(kinds[1:]) == {"restore"}  # of one rank or of both
     assert incident["restore"]["level"] == "memory"
     assert incident["restore"]["version"] == {"epoch": 1, "step": HELD_AT - 1}
-    assert f"step {HELD_AT} of epoch 1 was found bad" in incident["restore"]["reason"]
+    assert f"step {HELD_AT} of generation 1 was found bad" in incident["restore"]["reason"]
     assert losses(run_dir) == undisturbed
 
 
@@ -157,7 +157,7 @@ def test_memory_that_is_all_damaged_gives_way_to_a_durable_version(
         assert process.wait(60) == 0
     (incident,) = events(run_dir, "incident")
     assert incident["restore"]["level"] == "durable"
-    assert f"step {HELD_AT} of epoch 1 was found bad" in incident["restore"]["reason"]
+    assert f"step {HELD_AT} of generation 1 was found bad" in incident["restore"]["reason"]
     assert losses(run_dir) == undisturbed
 
 
@@ -179,7 +179,7 @@ def test_a_damaged_durable_version_gives_way_and_another_model_does_not(tmp_path
     assert "a damaged snapshot or checkpoint is skipped" in output
     restore = events(run_dir, "formation")[-1]["formation"]["restore"]
     assert (restore["level"], restore["version"]["step"]) == ("durable", older.step)
-    assert f"checkpoint step {newest.step} of epoch 1 was found bad" in restore["reason"]
+    assert f"checkpoint step {newest.step} of generation 1 was found bad" in restore["reason"]
     assert losses(run_dir) == before  # also where a step was done again
 
 

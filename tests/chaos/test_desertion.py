@@ -20,7 +20,7 @@ def test_a_collective_skipped_on_another_node_is_a_desync(tmp_path: Path, rank: 
     run(tmp_path / "run", [*nodes, *faults], ["--steps", "120"])
     (incident,) = events(tmp_path / "run", "incident")
     assert [(f["rank"], f["kind"]) for f in incident["failures"]] == [(rank, "desync")]
-    assert "collectives up to boundary" in incident["cause"]
+    assert "collectives up to step" in incident["cause"]
 
 
 @pytest.mark.soak

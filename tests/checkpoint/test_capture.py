@@ -227,7 +227,7 @@ def test_a_write_outside_the_optimizer_is_noticed_and_answered_with_eager_copies
         engine.barrier(10)
         if engine.statistics().eager:
             break
-    assert "between a boundary and the next optimizer.step" in notes[0]
+    assert "between the start of a step and optimizer.step" in notes[0]
     assert memory.withdrawn == [VersionId(1, step)]
     with pytest.raises(CorruptionError, match="no valid header"):
         memory.image()
@@ -395,7 +395,7 @@ def test_a_frozen_tensor_that_changes_unseen_costs_one_version_and_is_copied_fro
     engine.barrier(10)
     assert memory.image().state is ImageState.WRITING
     assert "teacher" in notes[0]
-    assert "copied at the boundary from now on" in notes[0]
+    assert "copied between steps from now on" in notes[0]
     for step in (3, 4):
         engine.start(VersionId(1, step), state, b"")
         teacher.data.add_(1)

@@ -506,7 +506,7 @@ def test_a_store_of_which_nothing_counts_is_no_empty_one(store: DurableStore) ->
     record.write_bytes(replace(decode_fence(record), rests_on=None).encode())
     survey = store.survey()
     assert (survey.versions, survey.hidden) == ((), (later,))
-    assert "1/200.json is not of the history that epoch 2 resumes from" in survey.problems[0]
+    assert "1/200.json is not of the history that generation 2 resumes from" in survey.problems[0]
 
 
 def test_what_came_after_a_lost_record_is_not_superseded(store: DurableStore) -> None:

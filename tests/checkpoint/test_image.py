@@ -145,9 +145,9 @@ def test_an_impossible_plan_is_refused(change: dict[str, Any], message: str) -> 
 
 def test_limits_of_a_plan() -> None:
     segments = lay_out([Segment("w", "uint8", (2**45,), "0", 0, 2**45, Placement.whole((2**45,)))])
-    with pytest.raises(StateError, match="not a possible image"):
+    with pytest.raises(StateError, match="not a possible snapshot"):
         _ = ImagePlan(segments, (Share("0", 0, 0, 1),), 0, CHUNK_BYTES).total_bytes
-    with pytest.raises(StateError, match="not a possible image"):
+    with pytest.raises(StateError, match="not a possible snapshot"):
         _ = ImagePlan((), (), 0, chunk_bytes=100).total_bytes
 
 
@@ -184,7 +184,7 @@ def test_writer_refusals() -> None:
     writer = ImageWriter(slot, plan, make_identity(8))
     with pytest.raises(StateError, match="not begun"):
         writer.seal()
-    with pytest.raises(StateError, match="plan a larger image"):
+    with pytest.raises(StateError, match="plan a larger snapshot"):
         writer.begin(bytes(1001))
     assert ImageReader(slot).identity.version.step == 7  # nothing was written
     writer.begin(SMALL)

@@ -239,7 +239,7 @@ def test_what_a_zombie_publishes_is_hidden(
     assert (survey.versions, survey.hidden, survey.fence) == ((older,), (zombie,), 2)
     other = DurableStore(tmp_path / "liar")
     other.begin_fence(2, "run", None)
-    with pytest.raises(StateError, match="another epoch 2, of run 'run', than run 'run' has"):
+    with pytest.raises(StateError, match="another generation 2, of run 'run', than run 'run' has"):
         store.begin_fences(other.fence_files())
     assert store.versions() == (older,)
 
@@ -259,7 +259,7 @@ def test_a_version_of_a_fence_that_never_began_is_refused(
     reader = save(local, 3, 7, world_size=1).open(0)
     record = store.upload(3, reader)
     reader.close()
-    with pytest.raises(StateError, match="fence 3 was not begun"):
+    with pytest.raises(StateError, match="generation 3 was not begun"):
         store.publish(3, VersionId(3, 7), "run", TOPOLOGY, 1, [record])
     store.place.put("3/fence.json", b"{")
     assert len(store.survey().problems) == 1
@@ -308,7 +308,7 @@ def test_files_of_another_version_are_not_replaced(
     other = save(target, 3, 7, numbers=20_000)
     other.file(1).unlink()
     before = other.file(0).read_bytes()
-    with pytest.raises(StateError, match="has another step 7 of epoch 3"):
+    with pytest.raises(StateError, match="has another step 7 of generation 3"):
         fetch(store, sent, target)
     assert other.file(0).read_bytes() == before
 

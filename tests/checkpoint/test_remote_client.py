@@ -167,7 +167,7 @@ def test_refusals_of_the_store_keep_their_kind(tmp_path: Path) -> None:
     async def run() -> None:
         client = StoreClient((tmp_path / "mounted").as_uri(), QUICK)
         files = (StoreFile(0, 4096, "0" * 32),)
-        with pytest.raises(StateError, match="fence 3 was not begun"):
+        with pytest.raises(StateError, match="generation 3 was not begun"):
             await client.ask(StorePublish(3, VersionId(3, 7), "run", TOPOLOGY, 1, files), S)
         await client.close()
 

@@ -75,7 +75,7 @@ def test_who_may_not_gets_a_sentence(secured: Secured) -> None:
                 "key": str(folder / "stranger.key"),
             },
             StoreUnreachableError,
-            "do not come to terms about TLS",
+            "can't agree on TLS",
         ),
         (
             {"ca": "", "certificate": "", "key": ""},

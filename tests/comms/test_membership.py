@@ -113,9 +113,7 @@ def test_failures_in_a_row_end_the_job_in_words() -> None:
     job.fail(epoch)
     (end,) = job.effects
     assert end.exit_code == 1
-    assert "3 failures in a row without getting any further, 3 of them the very same" in (
-        end.reason
-    )
+    assert "3 failures in a row without getting any further, 3 of them identical" in (end.reason)
     assert job.order is Order.FINISH
 
 
@@ -214,7 +212,7 @@ def test_formations_that_fail() -> None:
             job.tick(3)
             job.say(state=STOPPED, epoch=1)  # as told meanwhile
     (end,) = job.effects
-    assert (end.exit_code, end.reason) == (1, "the group can't be formed: no port is free")
+    assert (end.exit_code, end.reason) == (1, "no new generation can begin: no port is free")
 
 
 def test_an_obstacle_that_lasts_ends_the_job_at_once() -> None:

@@ -289,7 +289,7 @@ def test_a_requested_swap_is_no_failure_and_survives_the_coordinator():
 
 def test_why_a_request_is_refused():
     job = Steered(spares=2, swaps_per_hour_max=1, quarantine_ticks=1000)
-    assert job.machine.request_swap(1, 0, "") == "epoch 0 is over"
+    assert job.machine.request_swap(1, 0, "") == "generation 0 is over"
     assert job.swap(2) == "node 2 has no ranks"
     assert job.swap(1) == ""
     assert job.swap(0) == "the limit of detection.swaps_per_hour_max=1 is reached"

@@ -160,7 +160,7 @@ def test_a_write_outside_the_optimizer_is_noticed(
         assert engine.drain(10)
         if engine.statistics().eager:
             break
-    assert "between a boundary and the next optimizer.step" in notes[0]
+    assert "between the start of a step and optimizer.step" in notes[0]
     assert memory.withdrawn[0] == VersionId(1, step)
     expected = raw(tensors)
     engine.start(VersionId(1, 999), tensors, b"")  # what follows comes behind its copies

@@ -27,7 +27,7 @@ def test_history_is_read_over_launches_without_the_time_between_them() -> None:
 
 def test_the_interval_is_proposed_from_a_given_mtbf() -> None:
     said = advise(CheckpointConfig(mtbf_s=3600.0), History(cost_s=0.5))
-    assert "checkpoint.durable_every_s=60 would lose 1.7%" in said
+    assert "checkpoint.every_s=60 would lose 1.7%" in said
     assert "300 loses 4.3%" in said
 
 

@@ -43,9 +43,9 @@ def test_list_is_a_table_of_the_versions(shown: Shown, run: Path) -> None:
     code, text = shown("list", run)
     lines = text.splitlines()
     assert code == 0
-    assert lines[0].split() == ["step", "age", "level", "ranks", "size", "complete", "verified"]
+    assert lines[0].split() == ["step", "age", "location", "ranks", "size", "complete", "verified"]
     assert [line.split()[0] for line in lines[1:]] == ["60", "50", "40", "30", "20", "10"]
-    assert lines[1].split()[3:5] == ["L3", "2"]
+    assert lines[1].split()[3:5] == ["disk", "2"]
     told = shown.told("list", run / "checkpoints", "--verify")
     assert [v["step"] for v in told["versions"]] == [60, 50, 40, 30, 20, 10]
     assert all(v["verified"] and v["complete"] and v["counts"] for v in told["versions"])

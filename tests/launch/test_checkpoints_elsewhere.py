@@ -83,7 +83,7 @@ def test_copies_are_looked_at_as_versions_are(shown: Shown, copied: Copied) -> N
     code, text = shown("list", copied.uri)
     assert code == 0
     assert [line.split()[0] for line in text.splitlines()[1:]] == ["40", "30", "20", "10"]
-    assert {line.split()[3] for line in text.splitlines()[1:]} == {"L4"}
+    assert {" ".join(line.split()[3:5]) for line in text.splitlines()[1:]} == {"object store"}
     told = shown.told("list", copied.uri, "--verify")
     assert told["places"] == [copied.name]
     stored = sum(path.stat().st_size for path in (copied.folder / "1/40").iterdir())

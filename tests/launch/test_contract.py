@@ -81,7 +81,7 @@ def test_environment_is_torchruns(tmp_path: Path) -> None:
 
 
 def test_a_node_without_a_place_is_an_error() -> None:
-    with pytest.raises(LookupError, match="node 5 has no place in epoch 7"):
+    with pytest.raises(LookupError, match="node 5 has no rank in generation 7"):
         place_of(FORMATION, 5)
 
 

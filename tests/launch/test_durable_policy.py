@@ -240,4 +240,4 @@ def test_an_interval_is_proposed_once_the_cost_is_known_and_at_the_next_start(
     with launched(tmp_path, script("80"), *TWO, *options) as again:
         assert again.wait() == 0, again.shown
         start, _, _ = again.shown.partition("trained to step 80")
-        assert start.count("checkpoint.durable_every_s=") == 1
+        assert start.count("checkpoint.every_s=") == 1

@@ -121,7 +121,7 @@ def test_account_survives_the_coordinator(tmp_path: Path) -> None:
     rows = account.rows(1010.0, 2)
     assert rows["steps"] == "350 (250 in this launch)"
     assert rows["goodput"] == "49.5 %"
-    assert rows["restarts"] == "2 (1 of the starts failed)"
+    assert rows["restarts"] == "2 (1 of 3 starts failed)"
     assert rows["time lost"] == "5.05 s: start 4.00, restarts 0.75, recomputing 0.30"
 
 

@@ -125,7 +125,7 @@ while not os.path.exists("evaluated"):
     with launched(tmp_path, script("5", late=late), *TWO) as launch:
         wait_for(lambda: all((tmp_path / f"evaluating{rank}").exists() for rank in range(2)))
         launch.popen.send_signal(signal.SIGTERM)
-        wait_for(lambda: "all ranks end at boundary 5" in events(launch))
+        wait_for(lambda: "all ranks stop at step 5" in events(launch))
         (tmp_path / "evaluated").touch()
         assert launch.wait() == 0, launch.shown
         assert "trained to step 5" in launch.shown

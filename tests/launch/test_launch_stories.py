@@ -101,8 +101,8 @@ def test_status_and_inject_on_a_running_job(
     shown = capsys.readouterr().out
     assert "not running" in shown
     assert re.search(
-        r"killed before it recorded an exit code; \d+ steps completed; no checkpoint was saved; the"
-        r" same command starts from the beginning",
+        r"killed before it recorded an exit code; \d+ steps? completed; no checkpoint was saved;"
+        r" the same command starts from the beginning",
         shown,
     )
     assert main(["inject", run, "kind=sigkill"]) == 2

@@ -60,7 +60,7 @@ def test_more_nodes_than_parity_stands_is_said_and_the_durable_version_serves(
     faults = schedule(kill(1, 30), kill(2, 30))
     run = ShardedRun(tmp_path / "run", faults, "checkpoint.durable_every_steps=10", pause_s=PAUSE_S)
     run.require_equal(undisturbed)
-    assert "lost with nodes 1, 2: 2 of 4, and its parity stands the loss of 1" in run.shown
+    assert "lost with nodes 1, 2: 2 of 4, and its parity survives the loss of 1" in run.shown
     assert {i["restore"]["level"] for i in run.events("incident")} <= {"durable", "parity"}
 
 

@@ -217,7 +217,7 @@ def test_exception_is_shown_once_and_ends_the_job(tmp_path: Path, launches: list
         launch.text,
     ), launch.text
     rows = launch.events("summary")[0]["data"]["rows"]
-    assert (rows["incidents"], rows["restarts"]) == (1, "2 (3 of the starts failed)")
+    assert (rows["incidents"], rows["restarts"]) == (1, "2 (3 of 3 starts failed)")
     lost = re.search(r"start (\S+), restarts (\S+),", rows["time lost"])
     assert lost
     assert min(map(float, lost.groups())) > 0.01, rows

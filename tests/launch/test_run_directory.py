@@ -95,7 +95,7 @@ def test_another_number_of_ranks_is_noted_and_kept(tmp_path: Path, script: Scrip
     open_run_directory(run, script, world_size=1).close()
     opened = open_run_directory(run, script, world_size=3)
     opened.close()
-    assert opened.notes == (f"{run} was saved by 1 ranks: resharding to 3",)
+    assert opened.notes == (f"{run} was saved by 1 rank: resharding to 3",)
     assert read_run_record(run).world_size == 3
 
 

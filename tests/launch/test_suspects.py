@@ -108,9 +108,9 @@ def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
     assert steps == sorted(set(steps), reverse=True)
     assert steps[-1] >= 20
     assert shown.count("trying an older snapshot or checkpoint: the loss is nan") == len(levels) - 2
-    assert f"step {steps[0]} was restored: that version is suspected\n" in shown
+    assert f"step {steps[0]} was restored: that state is suspect\n" in shown
     assert "can be used" not in shown
-    assert "no loss makes a version suspect" not in shown
+    assert "no longer cause a rollback" not in shown
     (incident,) = events(launch, "incident")
     assert {failure["kind"] for failure in incident["failures"]} >= {"signal", "loss"}
     assert math.isfinite(last_loss(launch))
@@ -128,7 +128,7 @@ def test_a_script_whose_loss_is_nan_at_one_step_goes_on(tmp_path: Path) -> None:
     assert [level for level, _, _ in levels] == ["fresh", "memory", "durable", "memory"]
     assert levels[2] == ("durable", 20, False)
     assert levels[3] == ("memory", 25, True)
-    assert shown.count("the loss is bad at step 26 again, with an older version") == 1
+    assert shown.count("the loss is bad at step 26 again, after restoring an older step") == 1
     assert "trained to step 40" in shown
 
 
@@ -158,7 +158,7 @@ def test_without_an_older_version_training_does_not_begin_anew(tmp_path: Path) -
     assert [trusted for _, _, trusted in levels] == [False] * (len(levels) - 1) + [True]
     assert len(levels) <= 6
     assert levels[-1][1] >= levels[-2][1]
-    assert shown.count("no older version is left") == 1
+    assert shown.count("no older snapshot or checkpoint is left") == 1
     assert "trained to step 40" in shown
 
 

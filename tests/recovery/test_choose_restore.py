@@ -99,8 +99,9 @@ def test_reason_names_what_was_missing() -> None:
     }
     durable = DurableVersion(1, 5, "p", 2)
     assert choose_restore(held, 2, durable).reason == (
-        "step 6 of epoch 1 from memory; step 8 of epoch 1 lacks parts of the state of ranks all; "
-        "step 7 of epoch 1 lacks rank 1; checkpoint step 5 of epoch 1 is no newer"
+        "step 6 of generation 1 from memory; step 8 of generation 1 lacks parts of the state "
+        "of ranks all; step 7 of generation 1 lacks rank 1; checkpoint step 5 of generation "
+        "1 is no newer"
     )
 
 
@@ -111,4 +112,4 @@ def test_files_of_another_number_of_ranks_serve_and_memory_does_not() -> None:
     held = {0: [record(7, rank, [Share(str(rank), 0, 0, 1)]) for rank in range(4)]}
     plan = choose_restore(held, 2, None)
     assert plan.level == "fresh"
-    assert plan.reason == "a fresh start; step 7 of epoch 1 is of 4 ranks, not 2"
+    assert plan.reason == "from the beginning; step 7 of generation 1 is of 4 ranks, not 2"

@@ -197,7 +197,7 @@ def test_other_nodes_counts_of_a_boundary_that_no_sample_shows() -> None:
         observer.record_boundaries(21, {0: 0, 1: 43})  # of its own rank it knows better
         [verdict] = observer.poll(time.monotonic_ns())
         assert (verdict.rank, verdict.kind) == (0, "desync")
-        assert verdict.evidence == "42 collectives up to boundary 21, other ranks 43"
+        assert verdict.evidence == "42 collectives up to step 21, other ranks 43"
     finally:
         observer.close()
         page.close()

@@ -290,7 +290,10 @@ def test_one_node_more_than_parity_stands_falls_to_the_durable_version_and_says_
     world.durable = DurableVersion(1, 2, "1/2.json", 4, 1)
     plan = world.plan()
     assert (plan.level, plan.path, plan.round, plan.rebuilds) == ("durable", "1/2.json", None, ())
-    words = "step 7 of epoch 1 is lost with nodes 1, 3: 2 of 4, and its parity stands the loss of 1"
+    words = (
+        "step 7 of generation 1 is lost with nodes 1, 3: 2 of 4, and its parity survives "
+        "the loss of 1"
+    )
     assert words in plan.reason.split("; ")
     assert "\n" not in plan.reason
 
@@ -300,8 +303,10 @@ def test_as_many_as_parity_stands_are_rebuilt_and_the_sums_are_told() -> None:
     assert (plan.level, plan.version, plan.round) == ("parity", VersionId(1, 7), RoundId(1, 1))
     assert [(r.lost, r.node) for r in plan.rebuilds] == [(0, 5), (4, 9)]
     assert plan.sources == (1, 2, 3, 5, 9)
-    assert plan.reason.startswith("step 7 of epoch 1 rebuilt from parity: 2 steps of 1 s again + ")
-    assert "a fresh start: 9 steps of 1 s again = 9 s" in plan.reason
+    assert plan.reason.startswith(
+        "step 7 of generation 1 rebuilt from parity: 2 steps of 1 s to recompute + "
+    )
+    assert "from the beginning: 9 steps of 1 s to recompute = 9 s" in plan.reason
 
 
 def test_a_newer_round_that_would_go_with_the_next_node_gives_way() -> None:
@@ -310,7 +315,7 @@ def test_a_newer_round_that_would_go_with_the_next_node_gives_way() -> None:
     world.rounds[-1] = Round(newest.id, newest.version, 2, newest.holders - {3})
     plan = world.plan()
     assert (plan.version, plan.round) == (VersionId(1, 5), RoundId(1, 1))
-    assert "step 8 of epoch 1 would be lost with fewer nodes more than an older one" in plan.reason
+    assert "step 8 of generation 1 survives fewer further node losses than an older" in plan.reason
 
 
 def test_of_rounds_that_stand_as_much_the_newest_version_is_kept_not_the_latest_round() -> None:
@@ -326,7 +331,7 @@ def test_images_without_parity_of_the_round_do_not_count() -> None:
     world.rounds[0] = Round(round_.id, round_.version, 2, round_.holders - {1, 3})
     plan = world.plan()
     assert (plan.level, plan.round) == ("fresh", None)
-    reason = "step 7 of epoch 1 can't be rebuilt: its parity is incomplete on node 1, node 3"
+    reason = "step 7 of generation 1 can't be rebuilt: its parity is incomplete on node 1, node 3"
     assert plan.lost == reason
     world.images ^= {(3, VersionId(1, 7), 3), (3, VersionId(1, 8), 3)}
     assert world.plan().lost == reason  # a node that moved on to step 8 is not lost either

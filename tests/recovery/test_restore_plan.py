@@ -43,8 +43,8 @@ def test_each_bad_version_leads_to_the_next_older_one_down_to_a_fresh_start() ->
         ("durable", 3),
         ("fresh", None),
     ]
-    assert "step 9 of epoch 2 was found bad" in plan.reason
-    assert "checkpoint step 6 of epoch 1 was found bad" in choose(bad, [], files).reason
+    assert "step 9 of generation 2 was found bad" in plan.reason
+    assert "checkpoint step 6 of generation 1 was found bad" in choose(bad, [], files).reason
 
 
 def test_a_withdrawn_version_is_restored_from_no_place() -> None:
@@ -65,4 +65,4 @@ def test_a_version_bad_in_memory_may_be_good_on_the_disk() -> None:
     assert not bad.add(plan)
     plan = choose(bad, [VersionId(1, 5)], [durable(1, 5)])
     assert (plan.level, plan.path) == ("durable", "1/5.json")
-    assert plan.reason == "step 5 from the checkpoint; step 5 of epoch 1 was found bad"
+    assert plan.reason == "step 5 from the checkpoint; step 5 of generation 1 was found bad"

@@ -51,7 +51,7 @@ def test_all_that_came_of_a_suspected_version_is_passed_over() -> None:
     assert not choice.news
     assert not choice.plan.trusted
     assert not choice.remarks  # there is nothing wrong with the file
-    assert "checkpoint step 22 of epoch 1 is suspected" in choice.plan.reason
+    assert "checkpoint step 22 of generation 1 is suspected" in choice.plan.reason
     # What the ranks that went on from the older version capture is as good as that.
     assert version(choose(bad, [VersionId(3, 21), VersionId(2, 23)], files)) == ("memory", 21)
     assert version(choose(bad, [VersionId(2, 23), VersionId(1, 21)], files)) == ("memory", 21)
@@ -78,7 +78,7 @@ def test_where_there_is_nothing_older_training_does_not_begin_anew() -> None:
     choice = choose(bad, [VersionId(2, 25), VersionId(2, 24)], [])
     assert version(choice) == ("memory", 25)
     assert choice.plan.trusted
-    assert "no older version is left" in choice.news
+    assert "no older snapshot or checkpoint is left" in choice.news
 
 
 def test_only_so_many_versions_in_a_row_are_suspected() -> None:

@@ -103,4 +103,4 @@ def test_evidence_is_in_plain_words() -> None:
     world = World()
     world.set(1, state="T", phase=Phase.STEP)
     [verdict] = world.run(3)
-    assert verdict.evidence == "the process has been stopped (state T) for 2.5 s"
+    assert verdict.evidence == "the process has been stopped by a signal for 2.5 s"

@@ -98,7 +98,7 @@ def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(
     assert all(
         incident["restore"]["version"]["step"] >= incident["step"] - 3 for incident in incidents
     )
-    assert "changed between a boundary" not in shown
+    assert "changed between the start of a step" not in shown
     for variant, found in assert_same_as_without_ftrain(tmp_path, 2, variants.split()).items():
         assert found["steps"][:2] == [10, 21]
         assert (0 < found["skipped"] < 10) == (variant in ("2-fp16", "3-fp16"))

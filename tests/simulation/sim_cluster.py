@@ -344,7 +344,7 @@ class Cluster:
             return
         given_up = self.membership is not None and bool(self.membership.hard.giving_up)
         unsaved = "every rank is done, but" in end.reason
-        failed = "failures in a row" in end.reason or "can't be formed" in end.reason
+        failed = "failures in a row" in end.reason or "no new generation" in end.reason
         few = failed and self.options.max_restarts < Options().max_restarts
         no_spare = "no spare came" in end.reason and self.hardware.unusable_seen
         asked = self._stop_asked or given_up or unsaved or few or no_spare

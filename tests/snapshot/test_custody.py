@@ -72,7 +72,7 @@ def test_newest_committed_and_everything_newer_are_kept() -> None:
             made.commit(v(1))
     grant = made.grant(0, v(4))
     assert grant.slot == -1
-    assert grant.reason.startswith("peers behind")
+    assert grant.reason.startswith("commit pending")
     made.commit(v(2))
     assert made.grant(0, v(4)).slot == -1, "a denied version stays denied"
     slot = made.grant(0, v(5)).slot
@@ -109,7 +109,7 @@ def test_another_ranks_skip_is_not_waited_for() -> None:
         capture(made, rank, v(1))
     made.commit(v(1))
     capture(made, 0, v(2))
-    assert made.grant(0, v(3)).reason.startswith("peers behind")
+    assert made.grant(0, v(3)).reason.startswith("commit pending")
     capture(made, 1, v(4))
     assert made.dead(v(2))
     capture(made, 0, v(4))
@@ -183,7 +183,7 @@ def test_random_groups_never_lose_a_committed_version() -> None:
         "granted",
         "granted ahead",
         "committed",
-        "denied peers behind",
+        "denied commit pending",
         "denied reader",
         "denied skipped elsewhere",
         "rank skipped a version by itself",

@@ -160,5 +160,5 @@ def test_too_little_memory_for_parity_is_said_once_and_training_goes_on(tmp_path
         notices = world.managers[1].notices
         until(lambda: world.managers[1].drain() or notices)
         (told,) = notices
-        assert "parity that stands the loss of 1 of 3 nodes takes" in told
+        assert "parity that survives the loss of 1 of 3 nodes takes" in told
         assert "a larger snapshot.group takes less" in told

@@ -37,7 +37,7 @@ LEAST = {  # of each kind, in all fixed seeds together
     "more lost than parity stands": 2,
     "rank skipped a version by itself": 100,
     "denied reader": 500,
-    "denied peers behind": 500,
+    "denied commit pending": 500,
     "denied skipped elsewhere": 500,
     "a contributor was not there, or not that far": 300,
     "unable: a contributor was not there for too long": 10,

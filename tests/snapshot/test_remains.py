@@ -131,7 +131,7 @@ def test_stripes_that_a_lost_image_does_not_reach_need_not_be_left() -> None:
     found.rebuild(room, holders.__getitem__, summer)
     assert room == held[0]
     assert found.damage == (
-        "rank 2's image: chunk 19 does not match its digest: take another copy",
+        "rank 2's snapshot: chunk 19 does not match its digest: take another copy",
     )
     held[2][2][record.chunk_bytes + PAGE_BYTES] ^= 1
     with pytest.raises(HopelessError, match="2 chunks are sound of a stripe that needs 3"):

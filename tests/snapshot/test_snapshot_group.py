@@ -93,7 +93,7 @@ def test_one_node_is_never_more_than_its_slots_ahead(pair: list[Manager]) -> Non
     with Rank(pair[0], 0, world_size=2) as one, Rank(pair[1], 1, world_size=2) as two:
         assert all(one.capture(step) for step in (1, 2, 3))
         assert not one.capture(4)
-        assert one.client.denied.startswith("peers behind")
+        assert one.client.denied.startswith("commit pending")
         assert two.capture(1)
         pair[0].newest_committed(v(1))
         assert two.capture(2)

@@ -381,7 +381,7 @@ def test_flush_writes_the_first_committed_version_beside_captures(tmp_path: Path
             manager.link.send(Flush(v(6), fence=3))
             assert "passed" in manager.expect(FlushRefused).reason
             manager.link.send(Flush(v(6, epoch=9), fence=3))
-            assert "epoch 9" in manager.expect(FlushRefused).reason
+            assert "generation 9" in manager.expect(FlushRefused).reason
 
 
 def test_flush_that_can_not_be_written_is_refused(tmp_path: Path) -> None:
@@ -433,7 +433,7 @@ def test_a_flush_that_fails_in_an_unforeseen_way_is_refused_and_the_next_is_trie
 def test_ranks_of_other_epochs(tmp_path: Path) -> None:
     with Manager(tmp_path) as manager:
         manager.group(epoch=3)
-        with pytest.raises(StateError, match="epoch 2"):
+        with pytest.raises(StateError, match="generation 2"):
             Rank(manager, epoch=2)
         process = child(manager, "print(rank.capture(1) is not None)", epoch=4)
         time.sleep(0.2)
@@ -442,7 +442,7 @@ def test_ranks_of_other_epochs(tmp_path: Path) -> None:
             manager.group(epoch=4, base=v(1, 3))
             out, _ = process.communicate(timeout=10)
             assert out == "True\n"
-            with pytest.raises(StateError, match="epoch 3"):
+            with pytest.raises(StateError, match="generation 3"):
                 rank.client.open(v(1, 3))
 
 

@@ -52,7 +52,7 @@ def fault_of_status(status: PeerStatus) -> str:
     if len(status.terms) > _TERMS_MAX or any(
         len(text) > _TEXT_CHARS_MAX for text in (status.launch, *chain(*status.terms))
     ):
-        return "its terms are too long"
+        return "its settings are too long"
     if len(status.lost) > LOST_MAX or len(status.ops) > OPS_MAX:
         return f"{len(status.lost)} neighbours lost and {len(status.ops)} operations are too many"
     if any(len(lost.why) > WHY_CHARS_MAX for lost in status.lost):
@@ -125,7 +125,7 @@ def _fault_of_decision(decision: Decision, nodes: set[int]) -> str:
         together |= int.from_bytes(bits, "little")
     whole = together == (1 << 8 * len(bitmaps[0])) - 1 if bitmaps else False
     if len({len(bits) for bits in bitmaps}) != 1 or not whole:
-        return "a result is to be mended that is not there"
+        return "the result to repair does not exist"
     return ""
 
 
@@ -139,7 +139,7 @@ def _fault_of_places(places: Sequence[Place]) -> str:
         if place.address and not (host and port.isdecimal() and int(port) < 65536):
             return "an address is none"
         if len(place.ways) > _WAYS_MAX or any(len(way) > _TEXT_CHARS_MAX for way in place.ways):
-            return "a peer has too many ways to it"
+            return "a peer has too many addresses"
     return ""
 
 

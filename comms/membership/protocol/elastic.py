@@ -287,7 +287,7 @@ class ElasticMembership(Membership):
         if self._phase is not Phase.SAVING:
             super()._retry_flush(why)
         elif self._tasks is None:  # a handover follows
-            self._enter(Event.REFUSED, f"the boundary could not be saved yet: {why}")
+            self._enter(Event.REFUSED, f"the checkpoint could not be saved yet: {why}")
         else:
             self._handover_failed(flush.target if flush else None, why)
 

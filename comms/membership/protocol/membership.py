@@ -231,7 +231,7 @@ class Membership:
         if isinstance(formation, Obstacle) and formation.lasting:
             self._end(EXIT_FAILED, formation.why)
         elif isinstance(formation, Obstacle):
-            why = f"the group can't be formed: {formation.why}"
+            why = f"no new generation can begin: {formation.why}"
             self._hard = count_failure(self._hard, self._committed.newest, self._reached, why)
             if self._hard.failures_in_row > self._max_restarts:
                 self._give_up(Event.NOT_FORMED, EXIT_FAILED, why)
@@ -243,7 +243,7 @@ class Membership:
             self._hard = saving.formed(self._hard, formation, self._reached, step)
             self._reached = self._kept = step
             self._checkpoint.request.renew(VersionId(epoch, step))
-            self._enter(Event.FORMED, f"epoch {epoch}: {formation.restore.reason}")
+            self._enter(Event.FORMED, f"generation {epoch}: {formation.restore.reason}")
         self._advance()
 
     def published(self, fence: int, version: VersionId) -> None:
@@ -289,7 +289,7 @@ class Membership:
         Returns "" if the swap begins, else why not.  The restart does not count as a failure.
         """
         if epoch != self._hard.epoch:
-            return f"epoch {epoch} is over"
+            return f"generation {epoch} is over"
         if self._phase not in (Phase.STARTING, Phase.RUNNING):
             return f"the job is {self._phase.value}"
         if node not in self.members:
@@ -403,10 +403,10 @@ class Membership:
         elif len(here) == self._nodes and all(r.state in _RUNS for r in here):
             self._enter(Event.ALL_RUN, "every node runs on; the coordinator is new")
         elif len(here) == self._nodes and any(r.state in _RUNS for r in here):
-            self._enter(Event.SOME_RUN, "the group has formed; the coordinator is new")
+            self._enter(Event.SOME_RUN, "the ranks have started; the coordinator is new")
         else:
             # How far the ranks have come in finding each other nobody can tell.
-            self._enter(Event.BROKEN, "the coordinator died while the group was forming")
+            self._enter(Event.BROKEN, "the coordinator died while the ranks were being started")
 
     def _gathering(self) -> None:
         """No rank is alive; wait until each seat has a node, then grant the next epoch."""
@@ -438,7 +438,9 @@ class Membership:
         self._hard = replace(
             self._hard, epoch=epoch, formation=None, base=self._committed.newest, stop_step=-1
         )
-        self._enter(Event.COMPLETE, f"all {self._nodes} nodes are there: forming epoch {epoch}")
+        self._enter(
+            Event.COMPLETE, f"all {self._nodes} nodes are there: starting generation {epoch}"
+        )
         seated = set(seats)
         donors = places_of(r for r in present if r.node not in seated and self._may_donate(r))
         self._emit(Form(epoch, self._places, present, self._hard.restarts, self._reached, donors))
@@ -464,7 +466,7 @@ class Membership:
         if trouble := self._trouble(started=False):
             self._break(trouble)
         elif all(r.epoch == self._hard.epoch and r.state in _RUNS for r in self.member_reports()):
-            self._enter(Event.ALL_RUN, f"epoch {self._hard.epoch} runs")
+            self._enter(Event.ALL_RUN, f"generation {self._hard.epoch} runs")
         elif self._hard.stop_cause:
             self._enter(Event.STOP_ASKED, f"stopping before a step: {self._hard.stop_cause}")
 
@@ -536,27 +538,27 @@ class Membership:
             return
         saves = self._save_at_end and self._hard.snapshots
         if saves and self._grace_ticks < self._save_reserve_ticks:
-            self._enter(Event.BROKEN, "the ranks come to no boundary: what memory holds is saved")
+            self._enter(Event.BROKEN, "no step ended in time: saving the newest snapshot")
             return
         reports = self.member_reports()
         if self._hard.stop_step < 0:
             if all(r.pausing or r.state is NodeState.DONE for r in reports):
                 reachable = [b for r in reports for b in (r.step_max, *r.boundaries)]
                 self._hard = replace(self._hard, stop_step=max(reachable))
-                self._explain(f"all ranks end at boundary {self._hard.stop_step}")
+                self._explain(f"all ranks stop at step {self._hard.stop_step}")
             return
         if not all(r.state is NodeState.DONE for r in reports):
             self._watch_flush()
             return
         ended_at = saving.ended_at(reports, self._hard.stop_step)
         if ended_at is None:
-            self._enter(Event.BROKEN, "the ranks ended at different boundaries")
+            self._enter(Event.BROKEN, "the ranks stopped at different steps")
         elif ended_at < 0:  # they were past their last boundary when the stop came
             self._enter(Event.ALL_ENDED, "every rank ended before it was told where to")
         elif self.counted_step >= 0:
             self._enter(Event.BROKEN, "the script has ended, and has no snapshot to save")
         else:
-            self._enter(Event.ENDED, f"saving boundary {ended_at}")
+            self._enter(Event.ENDED, f"saving step {ended_at}")
             self._aim_at(VersionId(self._hard.epoch, ended_at))
 
     def _saving(self) -> None:

@@ -163,7 +163,7 @@ def describe_failures(hard: MembershipHard) -> str:
     """How often it failed since it got further."""
     row, same = hard.failures_in_row, hard.same_in_row
     said = f"{row} failures in a row without getting any further"
-    return f"{said}, {same} of them the very same" if same > 1 else said
+    return f"{said}, {same} of them identical" if same > 1 else said
 
 
 def begin_incident(

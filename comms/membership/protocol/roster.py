@@ -288,7 +288,7 @@ class Roster:
 
 def _place_fault(place: NodePlace, report: NodeReport, epoch: int, *, started: bool) -> str:
     if report.epoch > epoch or (started and report.epoch < epoch):
-        return f"runs epoch {report.epoch}, not {epoch}"
+        return f"runs generation {report.epoch}, not {epoch}"
     if report.epoch == epoch and not report.failures and report.state is NodeState.STOPPED:
-        return f"has stopped epoch {epoch}"
+        return f"has stopped generation {epoch}"
     return ""

@@ -66,7 +66,7 @@ def explain(error: grpc.RpcError, endpoint: str, options: EtcdOptions) -> Object
         )
     if any(words in said for words in _NO_TLS):
         return StoreUnreachableError(
-            f"{place} and this client do not come to terms about TLS ({_shortened(said)})"
+            f"{place} and this client can't agree on TLS ({_shortened(said)})"
         )
     if code is _Code.RESOURCE_EXHAUSTED and "space" in said:
         return StoreFullError(f"{place} has no space left: compact and defragment it")

@@ -24,11 +24,12 @@ from ftrain.launch.common.events import (
     TracebackEvent,
     WithdrawnEvent,
 )
-from ftrain.launch.common.formatting import age_text, end_text, size_text
+from ftrain.launch.common.formatting import age_text, count_text, end_text, size_text
 from ftrain.launch.reporting.diagnosis import syndrome_text
 from ftrain.launch.reporting.export import charts, heat_map
 from ftrain.launch.reporting.export.output import replacing
 from ftrain.launch.reporting.history import RunHistory, goodput, time_spent
+from ftrain.launch.reporting.incidents import PHASE_NAMES
 
 ROWS_MAX = 500  # of each list
 VALUES_MAX = 50
@@ -43,14 +44,6 @@ _Message = (
     | FleetEvent
     | ResizeEvent
 )
-_PHASES = {
-    "stopped": "stop ranks",
-    "forked": "plan and fork",
-    "script": "start script",
-    "formed": "script setup",
-    "restored": "restore state",
-    "stepped": "first step",
-}
 
 
 def write(run: RunHistory, path: Path) -> None:
@@ -104,7 +97,7 @@ def _content(run: RunHistory) -> dict[str, Any]:
         "verdicts": verdicts[-ROWS_MAX:],
         "quarantines": stays[-ROWS_MAX:],
         "probes": probes,
-        "phases": _PHASES,
+        "phases": PHASE_NAMES,
         "messages": messages[-ROWS_MAX:],
         "names": names[:VALUES_MAX],
         "figures": {
@@ -127,7 +120,7 @@ def _notes(run: RunHistory, names: int, rows: int) -> Iterator[str]:
     if any(job.steps.truncated for job in run.jobs):
         yield "Old step records were dropped to stay within events.bytes_max."
     if hidden := sum(len(job.ranks) - len(charts.shown_ranks(run, job)) for job in run.jobs):
-        yield f"The timeline omits {hidden} ranks; --trace has all of them."
+        yield f"The timeline omits {count_text(hidden, 'rank')}; --trace has all of them."
     if names > VALUES_MAX:
         yield f"The page has {VALUES_MAX} of {names} logged values; --parquet has all of them."
     probes = [probe for job in run.jobs for probe in job.probes]
