@@ -8,7 +8,7 @@ launch:
   run_dir: ${oc.env:RUNS,ftrain-runs}/${vars.name}
 
 checkpoint:
-  durable_every_s: 2m
+  every_s: 2m
 
 events:
   bytes_max: 200MB

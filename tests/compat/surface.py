@@ -139,8 +139,8 @@ def chosen(choice):
 
 
 def changed_by(choice):
-    defaults, group = flatten(FtrainConfig()), choice.split("=")[0]
-    return {key: new for key, new in chosen(choice).items() if new != defaults[f"{group}.{key}"]}
+    defaults = yaml.safe_load(output("launch", "--cfg", "job"))[choice.split("=")[0]]
+    return {key: new for key, new in chosen(choice).items() if new != defaults[key]}
 
 
 def json_fields(schema, definitions, path=""):

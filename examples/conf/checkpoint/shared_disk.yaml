@@ -1,6 +1,6 @@
 # checkpoint=shared_disk: rare, rate-limited checkpoints on a file system that others use too.
 dir: ~/checkpoints/${vars.name}
-durable_every_s: 30m
+every_s: 30m
 bytes_per_s_max: 200MB/s
 keep_last: 3
 keep_every: 10000

@@ -10,4 +10,4 @@ faults:
   at_step: 5
 
 checkpoint:
-  durable_every_steps: 10
+  every_steps: 10
