@@ -18,7 +18,7 @@
      │   ├─ FleetChangedError         an operation was undone because members came or went
      │   └─ FleetLeftError            this process belongs to the fleet no more
      ├─ StateError (ValueError)    2   training state can't be captured or does not fit
-     │   └─ RestoreError           1   one version can't be put back, another one may be
+     │   └─ RestoreError           1   a snapshot or checkpoint can't be restored
      ├─ RestoreCheckError          1   a live tensor does not hold what a restore wrote to it
      ├─ SuspectError (ArithmeticError) 1 the loss went bad soon after a restore
      ├─ CorruptionError (ValueError) 1 bytes do not match their digest
@@ -127,7 +127,7 @@ class StateError(FtrainError, ValueError):
 
 
 class RestoreError(StateError):
-    """A version can't be put back because bytes of it are damaged or gone; an older one may be."""
+    """A snapshot or checkpoint is damaged or incomplete; an older one may still be restorable."""
 
     exit_code = 1
 
@@ -137,9 +137,9 @@ class RestoreCheckError(FtrainError):
 
 
 class SuspectError(FtrainError, ArithmeticError):
-    """The loss is not finite soon after a version was restored, which may be why.
+    """The loss is not finite soon after a restore, so the restored state is suspect.
 
-    ``step``: the boundary at which that was seen.
+    ``step``: the step at which that was seen.
     """
 
     def __init__(self, text: str, step: int) -> None:

@@ -81,7 +81,7 @@ CheckpointId = str | os.PathLike[str] | int | None
 
 @dataclass(frozen=True, slots=True)
 class _Order:
-    """What the coordinator tells each rank about the version that is being written."""
+    """What the coordinator tells each rank about the checkpoint that is being written."""
 
     fence: int
     step: int
@@ -91,16 +91,16 @@ class _Order:
 
 
 class FtrainWriter(StorageWriter):
-    """Writes versions for ``torch.distributed.checkpoint.save`` and ``async_save``.
+    """Writes checkpoints for ``torch.distributed.checkpoint.save`` and ``async_save``.
 
-    A version exists when every rank's file is on the disk and its manifest is published.  Each
+    A checkpoint exists once every rank's file is on disk and its manifest is published.  Each
     writer is an epoch of its own: it is refused once another one has begun, and what it still
     publishes is not seen.
 
     Args:
         directory: of the store; all ranks have to see the same one.
-        step: of the version; ``checkpoint_id`` says it as well, for each save.
-        run_id: whose versions they are.
+        step: the checkpoint's step; ``checkpoint_id`` sets it too, for each save.
+        run_id: the run that the checkpoints belong to.
         keep_last: how many to keep; 0: all.
     """
 
@@ -122,11 +122,11 @@ class FtrainWriter(StorageWriter):
 
     @property
     def checkpoint_id(self) -> str:
-        """Where the version goes, for logs."""
+        """Where the checkpoint goes, for logs."""
         return f"{self._store.directory} step {self._step}"
 
     def reset(self, checkpoint_id: CheckpointId = None) -> None:
-        """Another version begins: ``checkpoint_id`` is its step."""
+        """Begin another checkpoint: ``checkpoint_id`` is its step."""
         self._step = _step(checkpoint_id, self._step)
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
@@ -143,7 +143,7 @@ class FtrainWriter(StorageWriter):
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
-        """Begin this writer's epoch if it is the first version, and number the ranks."""
+        """Begin this writer's generation at its first checkpoint, and number the ranks."""
         assert self._step is not None
         if not all(getattr(plan, "usable", True) for plan in plans):
             raise UsageError(
@@ -194,7 +194,7 @@ class FtrainWriter(StorageWriter):
         return done
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
-        """Publish the version: every rank's file is there."""
+        """Publish the checkpoint: every rank's file is there."""
         order = self._order
         assert order is not None
         files = [result.storage_data for of_rank in results for result in of_rank]
@@ -219,19 +219,19 @@ class FtrainWriter(StorageWriter):
         return os.fspath(checkpoint_id).isdecimal()
 
     def storage_meta(self) -> StorageMeta | None:
-        """Which version it is, for logs."""
+        """Which checkpoint it is, for logs."""
         return StorageMeta(checkpoint_id=self.checkpoint_id)
 
 
 class FtrainReader(StorageReader):
-    """Reads versions for ``torch.distributed.checkpoint.load``, into any layout.
+    """Reads checkpoints for ``torch.distributed.checkpoint.load``, into any layout.
 
     A rank reads the files that hold its bytes, and one file for each set of tensor names.  Every
     byte that is used is compared with its digest, and repaired from another copy if there is one.
 
     Args:
         directory: of the store, as the writer's, or ``<run directory>/checkpoints``.
-        step: which version; None: the newest. ``checkpoint_id`` says it as well.
+        step: the checkpoint's step; None: the newest. ``checkpoint_id`` sets it too.
     """
 
     def __init__(self, directory: str | os.PathLike[str], step: int | None = None) -> None:
@@ -245,7 +245,7 @@ class FtrainReader(StorageReader):
 
     @property
     def checkpoint_id(self) -> str:
-        """Where the version is, for logs."""
+        """Where the checkpoint is, for logs."""
         return f"{self._store.directory} step {'newest' if self._step is None else self._step}"
 
     def reset(self, checkpoint_id: CheckpointId = None) -> None:
@@ -253,10 +253,10 @@ class FtrainReader(StorageReader):
         self._step = _step(checkpoint_id, self._step)
 
     def read_metadata(self) -> Metadata:
-        """What is in the version.
+        """What is in the checkpoint.
 
         Raises:
-            RunDirectoryError, UsageError: there is no such version.
+            RunDirectoryError, UsageError: there is no such checkpoint.
             CorruptionError: its files are damaged.
         """
         self._version = self._store.find(self._step)
@@ -284,12 +284,12 @@ class FtrainReader(StorageReader):
         """Nothing to do."""
 
     def prepare_local_plan(self, plan: LoadPlan) -> LoadPlan:
-        """Say which version this rank sees."""
+        """Say which checkpoint this rank sees."""
         assert self._version is not None
         return replace(plan, storage_data=self._version.key)
 
     def prepare_global_plan(self, plans: list[LoadPlan]) -> list[LoadPlan]:
-        """Refuse ranks that do not see the same version: ``RestoreError``."""
+        """Refuse ranks that do not see the same checkpoint: ``RestoreError``."""
         seen = {plan.storage_data for plan in plans}
         if len(seen) > 1:
             steps = sorted({step for _, step in seen})
