@@ -7,7 +7,9 @@ return to Python may wait for the interpreter's switch interval.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 
 import torch
 
@@ -73,34 +75,55 @@ class ChunkCopier:
         """Release the GPU streams."""
         if self._streams is not None:
             self._streams.close()
+        self._streams = None
 
     def copy_eagerly(
         self,
         writer: ImageWriter,
         program: CopyProgram,
-        expect_frozen: Callable[[ImageWriter], bool],
-        map_pages: Callable[[], None],
-    ) -> bool:
+        expect_frozen: Callable[[ImageWriter], bool] = lambda writer: False,
+        map_pages: Callable[[], None] = lambda: None,
+    ) -> tuple[StreamEvents, bool]:
         """Copy the tensors that the script may change at any time.
 
-        Returns whether GPU copies are still running; they precede anything the script launches.
+        Returns the events that the remaining copies must follow, and whether GPU copies are still
+        running; they precede anything the script launches.  After an error none is running.
         """
         kinds = {Changes.ANYTIME}
-        if not expect_frozen(writer):
-            kinds.add(Changes.NEVER)
-        if not program.has(kinds):
-            return False
-        began = time.monotonic_ns()
-        map_pages()
-        for chunk in range(writer.chunks):
-            program.copy(writer, chunk, kinds)
-        self.copy_ns += time.monotonic_ns() - began
-        return program.has_on_gpu(kinds)
+        try:
+            if not expect_frozen(writer):
+                kinds.add(Changes.NEVER)
+            if program.has(kinds):
+                began = time.monotonic_ns()
+                map_pages()
+                for chunk in range(writer.chunks):
+                    program.copy(writer, chunk, kinds)
+                self.copy_ns += time.monotonic_ns() - began
+            return StreamEvents(program.gpus), program.has_on_gpu(kinds)
+        except BaseException:  # whatever it was: the caller is about to free the buffer
+            StreamEvents(program.gpus).synchronize()
+            raise
+
+    @contextmanager
+    def copy_from_gpus(
+        self, writer: ImageWriter, program: CopyProgram, ready: StreamEvents
+    ) -> Iterator[tuple[StreamEvents, Callable[[], None]]]:
+        """Launch the remaining copies behind ``ready``; none is running when the block has ended.
+
+        Yields the events after the last copy, and a function that hashes the chunks as they arrive.
+        """
+        streams, began = self.streams_on(program.gpus), time.monotonic_ns()
+        try:
+            landed = streams.launch(ready, writer, lambda chunk: self._copy(writer, chunk, program))
+            copied = landed[-1] if landed else ready
+            yield copied, partial(self._hash_landed, streams, landed, writer, began)
+        finally:
+            streams.synchronize()
 
     def fill(self, writer: ImageWriter, chunk: int, program: CopyProgram) -> None:
         """Copy the rest of a chunk and hash it. Raises FrozenTensorChangedError."""
         began = time.monotonic_ns()
-        self.copy(writer, chunk, program)
+        self._copy(writer, chunk, program)
         copied = time.monotonic_ns()
         self.copy_ns += copied - began
         self._hash(writer, chunk)
@@ -121,11 +144,11 @@ class ChunkCopier:
             return
         with self.streams_on(gpus).behind(ready):
             for chunk in writer.missing_chunks():
-                self.copy(writer, chunk, program)
+                self._copy(writer, chunk, program)
                 StreamEvents(program.gpus).synchronize()
                 self._hash(writer, chunk)
 
-    def hash_landed(
+    def _hash_landed(
         self,
         streams: GpuStreams,
         landed: Sequence[StreamEvents],
@@ -150,7 +173,7 @@ class ChunkCopier:
         self._streams = streams_on(gpus, self._streams)
         return self._streams
 
-    def copy(self, writer: ImageWriter, chunk: int, program: CopyProgram) -> None:
+    def _copy(self, writer: ImageWriter, chunk: int, program: CopyProgram) -> None:
         """Copy the part of a chunk that was not copied eagerly."""
         is_lazy = writer.digest(chunk) == NO_DIGEST
         program.copy(writer, chunk, _LAZY if is_lazy else _LAZY_AND_FROZEN)

@@ -372,12 +372,10 @@ class CaptureEngine:
         assert self._frozen is not None
         self._gpu = next(iter(program.gpus or (late.gpus if late else ())), self._gpu)
         expect_frozen = self._block.expect if block_bytes else self._frozen.expect
-        try:
-            copying = self._copier.copy_eagerly(writer, program, expect_frozen, self._slots.enter)
-        except BaseException:  # whatever it was: nothing is copied to a slot that is free again
-            StreamEvents(program.gpus).synchronize()
-            raise
-        ready = self._boundary = StreamEvents(program.gpus) if program.gpus else None
+        events, copying = self._copier.copy_eagerly(
+            writer, program, expect_frozen, self._slots.enter
+        )
+        ready = self._boundary = events if program.gpus else None
         if not copying and late is None:
             writer.declare()
         return _Job(version, tensors, program, writer, buffer, ready, eager, block_bytes > 0, late)
@@ -440,26 +438,19 @@ class CaptureEngine:
     def _fill_from_gpus(self, job: _Job, ready: StreamEvents) -> None:
         """Launch all copies from the GPUs, and hash each chunk as it arrives."""
         self._slots.enter()
-        streams = self._copier.streams_on(job.program.gpus)
-        began = time.monotonic_ns()
-        try:
-            landed = streams.launch(
-                ready, job.writer, lambda chunk: self._copier.copy(job.writer, chunk, job.program)
-            )
+        with self._copier.copy_from_gpus(job.writer, job.program, ready) as (copied, hash_chunks):
             with self._lock:
                 if self._job is not job:
                     return  # the barrier gave up on it
-                self._launched = landed[-1] if landed else ready
+                self._launched = copied
                 job.stage = _Stage.LAUNCHED
                 self._lock.notify_all()
             if not self._declare(job):
                 return
-            self._copier.hash_landed(streams, landed, job.writer, began)
+            hash_chunks()
             if job.has_block:
-                with streams.behind(ready):
+                with self._copier.streams_on(job.program.gpus).behind(ready):
                     self._block.finish(job.writer)
-        finally:
-            streams.synchronize()  # after this the slot may be used for another version
 
     def _declare(self, job: _Job) -> bool:
         """Wait for what GPUs copy at the boundary, after which another rank can finish the image.

@@ -16,9 +16,9 @@ from typing import Any
 
 import torch
 
+from ftrain.checkpoint.capture.chunk_copier import ChunkCopier
 from ftrain.checkpoint.capture.copying import CopyProgram
-from ftrain.checkpoint.capture.gpu_streams import GpuStreams, streams_on
-from ftrain.checkpoint.device import PageLock, StreamEvents, use_in_thread
+from ftrain.checkpoint.device import PageLock, use_in_thread
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
@@ -36,7 +36,7 @@ class Room:
     def __init__(self) -> None:
         self._map: mmap.mmap | None = None
         self._lock: PageLock | None = None
-        self._streams: GpuStreams | None = None
+        self.copier = ChunkCopier()
         self._free = threading.Semaphore()
 
     def take(self, nbytes: int) -> memoryview:
@@ -56,16 +56,9 @@ class Room:
         if self._lock is None and self._map is not None:
             self._lock = PageLock(memoryview(self._map), gpus)
 
-    def streams(self, gpus: Sequence[torch.device]) -> GpuStreams:
-        """For copies from these to it."""
-        self._streams = streams_on(gpus, self._streams)
-        return self._streams
-
     def close(self) -> None:
         """No copy is made any more."""
-        if self._streams is not None:
-            self._streams.close()
-        self._streams = None
+        self.copier.close()
         self._forget()
 
     def _forget(self) -> None:
@@ -117,16 +110,17 @@ class Shot:
             max(_SMALL_BYTES_MIN, 2 * len(small)),
             CHUNK_BYTES,
         )
-        self._program: CopyProgram | None = CopyProgram(plan, tensors)
+        program = CopyProgram(plan, tensors)
+        self._program: CopyProgram | None = program
         self._image = room.take(plan.total_bytes)[: plan.total_bytes]
         try:
             self._writer = ImageWriter(self._image, plan, identity)
             self._writer.prepare(small)
-            self._copy(Changes.ANYTIME)
-            self._writer.declare()
-            self._ready = StreamEvents(self._program.gpus)
-        except BaseException:  # whatever it was: the room is free again, and nobody copies to it
-            StreamEvents(self._program.gpus).synchronize()
+            self._writer.declare()  # no other process reads this memory
+            if program.has_on_gpu((Changes.ANYTIME,)):
+                room.lock_pages(program.gpus)
+            self._ready, _ = room.copier.copy_eagerly(self._writer, program)
+        except BaseException:  # whatever it was: the room is free again
             self.release()
             raise
 
@@ -158,34 +152,18 @@ class Shot:
         self._room.give_back()
 
     def _copy_rest(self) -> None:
-        program = self._program
+        program, copier = self._program, self._room.copier
         assert program is not None
-
-        def copy(chunk: int) -> None:
-            program.copy(self._writer, chunk, (Changes.IN_STEP,))
-
         if not program.gpus:
             for chunk in range(self._writer.chunks):
-                copy(chunk)
-                self._writer.finish_chunk(chunk)
+                copier.fill(self._writer, chunk, program)
             return
         use_in_thread(program.gpus[0])
         self._room.lock_pages(program.gpus)
-        streams = self._room.streams(program.gpus)
-        try:
-            landed = streams.launch(self._ready, self._writer, copy)
-        finally:
-            streams.synchronize()
-        self._copied.set()  # the rest reads the copy
-        streams.finish(landed, self._writer.finish_chunk)
-
-    def _copy(self, kind: Changes) -> None:
-        assert self._program is not None
-        if self._program.has((kind,)):
-            if self._program.has_on_gpu((kind,)):
-                self._room.lock_pages(self._program.gpus)
-            for chunk in range(self._writer.chunks):
-                self._program.copy(self._writer, chunk, (kind,))
+        with copier.copy_from_gpus(self._writer, program, self._ready) as (copied, hash_chunks):
+            copied.synchronize()
+            self._copied.set()  # the rest reads the copy
+            hash_chunks()
 
 
 def changes_of(state: Mapping[str, Any], *, lazy: bool) -> Callable[[Leaf], Changes]:

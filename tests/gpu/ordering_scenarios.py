@@ -289,7 +289,7 @@ def deepspeed_copy_follows_the_step(delay_s):
 def deepspeed_step_follows_the_copy(delay_s):
     with _deepspeed_file(Changes.IN_STEP) as (room, weight, begin):
         number = write_late(weight, 0)
-        with torch.cuda.stream(room.streams([GPU])._streams[0]):
+        with torch.cuda.stream(room.copier.streams_on([GPU])._streams[0]):
             busy(delay_s)
         shot = begin()
         threading.Thread(target=shot.complete).start()

@@ -28,14 +28,14 @@ ORDERING_CALLS |= {"StreamEvents", "thread_initializer"}
 
 # Module, function and the call in it: the scenario that fails without that call.
 NEEDED_BY = {
-    "engine _begin StreamEvents": s.failed_boundary_copy_ends_before_the_slot_is_free,
-    "engine _begin synchronize": s.failed_boundary_copy_ends_before_the_slot_is_free,
-    "engine _begin StreamEvents 2": s.copy_follows_the_optimizer,
     "engine _declare synchronize": s.others_may_finish_only_what_has_arrived,
     "engine _fill_from_gpus behind": s.frozen_check_does_not_wait_for_the_next_step,
-    "engine _fill_from_gpus synchronize": s.abandoned_copy_ends_before_the_slot_is_free,
     "engine _reserve synchronize": s.boundary_copy_ends_before_slots_are_unmapped,
     "engine barrier hold_back": s.optimizer_and_hashes_follow_the_copy,
+    "chunk_copier copy_eagerly StreamEvents": s.copy_follows_the_optimizer,
+    "chunk_copier copy_eagerly StreamEvents 2": s.failed_boundary_copy_ends_before_the_slot_is_free,
+    "chunk_copier copy_eagerly synchronize": s.failed_boundary_copy_ends_before_the_slot_is_free,
+    "chunk_copier copy_from_gpus synchronize": s.abandoned_copy_ends_before_the_slot_is_free,
     "chunk_copier fill_missing behind": s.survivor_does_not_wait_for_its_stuck_collective,
     "chunk_copier fill_missing StreamEvents": s.survivor_hashes_what_has_arrived,
     "chunk_copier fill_missing synchronize": s.survivor_hashes_what_has_arrived,
@@ -58,9 +58,6 @@ NEEDED_BY = {
     "process_group _start StreamEvents": s.agreement_waits_for_its_result,
     "process_group wait synchronize": s.agreement_waits_for_its_result,
     "restorer _map thread_initializer": s.restore_follows_the_initialization,
-    "shot __init__ StreamEvents": s.deepspeed_copy_follows_the_step,
-    "shot __init__ StreamEvents 2": s.deepspeed_failed_copy_ends_before_its_memory_is_free,
-    "shot __init__ synchronize": s.deepspeed_failed_copy_ends_before_its_memory_is_free,
     "shot _copy_rest synchronize": s.deepspeed_step_follows_the_copy,
     "spot_checks __init__ StreamEvents": s.spot_check_waits_for_its_sample,
     "spot_checks equals synchronize": s.spot_check_waits_for_its_sample,
@@ -69,6 +66,14 @@ NEEDED_BY = {
     "standing _read synchronize": s.transfer_follows_the_donors_kernels,
     "standing stand StreamEvents": s.transfer_follows_the_donors_kernels,
 }
+# DeepSpeed's checkpoint engine relies on some of the same calls.
+_EAGER = "chunk_copier copy_eagerly"
+CASES = [
+    *NEEDED_BY.items(),
+    (f"{_EAGER} StreamEvents", s.deepspeed_copy_follows_the_step),
+    (f"{_EAGER} StreamEvents 2", s.deepspeed_failed_copy_ends_before_its_memory_is_free),
+    (f"{_EAGER} synchronize", s.deepspeed_failed_copy_ends_before_its_memory_is_free),
+]
 pytestmark = pytest.mark.may_leak("a real NCCL keeps its bootstrap sockets")
 DELAYS_S = (0.2, 1, 4)  # on a busy host a short delay may be over before the race begins
 
@@ -139,17 +144,17 @@ def test_every_wait_and_event_has_a_scenario():
     assert sorted(ordering_calls()) == sorted(NEEDED_BY)
 
 
-@pytest.mark.parametrize("scenario", dict.fromkeys(NEEDED_BY.values()), ids=lambda f: f.__name__)
+@pytest.mark.parametrize("scenario", dict.fromkeys(scenario for _, scenario in CASES))
 def test_scenario_holds(scenario):
     scenario(DELAYS_S[0])
 
 
-@pytest.mark.parametrize("call", NEEDED_BY)
-def test_scenario_fails_without(call, monkeypatch):
+@pytest.mark.parametrize(("call", "scenario"), CASES)
+def test_scenario_fails_without(call, scenario, monkeypatch):
     skipped = remove(monkeypatch, *ordering_calls()[call])
     for delay_s in DELAYS_S:
         try:
-            NEEDED_BY[call](delay_s)
+            scenario(delay_s)
         except (AssertionError, CorruptionError):
             assert skipped
             return
