@@ -10,6 +10,7 @@ from launching import launched, rows, wait_for
 from ftrain.comms.membership.protocol.roster import Trouble, is_consequence
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.agent.ranks import LocalRank, RankGroup
+from ftrain.launch.worker.rank_main import RankError
 
 WATCHDOG = "Process group watchdog thread terminated with exception: "
 TIMEOUT = "Watchdog caught collective operation timeout: WorkNCCL(SeqNum=7)"
@@ -43,6 +44,13 @@ def test_a_survivors_timeout_is_a_consequence_of_a_cuda_error(tmp_path):
         failures.append(RankGroup(None, (rank,)).failure(rank, number))
     assert [(f.kind, is_consequence(f)) for f in failures] == [("exception", True), ("cuda", False)]
     assert Trouble(tuple(failures)).words(()) == f"rank 1 raised {texts[1]}"
+
+
+@pytest.mark.parametrize(("written", "kind"), [("restore", "restore"), ("custom", "exception")])
+def test_an_unknown_kind_in_the_error_file_counts_as_an_exception(tmp_path, written, kind):
+    rank = LocalRank(RankPlacement(0, 0, tmp_path, None), None, -1, pid=1, status=1 << 8)
+    failure = RankGroup(None, (rank,)).failure(rank, 1, RankError("E: text", kind=written))
+    assert (failure.kind, failure.cause) == (kind, "E: text")
 
 
 @pytest.mark.slow
