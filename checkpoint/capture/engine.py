@@ -308,7 +308,7 @@ class CaptureEngine:
             else:
                 assert self._frozen is not None
                 self._frozen.unsteady()
-                self._skip(f"{error}; such tensors are copied at the boundary from now on")
+                self._skip(f"{error}; such tensors are copied between steps from now on")
         except (FtrainError, OSError, RuntimeError) as error:
             self._skip(str(error))
         except Exception as error:  # whatever it was: training goes on without this version
@@ -506,7 +506,7 @@ class CaptureEngine:
         self._statistics.skip_reason = reason
         count = self._statistics.skipped
         if not told and count == 10 ** (len(str(count)) - 1):  # the 1st, the 10th, the 100th, …
-            self._note(f"{count} snapshot(s) not captured so far, now because {reason}")
+            self._note(f"snapshots skipped so far: {count}; the latest reason: {reason}")
 
     def _look_for_writes(self, live: _Job) -> None:
         """A version found to differ from live memory is withdrawn, and everybody is told."""
@@ -539,7 +539,7 @@ class CaptureEngine:
         if not self._statistics.eager:
             self._statistics.eager = True
             self._note(
-                "an optimizer's step is part of a CUDA graph: snapshots are copied at the boundary "
+                "an optimizer's step is part of a CUDA graph: snapshots are copied between steps "
                 "from now on, before anything else runs in the current stream"
             )
 
@@ -562,8 +562,8 @@ class CaptureEngine:
         job.writer.abandon()  # before anything can go wrong with telling
         self._slots.withdraw(job.version)
         self._note(
-            f"{name} changed between a boundary and the next optimizer.step: step "
-            f"{job.version.step} will not be restored from, and snapshots are copied at the "
-            "boundary from now on, which stalls the step; write to parameters only inside "
-            "optimizer.step, or before the boundary"
+            f"{name} changed between the start of a step and optimizer.step: step "
+            f"{job.version.step} will not be restored from, and snapshots are copied between "
+            "steps from now on, which stalls the step; write to parameters only inside "
+            "optimizer.step, or after it in the same step"
         )
