@@ -77,7 +77,8 @@ class Identity:
             raise LocalProtocolError(f"node {self.node} or incarnation is out of range")
 
     def __str__(self) -> str:
-        return self.role if self.node < 0 else f"{self.role} of node {self.node}"
+        role = {"front": "supervisor", "smp": "snapshot manager"}.get(self.role, self.role)
+        return role if self.node < 0 else f"{role} of node {self.node}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,6 +73,9 @@ class VersionId:
     epoch: int  # the membership epoch it was captured in
     step: int  # boundary: number of completed steps
 
+    def __str__(self) -> str:
+        return f"step {self.step} of generation {self.epoch}"
+
 
 @dataclass(frozen=True, slots=True)
 class Share:

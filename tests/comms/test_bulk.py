@@ -106,7 +106,7 @@ def test_a_peer_that_goes_is_said(pool: ThreadPoolExecutor) -> None:
         await channel.send(StopRequest("go"))
         await channel.receive_data_into(bytearray(DATA_BYTES_MAX))
         channel.close()
-        assert "lost smp of node 1" in await asyncio.wait_for(over, 5)
+        assert "lost snapshot manager of node 1" in await asyncio.wait_for(over, 5)
         server.close()  # type: ignore[attr-defined]
 
     asyncio.run(run())
