@@ -55,6 +55,13 @@ IMPURE_CALLS = frozenset({"open", "input", "print", "exec", "eval", "__import__"
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "shelve", "marshal"})
 UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|\bNotImplementedError\b")
 
+# Terms of the source that messages must translate; ARCHITECTURE.md's glossary has the words.
+OLD_TERMS = re.compile(
+    r"\b(?:smp|worker server|durable|formation|patience|small state|images?|(?<!step )boundary)\b"
+    r"|\bfence \{|\w\(s\)|\bdurable_every_"
+)
+NUMBERED_EPOCH = re.compile(r"\bepoch \{")  # only a rank knows of passes over the data
+
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
@@ -312,6 +319,24 @@ def sleeping(source: Source) -> Complaints:
                 yield call.lineno, "sleeps without a comment that says why nothing can be awaited"
 
 
+def message_terms(source: Source) -> Complaints:
+    """Messages use the manual's words, and an epoch is a pass over the data."""
+    if not source.is_package_code:
+        return
+    skipped = {id(node.value) for node in source.nodes if isinstance(node, ast.Expr)}  # docstrings
+    for node in source.nodes:
+        if id(node) in skipped or not isinstance(node, ast.JoinedStr | ast.Constant):
+            continue
+        parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+        skipped.update(map(id, parts))
+        text = "".join(str(p.value) if isinstance(p, ast.Constant) else "{}" for p in parts)
+        found = OLD_TERMS.search(text) or (
+            source.folder != "runtime" and NUMBERED_EPOCH.search(text)
+        )
+        if found and " " in text:
+            yield node.lineno, f"a message says {found.group()!r}: see ARCHITECTURE.md's glossary"
+
+
 RULES: tuple[Callable[[Source], Complaints], ...] = (
     import_direction,
     protocol_purity,
@@ -327,6 +352,7 @@ RULES: tuple[Callable[[Source], Complaints], ...] = (
     annotations_future,
     unfinished_marks,
     sleeping,
+    message_terms,
 )
 
 
@@ -394,6 +420,8 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (unfinished_marks, "tests/x.py", "# TODO: later"),
     (unfinished_marks, "comms/x.py", "def f():\n    raise NotImplementedError"),
     (sleeping, "comms/x.py", "import time\ntime.sleep(1)"),
+    (message_terms, "recovery/x.py", "text = f'step {step} of epoch {number}'"),
+    (message_terms, "runtime/x.py", "raise StateError('the image is torn')"),
 ]
 ALLOWED: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (
@@ -420,6 +448,8 @@ ALLOWED: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (docstrings, "comms/x.py", "def _f(): ...\nclass _A:\n    def f(self): ..."),
     (docstrings, "tests/x.py", "def f(): ..."),
     (docstrings, "comms/x.py", "class A(Protocol[T]):\n    '''Doc.'''\n    def f(self): ..."),
+    (message_terms, "runtime/x.py", "text = f'batch {batch} of epoch {number}'"),
+    (message_terms, "comms/x.py", "role, text = 'smp', f'generation {formation.epoch} runs'"),
     (sleeping, "tests/x.py", "import time\ntime.sleep(1)"),
     (sleeping, "comms/x.py", "import time\ntime.sleep(1)  # a word in shared memory has no event"),
 ]
