@@ -2,6 +2,7 @@
 
 import argparse
 import re
+import runpy
 from pathlib import Path
 
 import msgspec
@@ -10,6 +11,7 @@ import yaml
 
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.cli import commands
+from ftrain.runtime.config.aliases import with_public_keys
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmarks/README.md"])
@@ -34,7 +36,8 @@ def test_every_configuration_key_is_documented_with_its_default():
     defaults["faults"] |= msgspec.json.decode(msgspec.json.encode(FaultConfig(kind="")))
     text = (ROOT / "docs/configuration.md").read_text()
     rows = re.findall(r"^\| `([\w.]+)` \| `([^`]+)` \| \S", text, re.MULTILINE)
-    assert {key: yaml.safe_load(value) for key, value in rows} == dict(flattened(defaults))
+    documented = {key: yaml.safe_load(value) for key, value in rows}
+    assert documented == dict(flattened(with_public_keys(defaults)))
 
 
 def flags_and_subcommands(parser):
@@ -85,3 +88,24 @@ def test_source_paths_exist(page):
     assert not [
         path for path in SOURCE_PATH.findall(page.read_text()) if not (ROOT / path).exists()
     ]
+
+
+def test_the_api_reference_is_current():
+    generator = runpy.run_path(str(ROOT / "docs/generate_api.py"))
+    assert generator["PAGE"].read_text() == generator["render"](), "run python docs/generate_api.py"
+
+
+def test_every_page_is_listed():
+    listed = (ROOT / "README.md").read_text() + (ROOT / "ARCHITECTURE.md").read_text()
+    pages = (page.relative_to(ROOT) for page in ROOT.glob("docs/**/*.md"))
+    assert not [page for page in pages if f"]({page})" not in listed]
+
+
+def test_every_message_in_troubleshooting_is_in_the_source():
+    source = "".join(path.read_text() for name in PACKAGES for path in (ROOT / name).rglob("*.py"))
+    source = re.sub(r'"\n\s*f?"', "", source)  # joins string literals that span lines
+    first_cells = re.findall(r"^\| (`.*?) \|", prose(ROOT / "docs/troubleshooting.md"), re.M)
+    quotes = re.findall(r"`([^`]+)`", " ".join(first_cells))
+    fragments = [fragment.strip() for quote in quotes for fragment in quote.split("…")]
+    assert fragments
+    assert not [fragment for fragment in fragments if fragment not in source]

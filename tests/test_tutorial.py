@@ -1,0 +1,58 @@
+"""docs/tutorial.md, followed as a reader would: its script, its edits and its commands."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PAGE = Path(__file__).resolve().parents[1] / "docs/tutorial.md"
+
+
+def patched(script, diff):
+    def side(mark):
+        return "".join(line[1:] for line in diff.splitlines(True) if line[0] in (" ", mark))
+
+    assert script.count(side("-")) == 1, diff
+    return script.replace(side("-"), side("+"))
+
+
+def run(commands, folder):
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    done = subprocess.run(
+        ["bash", "-ec", commands],
+        cwd=folder,
+        env={**os.environ, "PATH": path},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+    assert done.returncode == 0, f"{commands}\n{done.stdout}"
+    return done.stdout
+
+
+def comparable(output):
+    """Without spacing, and without what depends on timing."""
+    output = re.sub(r"[\d.]+ s\b|\d steps? recomputed|step \d+:|rank \d", "_", output)
+    return " ".join(output.split())
+
+
+@pytest.mark.slow
+def test_the_tutorial_works_as_written(tmp_path):
+    script, output = tmp_path / "train.py", ""
+    for language, text in re.findall(r"^```(\w*)\n(.*?)^```", PAGE.read_text(), re.M | re.S):
+        if language == "python":
+            script.write_text(text)
+        elif language == "diff":
+            script.write_text(patched(script.read_text(), text))
+        elif language == "sh":
+            output = run(text, tmp_path)
+        else:
+            assert language == "text"
+            for line in text.splitlines():
+                assert comparable(line) in comparable(output), output
+    assert (tmp_path / "model.pt").read_bytes() == (tmp_path / "reference.pt").read_bytes()
+    assert "SIGKILL" in (tmp_path / "report.html").read_text()
