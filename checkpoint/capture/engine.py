@@ -256,6 +256,7 @@ class CaptureEngine:
             self._closing = True
         _eventfd_write(self._wake, 1)
         self._thread.join()
+        self._job = self._live = self._fetched = None  # they keep their slots mapped
         self._copier.close()
         self._block.close()
         os.close(self._wake)
