@@ -63,7 +63,7 @@ class RunDirectoryError(FtrainError, OSError):
 
 
 class MemoryShortError(FtrainError, MemoryError):
-    """The snapshot slots do not fit into the memory there is."""
+    """The snapshots do not fit into the available memory."""
 
     exit_code = 2
 
@@ -107,13 +107,13 @@ class PeerGarbledError(PeerLostError, RemoteProtocolError):
 
 
 class FleetChangedError(PeerLostError):
-    """An operation among replica groups was undone on all of them, because members went, and it
-    can't be tried again as it is: its sizes depend on how many there are, or the caller wants to
-    know."""
+    """A fleet operation was aborted on all members because a member was lost.  It is not retried:
+    its sizes depend on the number of members, or the caller asked for no retry.
+    """
 
 
 class FleetLeftError(PeerLostError):
-    """This process is not in the fleet any more: it left, or the others went on without it."""
+    """This process is no longer in the fleet: it left, or the coordinator removed it."""
 
 
 class RunEndedError(FtrainError):
@@ -160,10 +160,9 @@ class LeadershipLostError(FtrainError):
 
 
 class ObjectStoreError(FtrainError, OSError):
-    """An object store, whatever else checkpoints are uploaded to, or the store that coordinators
-    keep their state in, did not do what it was asked.
+    """A request to an object store or to the coordinator's store failed.
 
-    ``transient``: whether trying again may help.
+    ``transient``: whether a retry may help.
     """
 
     transient: bool = True

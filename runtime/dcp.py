@@ -93,12 +93,12 @@ class _Order:
 class FtrainWriter(StorageWriter):
     """Writes checkpoints for ``torch.distributed.checkpoint.save`` and ``async_save``.
 
-    A checkpoint exists once every rank's file is on disk and its manifest is published.  Each
-    writer is an epoch of its own: it is refused once another one has begun, and what it still
-    publishes is not seen.
+    A checkpoint exists once every rank's file is on disk and its manifest is published.  Once
+    a new writer has started in the directory, this one can no longer save, and anything that it
+    publishes late is ignored.
 
     Args:
-        directory: of the store; all ranks have to see the same one.
+        directory: the checkpoint directory; all ranks have to see the same one.
         step: the checkpoint's step; ``checkpoint_id`` sets it too, for each save.
         run_id: the run that the checkpoints belong to.
         keep_last: how many to keep; 0: all.
@@ -230,7 +230,7 @@ class FtrainReader(StorageReader):
     byte that is used is compared with its digest, and repaired from another copy if there is one.
 
     Args:
-        directory: of the store, as the writer's, or ``<run directory>/checkpoints``.
+        directory: the writer's directory, or ``<run directory>/checkpoints``.
         step: the checkpoint's step; None: the newest. ``checkpoint_id`` sets it too.
     """
 
