@@ -22,9 +22,9 @@ from ftrain.runtime.data.epochs import EpochLoop
 from ftrain.runtime.data.position import open_data
 from ftrain.runtime.deepspeed.state import optimizer_types, state_type
 from ftrain.runtime.failures import recorded
+from ftrain.runtime.generation import note, unsaved
 from ftrain.runtime.integrations.accelerate import open_prepared, scaler_of, unwrapped
-from ftrain.runtime.lifecycle import Stage, StepLifecycle, note, unsaved
-from ftrain.runtime.monitor.loss_watch import LossWatch
+from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.pipeline.stage import STAGE, find_stage
 from ftrain.runtime.process_group import peer_failed
 from ftrain.runtime.replicas.batch import Batch
@@ -116,7 +116,7 @@ class Session:
         global _current
         if callable(getattr(config, "state_dict", None)):
             objects["config"], config = config, None
-        self._environment = environment = environment_with(config)
+        environment = environment_with(config)
         _refuse_second_session(environment)
         rank, world_size = environment.rank, environment.world_size
         models = named(model, "model", torch.nn.Module)
@@ -147,7 +147,7 @@ class Session:
             data, seed, os.getpid(), rank=rank, world_size=world_size
         )
         assign_data(position, environment, shard_data)
-        self._run = RunState(training, position, total_steps, LossWatch.of(environment))
+        self._run = RunState(training, position, total_steps)
         batch = Batch.of(batch_policy, accumulate)
         self._lifecycle = StepLifecycle(environment, self._run, batch, replicas, scaler)
         self._iterating = False  # steps() is running
@@ -220,7 +220,8 @@ class Session:
         self._check_manual_call("begin_step")
         self._check_no_open_step("begin_step")
         before, self._at_end_step = self._at_end_step, None
-        if before is not None and before != self._fingerprint():
+        restored = self._lifecycle.stage is Stage.NEW
+        if before is not None and not restored and before != self._fingerprint():
             self._lifecycle.warn(
                 "the RNG state or a learning rate changed between session.end_step() and "
                 "session.begin_step(), so a resumed run may differ: move that code into the step"
@@ -272,7 +273,7 @@ class Session:
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
         """Declare work that may take long ("evaluate"), so that it is not taken for a hang."""
-        self._lifecycle.records.note(f"phase {name} begins")
+        self._lifecycle.generation.records.note(f"phase {name} begins")
         with self._lifecycle.in_phase(Phase.DECLARED):
             yield
 
@@ -282,12 +283,12 @@ class Session:
         if not callable(callback):
             raise SessionError(f"on_membership_change() needs a function, not {callback!r}")
         self._lifecycle.on_membership_change.append(callback)
-        if self._lifecycle.keeper.resumed:
+        if self._lifecycle.generation.backend.resumed:
             callback()
 
     def statistics(self) -> CaptureStatistics:
         """What snapshots have cost this process so far."""
-        return self._lifecycle.keeper.statistics()
+        return self._lifecycle.generation.backend.statistics()
 
     @property
     def step(self) -> int:
@@ -352,7 +353,7 @@ class Session:
     @property
     def replica_group(self) -> int:
         """The number of this replica group; 0 outside a fleet."""
-        return group_of(self._environment)
+        return group_of(self._lifecycle.generation.environment)
 
     # ---- details
 
@@ -387,7 +388,7 @@ class Session:
             lifecycle.close()
 
     def _exit(self) -> NoReturn:
-        if self._environment.context is None and dist.is_initialized():
+        if self._lifecycle.generation.environment.context is None and dist.is_initialized():
             with contextlib.suppress(RuntimeError):  # its threads may abort the exiting process
                 dist.destroy_process_group()
         raise SystemExit(self.exit_code) from None
@@ -497,6 +498,6 @@ def linger(error: BaseException | None, wait_s: float = 5.0) -> None:
     lifecycle = _current() if _current is not None else None
     if lifecycle is None:
         return
-    lifecycle.keeper.drain()
+    lifecycle.generation.backend.drain()
     if error is not None and peer_failed(error):
         time.sleep(wait_s)  # ends with SIGKILL: the agent already knows about the peer

@@ -1,4 +1,4 @@
-"""Who keeps a rank's versions: the snapshot manager under ``ftrain launch``, else durable files."""
+"""The interface of a rank's backends, and the one that saves to the snapshot manager."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.backends.standalone import AloneKeeper, Writing
+from ftrain.runtime.backends.standalone import StandaloneBackend, Writing
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.peers import Donors, readable
@@ -41,7 +41,7 @@ Note = Callable[[str], None]
 _LAST_S_MAX = 15.0  # for the run's last version: a manager that hangs is replaced by then
 
 
-class Keeper(Protocol):
+class Backend(Protocol):
     """Keeps versions of this rank's state, and knows which one to go on from."""
 
     run_dir: str
@@ -67,24 +67,27 @@ class Keeper(Protocol):
     def drain(self) -> None: ...
     def finish(self) -> None: ...
     def close(self) -> None: ...
+    def disconnect(self) -> None: ...
     def save(self) -> None: ...
     def stop_here(self, step: int) -> bool: ...
     def stop(self, step: int) -> int: ...
     def statistics(self) -> CaptureStatistics: ...
 
 
-def open_keeper(environment: RankEnvironment, note: Note, writing: Writing = nullcontext) -> Keeper:
-    """The keeper that fits how this rank was started; ``writing``: as for :class:`AloneKeeper`."""
+def open_backend(
+    environment: RankEnvironment, note: Note, writing: Writing = nullcontext
+) -> Backend:
+    """The backend that fits how this rank was started; see :class:`StandaloneBackend`."""
     context = environment.context
     if context is None or not context.smp_socket:
-        return AloneKeeper(environment, note, writing)
-    keeper = SnapshotKeeper(environment, context, note)
+        return StandaloneBackend(environment, note, writing)
+    backend = SnapshotBackend(environment, context, note)
     if context.formation.snapshots:
-        return keeper
-    return AloneKeeper(environment, note, writing, keeper.restore)
+        return backend
+    return StandaloneBackend(environment, note, writing, backend.restore, backend.disconnect)
 
 
-class SnapshotKeeper:
+class SnapshotBackend:
     """Captures every version into the node's snapshot manager."""
 
     stop_asked = False  # signals go to the agent, and its wishes come through the telemetry page
@@ -295,6 +298,11 @@ class SnapshotKeeper:
 
     def close(self) -> None:
         """The capture thread stays: it may have to complete a dead rank's snapshot."""
+
+    def disconnect(self) -> None:
+        """End the capture thread and unmap the slots.  The manager keeps their snapshots."""
+        self._engine.close()
+        self._client.close()
 
     def save(self) -> None:
         """The agent reads the wish from the telemetry page."""

@@ -165,12 +165,13 @@ class Looks:
         self._steps, self._next = steps, step + steps
 
 
-class AloneKeeper:
+class StandaloneBackend:
     """Writes checkpoints: at the configured interval, on request or signal, and at the end.
 
     Args:
         writing: makes the context in which each checkpoint is written.
         planned: restores what the coordinator chose, in a job whose snapshots did not fit.
+        disconnect: releases what ``planned`` needs.
     """
 
     def __init__(
@@ -179,9 +180,10 @@ class AloneKeeper:
         note: Callable[[str], None],
         writing: Writing = nullcontext,
         planned: Restore | None = None,
+        disconnect: Callable[[], None] = lambda: None,
     ) -> None:
         self._writing = writing
-        self._planned = planned
+        self._planned, self._disconnect = planned, disconnect
         self._streams = planned is not None  # there is no memory for a copy of the state
         context = environment.context
         config = environment.config
@@ -226,7 +228,7 @@ class AloneKeeper:
         if context is None and not environment.run_id:
             self._catch_signals()
 
-    # ---- Keeper
+    # ---- Backend
 
     def restore(self, state: TrainingState) -> dict[str, Any] | None:
         """Go on from the newest durable version that verifies on every rank, if there is one."""
@@ -372,6 +374,10 @@ class AloneKeeper:
             for number, ours, before in self._handlers:
                 if signal.getsignal(number) is ours:
                     signal.signal(number, before)
+
+    def disconnect(self) -> None:
+        """Release the connection to the snapshot manager, if there is one."""
+        self._disconnect()
 
     def save(self) -> None:
         """A durable version is wanted soon."""

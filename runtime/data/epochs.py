@@ -53,7 +53,7 @@ class EpochLoop:
         # Code between epochs may write to parameters, for example to validate an EMA copy.
         if not self._has(self._run.data.epoch + 1):
             self._lifecycle.keep_last()
-        self._lifecycle.keeper.drain()
+        self._lifecycle.generation.backend.drain()
         return False
 
     def _has(self, epoch: int) -> bool:

@@ -244,7 +244,7 @@ class StepDriver:
     def pause(self) -> None:
         """Until the next batch, code may take long and may swap the weights."""
         self._proceed()
-        self.lifecycle.keeper.drain()
+        self.lifecycle.generation.backend.drain()
         self._after_update.enter_context(self.lifecycle.in_phase(Phase.DECLARED))
 
     def finish(self, *, epoch_done: bool) -> None:

@@ -107,11 +107,13 @@ class Layouts:
     def restore(self, orders: list[list[int] | None]) -> bool:
         """Put back what :attr:`orders` was; False: not every module could get it."""
         if len(orders) != len(self.modules) or not supported():
-            return True  # it was not known, or the Session has warned
-        self.orders = orders
+            return not any(self.orders)  # it was not known, or the Session has warned
+        # A module that this process has trained can't return to its initial layout.
+        before, self.orders = self.orders or [None] * len(orders), orders
+        self._unsettled = None
         fits = [
-            order is None or restore_buckets(module, order)
-            for module, order in zip(self.modules, orders, strict=True)
+            old is None if order is None else restore_buckets(module, order)
+            for module, order, old in zip(self.modules, orders, before, strict=True)
         ]
         return all(fits)
 

@@ -23,12 +23,16 @@ class RunState:
     """The registered objects, and where the run stands: step, data position, RNG state."""
 
     def __init__(
-        self, training: TrainingState, data: DataPosition, total_steps: int | None, loss: LossWatch
+        self,
+        training: TrainingState,
+        data: DataPosition,
+        total_steps: int | None,
+        loss: LossWatch | None = None,
     ) -> None:
         self.training = training
         self.data = data
         self.total_steps = total_steps
-        self.loss = loss
+        self.loss = loss or LossWatch(0)  # each generation has its own
         self.ddp = Layouts(training.models.values())
         self.hooks = HookStates(self.ddp.modules)
         self._check = ValueCheck()
@@ -62,6 +66,12 @@ class RunState:
         }
         self.described = layout.tensors, LateTree.encode(small)
         return self.described
+
+    def discard_step(self) -> None:
+        """Before a restore over live state: drop what a new process would not have."""
+        self.described = None
+        for parameter in self.training.named_parameters().values():
+            parameter.grad = None
 
     def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
         """Continue from a snapshot whose registered objects are restored already."""
@@ -119,7 +129,8 @@ class RunState:
             state if state is None or newcomer is None else newcomer_random_state(state, newcomer)
             for state in (small["random"], small.get("epoch_random"))
         )
-        self.user = small.get("session.state", {})
+        self.user.clear()  # in place: the script may hold a reference
+        self.user.update(small.get("session.state", {}))
 
     def _load_position(self, small: Mapping[str, Any]) -> None:
         self.step = small["step"]

@@ -103,7 +103,7 @@ def train(case, mode):
         if mode == "killed":
             if session.step in case.kills and not Path(f"killed-{session.step}").exists():
                 Path(f"killed-{session.step}").touch()
-                session._lifecycle.keeper.finish()  # so that the seed decides where it resumes
+                session._lifecycle.generation.backend.finish()  # the seed decides where it resumes
                 os.kill(os.getpid(), signal.SIGKILL)
             if session.step + 1 in case.kills:
                 session.save()

@@ -9,7 +9,7 @@ import torch
 
 import ftrain
 from ftrain.comms.events import read_events
-from ftrain.runtime.lifecycle import StepLifecycle
+from ftrain.runtime.generation import Generation
 from ftrain.runtime.monitor import late_records
 from ftrain.runtime.monitor.late_records import LateRecords, recover_pending
 
@@ -18,8 +18,8 @@ def test_a_step_includes_the_wait_for_the_previous_snapshot(tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters())
-    keep = StepLifecycle._keep
-    monkeypatch.setattr(StepLifecycle, "_keep", lambda *a, **k: time.sleep(0.1) or keep(*a, **k))
+    keep = Generation.snapshot
+    monkeypatch.setattr(Generation, "snapshot", lambda *a, **k: time.sleep(0.1) or keep(*a, **k))
     with ftrain.Session(model=model, optimizer=optimizer, total_steps=3) as session:
         for _ in session.steps():
             optimizer.step()

@@ -1,0 +1,169 @@
+"""One generation of a rank: everything that is replaced when the job's ranks start again."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.protocol.messages import RestorePlan
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.runtime.backends.snapshots import Backend, open_backend
+from ftrain.runtime.backends.standalone import Writing
+from ftrain.runtime.monitor.heartbeat import Heartbeat, telemetry_page
+from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
+from ftrain.runtime.monitor.loss_watch import LossWatch
+from ftrain.runtime.monitor.records import StepRecords
+from ftrain.runtime.restore.restorer import collector_paused
+from ftrain.runtime.state.run_state import Boundary, RunState
+
+_unsaved = ""  # outlives the generation
+
+
+class Generation:
+    """A rank's restore plan, backend, telemetry page and step records.
+
+    They all follow from ``environment``, a plain value that can be sent to a running process.  The
+    caller keeps the telemetry descriptor in it open.
+    """
+
+    backend: Backend  # these two exist after open()
+    records: StepRecords
+
+    def __init__(self, environment: RankEnvironment, total_steps: float) -> None:
+        self.environment = environment
+        context = environment.context
+        # Without a launcher there is no plan, and the backend chooses the newest checkpoint.
+        self.plan: RestorePlan | None = context.formation.restore if context else None
+        self.rebuilds = self.plan.stages if self.plan else ()  # pipeline stages that were lost
+        self.page = telemetry_page(environment, total_steps)
+        self.on_heartbeat: Callable[[], None] | None = None  # called in the heartbeat's thread
+        self._heartbeat: Heartbeat | None = None
+
+    def open(self, writing: Writing) -> None:
+        """Connect the backend and open the records; each checkpoint is written in ``writing``."""
+        environment = self.environment
+        self.backend = backend = open_backend(environment, note, writing)
+        self.records = StepRecords(
+            backend.run_dir,
+            environment.rank,
+            backend.epoch,
+            backend.events_bytes_max,
+            background=environment.context is not None,
+        )
+        self.records.on_loss = functools.partial(setattr, self.page, "loss")
+        self.records.on_timed = functools.partial(_publish_step, self.page)
+
+    def restore(self, run: RunState, waiting: Writing) -> dict[str, Any] | None:
+        """Load the planned state into ``run``; returns its non-tensor part, or None for a new run.
+
+        All ranks call it, and they wait for each other in ``waiting``.
+        """
+        run.loss = LossWatch.of(self.environment)
+        with collector_paused():
+            small = self.backend.restore(run.training)
+        if small is not None:
+            run.load(small, note)
+            with waiting():
+                run.load_buckets(small, note)
+                run.training.all_ranks_loaded()
+        return small
+
+    def start_heartbeat(self) -> None:
+        """It runs until :meth:`close`: the watchdog takes a missing heartbeat for a hang."""
+        if self.environment.context is not None:
+            self._heartbeat = Heartbeat(self.page, self.on_heartbeat)
+
+    def snapshot(self, boundary: Boundary, *, last: bool, step_s: float = 0.0) -> bool:
+        """Offer a step boundary to the backend; returns whether the backend saves it."""
+        global _unsaved
+        content = boundary.step, boundary.tensors, boundary.small, boundary.collectives
+        if kept := self.backend.capture(*content, last=last, copied_step_s=step_s):
+            self.page[Word.KEPT_STEP] = boundary.step
+        _unsaved = self.backend.unsaved
+        return kept
+
+    def request_checkpoint(self, step: int) -> None:
+        """Ask for a checkpoint of boundary ``step`` or a later one."""
+        self.backend.save()
+        self.page[Word.SAVE_STEP] = step + 1
+
+    # ---- what the agent and the rank tell each other
+
+    @property
+    def phase(self) -> Phase:
+        """The phase that the watchdog sees."""
+        return Phase(self.page[Word.PHASE])
+
+    def report_start(self, step: int, *, saved: bool) -> None:
+        """Training starts at ``step``; ``saved``: a snapshot or checkpoint of it exists."""
+        self.page[Word.STEP] = self.page[Word.BEGAN_STEP] = step
+        if saved:
+            self.page[Word.KEPT_STEP] = step
+
+    def report_nothing_left(self, step: int) -> None:
+        """Other replica groups have ended the run, so no more steps are expected of this one."""
+        self.page[Word.BEGAN_STEP] = self.page[Word.TOTAL_STEPS] or step
+
+    def report_waiting(self, step: int | None) -> None:
+        """This rank waits at boundary ``step``, where it could stop; None: it has gone on."""
+        self.page[Word.HELD_AT] = 0 if step is None else step + 1
+
+    @property
+    def pause_requested(self) -> bool:
+        """Whether the agent wants this rank to call :meth:`wait_for_stop` between steps."""
+        return bool(self.page[Word.PAUSE] or self.page[Word.STOP_AT])
+
+    def wait_for_stop(self, step: int) -> bool:
+        """Wait until the ranks have agreed on where to stop; returns whether it is at ``step``."""
+        page = self.page
+        self.report_waiting(step)
+        while page[Word.PAUSE] and not page[Word.STOP_AT]:
+            time.sleep(0.001)  # a field in shared memory has no event to wait for
+        self.report_waiting(None)
+        return page[Word.STOP_AT] == step + 1
+
+    # ---- ending
+
+    def flush(self) -> None:
+        """No step follows: complete the snapshot in progress and the records."""
+        self.backend.finish()
+        self.records.flush(FLUSH_TIMEOUT_S)
+
+    def end_training(self) -> None:
+        """The script goes on without its Session.  The agent still watches this rank, and may ask
+        it to complete a dead rank's snapshot, so the heartbeat and the capture thread stay."""
+        self.backend.close()
+        self.records.close()
+
+    def close(self) -> None:
+        """After :meth:`flush`: release every thread, mapping and descriptor."""
+        self.end_training()
+        self.backend.disconnect()
+        if self._heartbeat is not None:
+            self._heartbeat.close()
+        self._heartbeat = self.on_heartbeat = None
+        page, self.page = self.page, TelemetryPage(-1)  # later writes must not reach the agent
+        with suppress(BufferError):  # a view of the page is alive, and unmaps it when it is freed
+            page.close()
+
+
+def _publish_step(page: TelemetryPage, median_s: float) -> None:
+    """A step counts as done once it is timed, which on a GPU is after the host has ended it."""
+    page[Word.STEP_MEDIAN_NS] = int(median_s * 1e9)
+    page[Word.STEPS_DONE] += 1
+
+
+def note(text: str) -> None:
+    """Show a message to the user."""
+    sys.stderr.write(f"ftrain: {text}\n")
+
+
+def unsaved() -> str:
+    """Why the run's last step has no checkpoint, if this process knows; otherwise ""."""
+    return _unsaved

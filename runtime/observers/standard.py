@@ -1,0 +1,229 @@
+"""The observers that every Session has, and their order."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+from torch.optim import Optimizer
+
+from ftrain.comms.environment import VerifyPlan, verify_plan
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import WEIGHT_ONE, Word
+from ftrain.recovery.injection.bit_flip import poll_bit_flip
+from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
+from ftrain.runtime.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.monitor.step_counter import stop_counting
+from ftrain.runtime.monitor.step_trace import StepTrace
+from ftrain.runtime.monitor.uneven import JoinWatch
+from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.pipeline.stage import StageState
+
+if TYPE_CHECKING:
+    from ftrain.runtime.lifecycle import StepLifecycle
+
+
+def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
+    """The observers of the lifecycle's current generation.
+
+    The order matters.  A stage is rebuilt, and a step's diagnosis is written, before the agent sees
+    the progress.  A fault fires in the phase that was reported, and after the step was traced.
+    """
+    stage, plan = StageState.of(lifecycle.run.training), verify_plan()
+    return [
+        *([_PipelineObserver(lifecycle, stage)] if stage is not None else []),
+        _JoinObserver(lifecycle),
+        _DiagnosisObserver(lifecycle),
+        _ProgressObserver(lifecycle),
+        *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),
+        _FaultObserver(lifecycle),
+    ]
+
+
+class _PipelineObserver(StepObserver):
+    """A pipeline stage's part in CheckFree, and the last check of its batches."""
+
+    def __init__(self, lifecycle: StepLifecycle, stage: StageState) -> None:
+        super().__init__(lifecycle)
+        self._stage = stage
+
+    def before_restore(self) -> None:
+        local_ranks = self._generation.environment.local_world_size
+        self._stage.prepare(self._run.training, local_ranks, self._lifecycle.warn)
+
+    def restored(self) -> None:
+        with self._lifecycle.in_phase(Phase.UNTRACKED):
+            self._stage.rebuild(self._generation.rebuilds)
+        self._page[Word.REBUILD_WEIGHT] = round(self._stage.first_weight * WEIGHT_ONE)
+        if self._generation.rebuilds and self._run.finished:
+            self._lifecycle.warn(
+                "no step is left to train the rebuilt stage: raise total_steps and resume"
+            )
+
+    def optimizer_called(self, optimizer: Optimizer) -> None:
+        self._stage.before_optimizer(optimizer)
+
+    def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
+        self._stage.after_optimizer(optimizer)
+
+    def before_finish(self) -> None:
+        self._stage.pipeline.batch_check.verify(wait=True)
+
+
+class _JoinObserver(StepObserver):
+    """Ends the snapshots once ranks take different numbers of steps under DDP's ``join()``."""
+
+    def __init__(self, lifecycle: StepLifecycle) -> None:
+        super().__init__(lifecycle)
+        self._watch = JoinWatch(
+            self._run.ddp.modules,
+            lambda: (lifecycle.run.step, lifecycle.optimizer_steps),
+            lambda: lifecycle.in_phase(Phase.UNTRACKED),
+            self._on_uneven,
+        )
+
+    def step_counted(self) -> None:
+        self._watch.end_step()
+
+    def defers_last_snapshot(self, take: Callable[[], None]) -> bool:
+        if self._watch.inside:  # other ranks may have more steps, and saving may be a collective
+            self._watch.when_all_joined = take
+        return self._watch.inside
+
+    def _on_uneven(self) -> None:
+        self._lifecycle.stop_snapshots()
+        self._lifecycle.warn(
+            "the ranks take different numbers of steps under join(), so later steps are not "
+            "saved, and a restart repeats them: to protect the whole run, give every rank the "
+            "same number of batches, as DistributedSampler does"
+        )
+
+
+class _DiagnosisObserver(StepObserver):
+    """Records collectives, step times and digests, where there are ranks to compare."""
+
+    _telemetry: RankTelemetry | None = None
+
+    def ready(self) -> None:
+        environment, models = self._generation.environment, self._run.training.models
+        self._telemetry = RankTelemetry.open(self._page, environment, models, self._lifecycle.warn)
+        if self._telemetry is not None:
+            self._generation.on_heartbeat = self._telemetry.poll
+
+    def step_began(self, now_ns: int) -> None:
+        if self._telemetry is not None:
+            self._telemetry.begin_step(self._lifecycle.batch)
+
+    def snapshot_wait(self) -> AbstractContextManager[object]:
+        return self._telemetry.snapshot_wait() if self._telemetry else nullcontext()
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        if self._telemetry is not None:
+            equal = self._lifecycle.stepped and self._lifecycle.in_lockstep
+            self._telemetry.end_step(self._run.step, replicas_equal=equal)
+
+    def phase_changed(self, phase: Phase) -> None:
+        if self._telemetry is not None:
+            self._telemetry.set_phase(phase)
+
+    def close(self) -> None:
+        if self._telemetry is not None:
+            self._telemetry.close()
+
+
+class _ProgressObserver(StepObserver):
+    """Writes phases, step counts and snapshot costs to the telemetry page, for the agent."""
+
+    def restored(self) -> None:
+        self._generation.report_start(self._run.step, saved=True)
+        self._page[Word.RESTORED_NS] = time.monotonic_ns()
+
+    def loop_started(self) -> None:
+        stop_counting()  # its global hooks would prevent the trial step that sizes optimizer state
+
+    def before_batch(self) -> None:
+        self._page[Word.LOADING_SINCE_NS] = time.monotonic_ns()
+
+    def after_batch(self) -> None:
+        self._page[Word.LOADING_SINCE_NS] = 0
+
+    def step_began(self, now_ns: int) -> None:
+        self._page[Word.STEP_BEGAN_NS] = now_ns
+        self._lifecycle.set_phase(Phase.STEP)
+
+    def before_optimizer(self) -> None:
+        self._lifecycle.set_phase(Phase.OPTIMIZER)
+
+    def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
+        page, statistics = self._page, self._generation.backend.statistics()
+        page[Word.OPTIMIZER_STEPS] = self._lifecycle.optimizer_steps
+        if in_step:
+            self._lifecycle.set_phase(Phase.STEP)
+        page[Word.BARRIER_NS] = statistics.barrier_ns
+        page[Word.CAPTURE_NS] = statistics.copy_ns + statistics.hash_ns
+        page[Word.CAPTURE_BYTES] = statistics.bytes_copied
+        page[Word.CAPTURES_SKIPPED] = statistics.skipped
+        page[Word.CAPTURED_STEP] = statistics.captured_step + 1
+
+    def body_ended(self) -> None:
+        self._lifecycle.set_phase(Phase.BOUNDARY)
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        page = self._page
+        page[Word.STEP] = self._run.step
+        page.record_boundary(self._run.step, collectives, now_ns)
+        page[Word.FIRST_STEP_NS] = page[Word.FIRST_STEP_NS] or now_ns
+
+
+class _VerifyObserver(StepObserver):
+    """Traces each step for ``ftrain verify``, and ends the script after the planned steps."""
+
+    def __init__(self, lifecycle: StepLifecycle, plan: VerifyPlan) -> None:
+        super().__init__(lifecycle)
+        self._plan = plan
+
+    def ready(self) -> None:
+        self._trace = StepTrace(self._plan, self._run)
+        self._lifecycle.flush_records = True  # the trace may kill this rank at the next step
+
+    def step_began(self, now_ns: int) -> None:
+        self._generation.backend.drain()
+        self._trace.step_began(self._lifecycle.batch)
+
+    def before_snapshot(self) -> None:
+        self._trace.step_ended()
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        if self._trace.complete:
+            self._lifecycle.finish()
+            raise SystemExit(0)  # the code after the loop must not save a half-trained model
+
+
+class _FaultObserver(StepObserver):
+    """Fires the faults that the injector has armed in the telemetry page."""
+
+    def before_restore(self) -> None:
+        poll_fault(self._page, self._run.step, Phase.RESTORING)
+
+    def before_batch(self) -> None:
+        poll_loader_fault(self._page, self._run.step)
+
+    def step_began(self, now_ns: int) -> None:
+        if poll_fault(self._page, self._run.step, Phase.STEP) is not None:
+            self._run.ddp.skip_average()
+
+    def before_optimizer(self) -> None:
+        poll_fault(self._page, self._run.step, Phase.OPTIMIZER)
+
+    def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
+        if in_step:
+            poll_bit_flip(self._page, self._run.step, self._run.training.named_parameters)
+
+    def body_ended(self) -> None:
+        poll_fault(self._page, self._run.step, Phase.BOUNDARY)
+        self._run.ddp.average_again()
+
+    def close(self) -> None:
+        self._run.ddp.average_again()
