@@ -18,12 +18,12 @@ from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.data.epochs import EpochLoop
 from ftrain.runtime.data.position import open_data
-from ftrain.runtime.deepspeed.state import optimizer_types, state_type
+from ftrain.runtime.entry import mark_loaded
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.generation import note, unsaved
-from ftrain.runtime.integrations.accelerate import open_prepared, scaler_of, unwrapped
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.pipeline.stage import STAGE, find_stage
 from ftrain.runtime.process_group import peer_failed
@@ -32,7 +32,7 @@ from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.training_state import named
+from ftrain.runtime.state.training_state import TrainingState, named
 from ftrain.runtime.torch_interfaces import check
 
 __all__ = ["Session", "linger", "unsaved"]
@@ -126,14 +126,13 @@ class Session:
             models.values(), environment, has_data=data is not None, has_replicas=bool(replicas)
         )
         check(used, note if rank == 0 else lambda _: None)
-        optimizers = named(optimizer, "optimizer", *optimizer_types())
-        scaler = scaler_of(optimizers.values()) if scaler is None else scaler
-        optimizers = {name: unwrapped(one) for name, one in optimizers.items()}
+        optimizers, scaler = _unwrapped(optimizer, scaler)
         _reshard(models.values())
         stage = find_stage(models, environment, scaler)
         others = {"scheduler": scheduler, "scaler": scaler, STAGE: stage, **objects}
         others = {name: o for name, o in others.items() if o is not None and name not in models}
-        training = state_type(models, optimizers, replicas)(
+        state_type = first(one.state_type(models, optimizers, replicas) for one in adapters())
+        training = (state_type or TrainingState)(
             models,
             optimizers,
             others,
@@ -143,9 +142,8 @@ class Session:
         )
         if stage is not None:  # the stages of a replica read the same data
             rank, world_size = stage.pipeline.replica, stage.pipeline.replicas
-        position = open_prepared(data, seed, rank, world_size) or open_data(
-            data, seed, os.getpid(), rank=rank, world_size=world_size
-        )
+        wrapped = first(one.open_data(data, seed, rank, world_size) for one in adapters())
+        position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)
         self._run = RunState(training, position, total_steps)
         batch = Batch.of(batch_policy, accumulate)
@@ -427,6 +425,16 @@ class Session:
             )
 
 
+def _unwrapped(optimizer: Any, scaler: Any) -> tuple[dict[str, Any], Any]:
+    """The optimizers by name and their GradScaler, from behind the frameworks' wrappers."""
+    kinds = [kind for adapter in adapters() for kind in adapter.optimizer_types()]
+    optimizers = named(optimizer, "optimizer", torch.optim.Optimizer, *kinds)
+    for adapter in adapters():
+        scaler = adapter.scaler_of(optimizers.values()) if scaler is None else scaler
+        optimizers = {name: adapter.unwrap_optimizer(one) for name, one in optimizers.items()}
+    return optimizers, scaler
+
+
 def _reshard(models: Iterable[torch.nn.Module]) -> None:
     """After an evaluation, FSDP2 modules may still show temporary copies of their parameters."""
     if (fsdp := sys.modules.get("torch.distributed.fsdp")) is not None:
@@ -501,3 +509,6 @@ def linger(error: BaseException | None, wait_s: float = 5.0) -> None:
     lifecycle.generation.backend.drain()
     if error is not None and peer_failed(error):
         time.sleep(wait_s)  # ends with SIGKILL: the agent already knows about the peer
+
+
+mark_loaded()

@@ -8,7 +8,7 @@ import torch
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime import torch_interfaces as private
-from ftrain.runtime.deepspeed.support import engines_in
+from ftrain.runtime.adapters import adapters
 from ftrain.runtime.state.ddp import modules_of
 from ftrain.runtime.state.sharding import is_dtensor
 
@@ -30,8 +30,8 @@ def features_of(
         yield from (private.DDP, private.DDP_BUCKETS)
     if any(is_dtensor(one) for model in models for one in (*model.parameters(), *model.buffers())):
         yield private.DTENSOR
-    if any(map(engines_in, models)):
-        yield private.DEEPSPEED_SESSION
+    for adapter in adapters():
+        yield from adapter.features(models)
     if environment.world_size > 1:
         yield private.COLLECTIVE_COUNT
     if environment.context is None:

@@ -55,6 +55,7 @@ from ftrain.launch.worker.messages import (
 )
 from ftrain.launch.worker.preloader import Preloader, UnsafeImportError
 from ftrain.launch.worker.tcp_store import serve_store
+from ftrain.runtime import entry
 
 STACK_SIGNAL = signal.SIGRTMIN + 1  # a rank writes all its stacks to its stderr
 _AGENT_GONE = 3  # exit code of a copy
@@ -82,6 +83,8 @@ PRELOADED = (
     "multiprocessing.queues",
     "multiprocessing.synchronize",
     "ftrain.runtime.session",
+    "ftrain.runtime.integrations.accelerate",
+    "ftrain.runtime.deepspeed.state",
 )
 
 
@@ -359,10 +362,9 @@ def _on_stop_signal(number: int, frame: types.FrameType | None) -> None:
 
     A script without a Session loop has no boundaries: the agent sends it SIGTERM, as torchrun does.
     """
-    counter = sys.modules.get("ftrain.runtime.monitor.step_counter")
     # A script's own handler may call this one, and then decides itself when to exit.
     unhandled = number == signal.SIGTERM and signal.getsignal(number) is _on_stop_signal
-    if unhandled and counter is not None and counter.stop_requested():
+    if unhandled and entry.stop_requested():
         os._exit(128 + number)
 
 

@@ -25,7 +25,7 @@ from typing import NoReturn
 
 import ftrain
 from ftrain.comms.disk_faults import obey_disk_faults
-from ftrain.comms.environment import launch_context, rank_environment
+from ftrain.comms.environment import launch_context
 from ftrain.comms.errors import (
     MemoryShortError,
     NoSnapshotsError,
@@ -38,6 +38,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.launch.common.devices import bind_to_numa_node
 from ftrain.launch.worker.shutdown import exit_process
+from ftrain.runtime import entry
 from ftrain.runtime.failures import causes, cuda_error, record_errors
 
 _OWN_FILES = os.path.dirname(ftrain.__file__ or "") + os.sep
@@ -62,13 +63,7 @@ def run(program: Program, error_file: str) -> NoReturn:
     context = launch_context()
     if context is not None:
         obey_disk_faults(Path(context.run_dir, "state"))
-    counter = sys.modules.get(
-        "ftrain.runtime.monitor.step_counter"
-    )  # missing if torch can't be imported
-    if counter is not None and context is not None:
-        counter.start_counting(context, rank_environment().rank)
-    if (worker_signals := sys.modules.get("ftrain.runtime.data.worker_signals")) is not None:
-        worker_signals.protect_forked_workers()
+    entry.before_script(context)
     code = _run_guarded(program, error_file)
     if context is not None and context.config.launch.preload:
         gc.unfreeze()  # so that the files which those modules opened are found
@@ -114,8 +109,7 @@ def _cause(error: BaseException) -> BaseException:
 
 def _saved(error_file: str) -> int:
     """The exit code of a script that ended well: not 0 if its end is lost."""
-    session = sys.modules.get("ftrain.runtime.session")
-    why = session.unsaved() if session is not None else ""
+    why = entry.unsaved()
     if why:
         _write_record(error_file, why, "unsaved", "")
     return 1 if why else 0
@@ -126,13 +120,12 @@ def _linger(error: BaseException) -> None:
 
     After a CUDA error nothing can be copied, and cleanup may wait for the GPU for ever.
     """
-    session = sys.modules.get("ftrain.runtime.session")
     if classify_exception(error) is ErrorClass.DEVICE:
         # This timer needs no GIL, and shows where the cleanup was.
         faulthandler.dump_traceback_later(_CUDA_ERROR_EXIT_S, exit=True, file=2)
-    elif session is not None:
+    else:
         with contextlib.suppress(Exception):  # the script's own error is the one to report
-            session.linger(error)
+            entry.after_error(error)
 
 
 def compile_script(path: str) -> types.CodeType:

@@ -16,6 +16,7 @@ from ftrain.checkpoint.boxes import Box, Placement
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.deepspeed.partitions import PartitionedOptimizer, full_shape, shard_of
 from ftrain.runtime.deepspeed.progress import (
     EngineStepHooks,
@@ -32,6 +33,7 @@ from ftrain.runtime.deepspeed.support import (
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.sharding import Holding, key_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState, named
+from ftrain.runtime.torch_interfaces import DEEPSPEED_SESSION
 
 __all__ = ["EngineState", "optimizer_types", "state_type"]
 
@@ -278,3 +280,12 @@ def _as_boxes(tensor: StateTensor, shape: tuple[int, ...]) -> list[StateTensor]:
         found.append(replace(tensor, tensor=view, place=Placement(shape, box.origin)))
         at += box.volume
     return found
+
+
+register(
+    Adapter(
+        features=lambda models: [DEEPSPEED_SESSION] if any(map(engines_in, models)) else [],
+        optimizer_types=optimizer_types,
+        state_type=lambda *given: EngineState if state_type(*given) is EngineState else None,
+    )
+)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.data.parts import has_state
 from ftrain.runtime.data.workers import replaced
 from ftrain.runtime.data.wrapped import WrappedPosition
@@ -93,3 +94,6 @@ def _batch_size(data: Any, world_size: int) -> int:
 def _is_instance(value: Any, module: str, name: str) -> bool:
     kind = getattr(sys.modules.get(f"accelerate.{module}"), name, None)
     return kind is not None and issubclass(type(value), kind)  # a prepared loader fakes __class__
+
+
+register(Adapter(scaler_of=scaler_of, unwrap_optimizer=unwrapped, open_data=open_prepared))

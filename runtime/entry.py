@@ -1,0 +1,54 @@
+"""What the process of a launched rank calls in the runtime, before and after the script.
+
+The agent imports this module too, and a rank may run a script that has no torch.  So each function
+does nothing until :mod:`ftrain.runtime.session` is loaded, by the fork server or by the script.
+"""
+
+from __future__ import annotations
+
+from ftrain.comms.environment import RankContext, rank_environment
+
+_loaded = False
+
+
+def mark_loaded() -> None:
+    """The runtime and torch are imported."""
+    global _loaded
+    _loaded = True
+
+
+def before_script(context: RankContext | None) -> None:
+    """Count the steps of a script without a Session, and protect its DataLoader workers."""
+    if _loaded:
+        from ftrain.runtime.data.worker_signals import protect_forked_workers
+        from ftrain.runtime.monitor.step_counter import start_counting
+
+        if context is not None:
+            start_counting(context, rank_environment().rank)
+        protect_forked_workers()
+
+
+def stop_requested() -> bool:
+    """Whether the agent has asked for a stop that no Session loop will carry out."""
+    if not _loaded:
+        return False
+    from ftrain.runtime.monitor import step_counter
+
+    return step_counter.stop_requested()
+
+
+def after_error(error: BaseException) -> None:
+    """The script has failed: let its Session complete the snapshot in progress."""
+    if _loaded:
+        from ftrain.runtime.session import linger
+
+        linger(error)
+
+
+def unsaved() -> str:
+    """After the script has ended well: why its last step has no checkpoint, or ""."""
+    if not _loaded:
+        return ""
+    from ftrain.runtime import generation
+
+    return generation.unsaved()
