@@ -194,7 +194,7 @@ def test_only_the_sealed_image_asked_for_is_written(store: DurableStore) -> None
         store.write_image(3, VersionId(3, 7), 0, slot)
     with pytest.raises(StateError, match="rank"):
         store.write_image(3, VersionId(3, 7), 1, make_image())
-    with pytest.raises(StateError, match="step=7"):
+    with pytest.raises(StateError, match="is of step 7 of generation 3"):
         store.write_image(3, VersionId(3, 8), 0, make_image())
     with pytest.raises(StateError, match="negative"):
         store.write_image(-1, VersionId(3, 7), 0, make_image())
