@@ -36,8 +36,8 @@ def run(commands, folder):
 
 def comparable(output):
     """Without spacing, and without what depends on timing."""
-    output = re.sub(r"[\d.]+ s\b|\d steps? recomputed|step \d+:|rank \d", "_", output)
-    return " ".join(output.split())
+    varying = r"[\d.]+ s\b|\d steps? recomputed|step \d+:|rank \d|restarts at \d+(, \d+)*"
+    return " ".join(re.sub(varying, "_", output).split())
 
 
 @pytest.mark.slow
