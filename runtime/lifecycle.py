@@ -82,44 +82,6 @@ class StepLifecycle:
 
     # ---- generations
 
-    def close_generation(self) -> None:
-        """Leave the current generation, with no further snapshot, and release all that it holds.
-
-        An open step is abandoned.  No step runs until :meth:`open_generation`.
-        """
-        if not self._generation_open:
-            return
-        self._generation_open, self._pending = False, None
-        self.stage, self.batch = Stage.STOPPED, None
-        self.strategy.close()
-        self.generation.flush()
-        self._close_observers()
-        self._on = Events(())
-        self.generation.close()
-
-    def open_generation(self, environment: RankEnvironment) -> None:
-        """Restore what ``environment`` plans, over the live state; every rank has to call it.
-
-        The rank, the world size and the process group stay the same.  A loop over ``steps()``
-        continues at the restored step; one over ``epochs()`` has to be entered again.
-
-        Raises:
-            RestoreError: nothing can be restored.  The live state is then unusable.
-        """
-        if self._generation_open or self.closed:
-            raise SessionError("a generation can be opened only after close_generation()")
-        training = self.run.training
-        if (environment.rank, environment.world_size) != (training.rank, training.world_size):
-            raise SessionError("a process can't change its rank or world size: restart it")
-        if self._graphed:
-            raise SessionError(
-                "a restore replaces the optimizer state that the script's CUDA graph writes to: "
-                "restart the process"
-            )
-        self.run.discard_step()
-        self._open(environment, first=False)
-        self._get_ready()
-
     def _open(self, environment: RankEnvironment, *, first: bool) -> None:
         self.stage = Stage.STOPPED  # until the state is restored
         self.batch: Any = None
@@ -127,11 +89,12 @@ class StepLifecycle:
         self.logged: dict[str, Any] = {}
         self.stepped = False  # an optimizer has stepped in the current step
         self.in_lockstep = True  # all ranks take the same steps, so snapshots are consistent
-        self.optimizer_steps = self._steps_done = 0  # in this generation
+        self.optimizer_steps: int = 0  # in this generation
+        self._steps_done = 0  # likewise
         self._clock = StepClock()
         self._pending: Boundary | None = None
         self._checked_loss: tuple[int, float] | None = None
-        self.generation = Generation(environment, self.run.total_steps or 0)
+        self.generation: Generation = Generation(environment, self.run.total_steps or 0)
         self._on = Events(standard_observers(self))
         self.set_phase(Phase.RESTORING)
         context = StrategyContext(
@@ -174,6 +137,44 @@ class StepLifecycle:
             call()
         self.set_phase(Phase.UNTRACKED)
         self.generation.start_heartbeat()
+
+    def close_generation(self) -> None:
+        """Leave the current generation, with no further snapshot, and release all that it holds.
+
+        An open step is abandoned.  No step runs until :meth:`open_generation`.
+        """
+        if not self._generation_open:
+            return
+        self._generation_open, self._pending = False, None
+        self.stage, self.batch = Stage.STOPPED, None
+        self.strategy.close()
+        self.generation.flush()
+        self._close_observers()
+        self._on = Events(())
+        self.generation.close()
+
+    def open_generation(self, environment: RankEnvironment) -> None:
+        """Restore what ``environment`` plans, over the live state; every rank has to call it.
+
+        The rank, the world size and the process group stay the same.  A loop over ``steps()``
+        continues at the restored step; one over ``epochs()`` has to be entered again.
+
+        Raises:
+            RestoreError: nothing can be restored.  The live state is then unusable.
+        """
+        if self._generation_open or self.closed:
+            raise SessionError("a generation can be opened only after close_generation()")
+        training = self.run.training
+        if (environment.rank, environment.world_size) != (training.rank, training.world_size):
+            raise SessionError("a process can't change its rank or world size: restart it")
+        if self._graphed:
+            raise SessionError(
+                "a restore replaces the optimizer state that the script's CUDA graph writes to: "
+                "restart the process"
+            )
+        self.run.discard_step()
+        self._open(environment, first=False)
+        self._get_ready()
 
     def _close_observers(self) -> None:
         for call in self._on.close:
