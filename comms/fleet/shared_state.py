@@ -121,12 +121,11 @@ def synchronise(
             if all(end.step is StateStep.DONE for end in ends.values()):
                 assert outcome.plan is not None
                 landing.commit(outcome.plan, member)
-                received = dict(sorted(fetcher.received.items()))
                 return Synchronised(
                     outcome.plan.revision,
-                    sum(received.values()),
+                    sum(fetcher.received.values()),
                     server.sent_bytes,
-                    received,
+                    dict(sorted(fetcher.received.items())),
                     tuple(sorted(ends)),
                     rounds,
                     tuple(fetcher.faults),
