@@ -27,6 +27,7 @@ _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 _cuda: Any = torch.cuda  # much of it has no type annotations
 _model_gpu: torch.device | None = None
+_dropped_copies: list[torch.UntypedStorage] = []  # see copy_to_host
 
 
 # ---- which devices
@@ -229,6 +230,19 @@ class StreamEvents:
 def pinned_bytes(nbytes: int) -> torch.Tensor:
     """Uninitialized host memory that GPUs copy to and from asynchronously."""
     return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+
+
+def copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
+    """Enqueue a copy to pinned memory in the current stream, and return it unfilled.
+
+    torch aborts the process if such a copy is freed after a CUDA error, before the script's own
+    error is reported.  So dropped copies are freed only here, after CUDA has accepted another call.
+    """
+    copy = tensor.detach().to("cpu", non_blocking=True)
+    if tensor.is_cuda and tensor.layout is torch.strided and tensor.numel():
+        _dropped_copies.clear()
+        weakref.finalize(copy, _dropped_copies.append, copy.untyped_storage()).atexit = False
+    return copy
 
 
 class PageLock:

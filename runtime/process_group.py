@@ -8,7 +8,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ftrain.checkpoint.device import StreamEvents, rank_gpu
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, rank_gpu
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 
@@ -89,7 +89,7 @@ class Agreement:
         tensor = torch.tensor(numbers, dtype=torch.int64, device="cpu")
         tensor = tensor.to(device, non_blocking=True)
         collective(tensor)
-        result = tensor.to("cpu", non_blocking=True)
+        result = copy_to_host(tensor)
         arrived = StreamEvents([device] if tensor.is_cuda else [])
 
         def wait() -> list[int]:

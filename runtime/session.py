@@ -432,6 +432,11 @@ def _unwrapped(optimizer: Any, scaler: Any) -> tuple[dict[str, Any], Any]:
     for adapter in adapters():
         scaler = adapter.scaler_of(optimizers.values()) if scaler is None else scaler
         optimizers = {name: adapter.unwrap_optimizer(one) for name, one in optimizers.items()}
+    if scaler is not None and not (hasattr(scaler, "step") and hasattr(scaler, "update")):
+        raise SessionError(
+            f"Session(scaler=…) got a {type(scaler).__name__}, which has no step() and update(): "
+            "pass the torch.amp.GradScaler inside it"
+        )
     return optimizers, scaler
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from ftrain.checkpoint.device import StreamEvents
+from ftrain.checkpoint.device import StreamEvents, copy_to_host
 from ftrain.checkpoint.formats import codec
 
 _LONGEST_NUMBER = 2**63  # takes as many bytes as any float or int
@@ -42,7 +42,7 @@ class LateTree:
 
     def fetch(self, tensor: torch.Tensor) -> torch.Tensor:
         """Enqueue a copy of a GPU tensor to the host, and return it unfilled."""
-        copy = tensor.detach().resolve_conj().resolve_neg().to("cpu", non_blocking=True)
+        copy = copy_to_host(tensor.resolve_conj().resolve_neg())
         self._copies.append(copy)
         self._gpus.add(tensor.device)
         return copy

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 import xxhash
 
-from ftrain.checkpoint.device import StreamEvents, gpus_of
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest
 from ftrain.runtime.diagnosis.recorder import identifier
 from ftrain.runtime.state.sharding import holdings, local_part, ranks_of
@@ -72,7 +72,7 @@ def start_replica_digest(
     totals = None
     if on_gpu:
         stacked = torch.stack([total.to(on_gpu[0].device, torch.int64) for total in on_gpu])
-        totals = stacked.to("cpu", non_blocking=True)
+        totals = copy_to_host(stacked)
 
     def result() -> ReplicaDigest:
         digest.update(repr([] if totals is None else totals.tolist()).encode())

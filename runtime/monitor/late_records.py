@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 import torch
 
-from ftrain.checkpoint.device import StreamEvents, gpus_of, use_in_thread
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of, use_in_thread
 from ftrain.comms.background import FileQueue
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.runtime.monitor.step_clock import GpuDuration
@@ -63,7 +63,7 @@ class LateRecords:
     ) -> None:
         """Write ``record`` with the values that the tensors have at this point of their streams,
         and with ``duration`` as its ``step_s``."""
-        copies = {name: t.detach().to("cpu", non_blocking=True) for name, t in on_gpu.items()}
+        copies = {name: copy_to_host(t) for name, t in on_gpu.items()}
         copied = StreamEvents({*gpus_of(on_gpu.values()), *([duration.gpu] if duration else [])})
         record = msgspec.to_builtins(record, enc_hook=str)  # the script may reuse its lists
         stamp = {"wall_s": time.time(), "monotonic_ns": time.monotonic_ns(), "kind": "step"}

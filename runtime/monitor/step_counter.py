@@ -25,7 +25,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from ftrain.checkpoint.device import StreamEvents, in_cuda_graph
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
@@ -169,7 +169,7 @@ class WeightHistory:
         with contextlib.suppress(Exception):
             sample = _sample(optimizer)
             if sample.is_cuda:
-                copy = sample.to("cpu", non_blocking=True)
+                copy = copy_to_host(sample)
                 self._copying.append((step, copy, StreamEvents([sample.device])))
             else:
                 self._write(step, sample)

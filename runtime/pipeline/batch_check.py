@@ -11,7 +11,7 @@ from collections import deque
 import torch
 from torch import Tensor
 
-from ftrain.checkpoint.device import StreamEvents, gpus_of
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.comms.errors import SessionError
 
 _CHECKED_TARGETS = 4096  # elements of each batch
@@ -39,7 +39,7 @@ class BatchCheck:
         """Take one checksum for each rank.  Returns whether any differ, on their device."""
         by_replica = checksums.reshape(-1, self._stages)
         differs = (by_replica != by_replica[:, :1]).any(0)
-        on_host = differs.to("cpu", non_blocking=True)
+        on_host = copy_to_host(differs)
         self._pending.append((on_host, StreamEvents(gpus_of([differs]))))
         first, self._first = self._first, False
         self.verify(wait=first)

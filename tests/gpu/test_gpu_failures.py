@@ -76,6 +76,31 @@ def test_gpu_errors_are_named_wherever_they_surface(tmp_path, plain):
     assert causes[0] in subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
+FAULT_WITH_PINNED_COPIES = f"""
+import sys
+sys.path.insert(0, {str(JOB.parent)!r})
+import ftrain, gpu_controls, torch
+model = torch.nn.BatchNorm1d(4).cuda()
+optimizer = torch.optim.SGD(model.parameters())
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=9)
+for step, _ in session.steps():
+    loss = model(torch.randn(3, 4, device="cuda")).sum()
+    if step == 3:
+        gpu_controls.fault()
+        torch.cuda.synchronize()
+    loss.backward()
+    optimizer.step()
+    session.log(loss=loss)
+"""
+
+
+def test_a_rank_with_logged_tensors_and_buffers_does_not_abort_after_a_cuda_error(tmp_path):
+    with launched(tmp_path, FAULT_WITH_PINNED_COPIES, "--max-restarts=0") as launch:
+        assert launch.wait(TIMEOUT_S) == 1
+    assert f"raised CUDA error: {FAULT}" in launch.shown
+    assert "terminate called" not in launch.shown
+
+
 def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
     launch = run(tmp_path, "--local-nodes=2", "--spares=1", bad_node=1)
     assert weights(tmp_path) == plain

@@ -169,6 +169,7 @@ def test_another_models_run_directory_is_refused_in_one_sentence(tmp_path: Path)
     [
         ("ftrain.Session(model=model, optimizer=optimizer, thing=object())", "has no state_dict"),
         ("ftrain.Session(model=object(), optimizer=optimizer)", "expected a torch Module"),
+        ("ftrain.Session(model=model, optimizer=optimizer, scaler=model)", "GradScaler inside it"),
         (
             "a = ftrain.Session(model=model, optimizer=optimizer)\n"
             "b = ftrain.Session(model=model, optimizer=optimizer)",
