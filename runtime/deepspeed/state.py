@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
 from math import prod
@@ -16,6 +16,7 @@ from ftrain.checkpoint.boxes import Box, Placement
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime import torch_interfaces as private
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.deepspeed.partitions import PartitionedOptimizer, full_shape, shard_of
 from ftrain.runtime.deepspeed.progress import (
@@ -33,7 +34,6 @@ from ftrain.runtime.deepspeed.support import (
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.sharding import Holding, key_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState, named
-from ftrain.runtime.torch_interfaces import DEEPSPEED_SESSION
 
 __all__ = ["EngineState", "optimizer_types", "state_type"]
 
@@ -282,10 +282,13 @@ def _as_boxes(tensor: StateTensor, shape: tuple[int, ...]) -> list[StateTensor]:
     return found
 
 
-register(
-    Adapter(
-        features=lambda models: [DEEPSPEED_SESSION] if any(map(engines_in, models)) else [],
-        optimizer_types=optimizer_types,
-        state_type=lambda *given: EngineState if state_type(*given) is EngineState else None,
-    )
-)
+def _features(models: Iterable[torch.nn.Module]) -> Iterator[private.Feature]:
+    if any(map(engines_in, models)):
+        yield private.DEEPSPEED_SESSION
+
+
+def _engine_state(*arguments: Any) -> type[TrainingState] | None:
+    return EngineState if state_type(*arguments) is EngineState else None
+
+
+register(Adapter(features=_features, optimizer_types=optimizer_types, state_type=_engine_state))
