@@ -113,7 +113,7 @@ def test_a_slow_gpu_is_named(tmp_path, fsdp):
     tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")
     options = {"gpu_s": 0.2, "uneven": 0.05, "fault_at": 15, "faulty_s": 0.8, "fsdp": fsdp}
     tokens += "detection.hang_s=30", "detection.digest_every_steps=1"
-    launch = run(tmp_path, *tokens, steps=27 if fsdp else 44, **options)
+    launch = run(tmp_path, *tokens, steps=27 if fsdp else 54, **options)
     first, *_ = verdicts = events(launch, "verdict")
     assert {(one["syndrome"], *one["ranks"]) for one in verdicts} == {("noncommunication_slow", 1)}
     assert (first["evidence"]["section"], first["action"]) == ("compute", "report")
