@@ -43,6 +43,8 @@ class RestoreLevel(StrEnum):
     DURABLE = "durable"  # a checkpoint
     CHECKFREE = "checkfree"
 
+    __repr__ = str.__repr__  # printed records look as they do with plain strings
+
 
 class FailureKind(StrEnum):
     """How a rank failed.  Compare with ``==``: callers may pass strings."""
@@ -64,6 +66,8 @@ class FailureKind(StrEnum):
     STALL = "stall"  # no progress
     CUDA = "cuda"
     CUDA_OOM = "cuda_oom"
+
+    __repr__ = str.__repr__
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -115,12 +115,14 @@ def test_a_result_that_all_have_counts_though_the_neighbour_dies_just_then() -> 
     with between(LARGE, ended.set) as (left, right, tensor, ring, failed):
         sender, own = HeadSender(KEY), bytes(2 * LARGE)
         left.sendall(sender.seal(Head(Word.BEGUN, OP, 0, 1)))
-        with drained(right):
+        with drained(right) as sent:
             left.sendall(frame(sender, Phase.REDUCE, 0, own))
             left.sendall(sender.seal(Head(Word.DONE, OP, 0, 1)))
             last = frame(sender, Phase.GATHER, 1, own)
             left.sendall(last[:LARGE])
             while fcntl.ioctl(left, termios.TIOCOUTQ, bytes(4)) != bytes(4):  # it has not read all
+                time.sleep(0.001)
+            while len(sent) < HEADER_BYTES + 2 * len(last):  # the neighbour lacks a chunk
                 time.sleep(0.001)
             right.shutdown(socket.SHUT_RDWR)
         left.sendall(last[LARGE:])

@@ -53,7 +53,7 @@ def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFi
         "exit code 0",
         "died: SIGKILL",
         "goodput",
-        "stepped",
+        "first step",
     ):
         assert word in told
 
