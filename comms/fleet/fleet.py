@@ -70,6 +70,7 @@ from ftrain.comms.protocol.ring import OpId
 Make = Callable[[int, int], Work]
 """A part of an operation, given this peer's rank and the number of ranks."""
 
+_CHECK_S = 3.0  # how long check_members() reports a wait; callers repeat it sooner
 _EVICTION_ERRORS: Mapping[Farewell, type[FtrainError]] = {
     Farewell.COME_AGAIN: FleetLeftError,
     Farewell.UNFIT: UsageError,  # only the user can fix it
@@ -144,6 +145,7 @@ class Fleet:
         self._waiting = False
         self._error: FtrainError | None = None
         self._stalls = StallDetector(self._settings.stall_s)
+        self._checking_until_s = 0.0
         self._link_reporter = LinkReporter(self._settings.report_s)
         machine = FleetPeer(
             self._meeting.place,
@@ -230,6 +232,13 @@ class Fleet:
         finally:
             with self._lock:
                 self._stalls.set_deadline(math.inf)
+
+    def check_members(self) -> None:
+        """Have the coordinator find out whether all members are alive.
+
+        Otherwise a failure is noticed only while an operation waits for the failed member.
+        """
+        self._checking_until_s = time.monotonic() + _CHECK_S
 
     def next_number(self, tag: int = 0) -> int:
         """Number of the next operation with a tag."""
@@ -611,6 +620,8 @@ class Fleet:
         with self._lock:
             ring, stall = self._ring, self._machine.status.stall
             stall = self._stalls.stall(ring) if ring is not None else stall
+            if stall is Stall.NO and time.monotonic() < self._checking_until_s:
+                stall = Stall.WAITS
             waits = self._idle and not any(op.attempt for op in self._ops.running.values())
             blocked = self._holding or stall is not Stall.NO
             alone = blocked and self._link.absent_s > self._settings.alone_s

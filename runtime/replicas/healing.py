@@ -26,9 +26,17 @@ class Healing:
     Args:
         places: of all members, in the ring's order.
         op: number of the first average that the newcomer takes part in.
+        on_unreachable: called when a member does not answer; it may have failed unnoticed.
     """
 
-    def __init__(self, access: Access, places: Sequence[Place], op: int) -> None:
+    def __init__(
+        self,
+        access: Access,
+        places: Sequence[Place],
+        op: int,
+        on_unreachable: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_unreachable = on_unreachable
         self._places, self._name = places, str(op)
         self._own = access.identity.node
         self._fetcher = Fetcher(access, _SILENCE_S)
@@ -89,5 +97,6 @@ class Healing:
     def _look(self, place: Place) -> Found | None:
         try:
             return self._fetcher.look(place.state, self._name)
-        except FtrainError:  # it is being lost, which the fleet will say
+        except FtrainError:
+            self._on_unreachable()
             return None

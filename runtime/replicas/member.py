@@ -110,7 +110,8 @@ class FleetMember:
 
         for _ in range(_HEALINGS_MAX):
             view, places = self._fleet.ring
-            healing = Healing(self._fleet.access, places, self._fleet.next_number(0))
+            fleet = self._fleet
+            healing = Healing(fleet.access, places, fleet.next_number(0), fleet.check_members)
             try:
                 small = healing.find(came_at, goes_on=partial(goes_on, view))
                 if small is None:

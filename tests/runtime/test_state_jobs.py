@@ -137,7 +137,14 @@ def test_a_batch_that_grows_to_many_megabytes_outlives_its_node(tmp_path):
 
 @pytest.mark.slow
 def test_replica_groups_refuse_sparse_gradients(tmp_path):
+    """Group 0 fails while group 1 is still asking for its state, with no operation running."""
     body = """
+from ftrain.runtime.replicas.healing import Healing
+look = Healing._look
+def look_late(self, place):
+    time.sleep(2 * (place.node == 0))
+    return look(self, place)
+Healing._look = look_late
 for _ in make(3, replicas="sync").steps():
     torch.nn.functional.embedding(torch.tensor([1]), model[0].weight, sparse=True).sum().backward()
     optimizer.step()

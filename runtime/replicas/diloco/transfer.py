@@ -107,10 +107,9 @@ class Joiner:
                 self._check()
                 return fleet.view == view
 
+            healing = Healing(fleet.access, places, fleet.next_number(), fleet.check_members)
             try:
-                found = Healing(fleet.access, places, fleet.next_number()).find(
-                    own, goes_on=goes_on
-                )
+                found = healing.find(own, goes_on=goes_on)
             except FleetLeftError:
                 raise
             except PeerLostError:  # the members changed, or are still in the previous round
