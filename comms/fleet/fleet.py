@@ -144,8 +144,7 @@ class Fleet:
         self._holding = True  # until there is a view
         self._waiting = False
         self._error: FtrainError | None = None
-        self._stalls = StallDetector(self._settings.stall_s)
-        self._checking_until_s = 0.0
+        self._stalls, self._checking_until_s = StallDetector(self._settings.stall_s), 0.0
         self._link_reporter = LinkReporter(self._settings.report_s)
         machine = FleetPeer(
             self._meeting.place,
