@@ -24,9 +24,11 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import RestoreError, RunEndedError, SessionError
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.backends.snapshots import Backend
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.generation import Generation, note
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.monitor.records import StepRecords
 from ftrain.runtime.monitor.step_clock import StepClock
 from ftrain.runtime.observers.base import Events
 from ftrain.runtime.observers.standard import standard_observers
@@ -175,6 +177,16 @@ class StepLifecycle:
         self.run.discard_step()
         self._open(environment, first=False)
         self._get_ready()
+
+    @property
+    def keeper(self) -> Backend:
+        """``generation.backend``, under its released name."""
+        return self.generation.backend
+
+    @property
+    def records(self) -> StepRecords:
+        """``generation.records``, under its released name."""
+        return self.generation.records
 
     def _close_observers(self) -> None:
         for call in self._on.close:

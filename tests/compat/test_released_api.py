@@ -12,6 +12,7 @@ import sys
 
 import pytest
 import surface
+import torch
 from store_run import RELEASES
 
 import ftrain
@@ -173,3 +174,12 @@ def test_errors_keep_their_exit_codes_and_base_classes(released):
         assert kind.exit_code == int(code), name
         for base in bases:
             assert issubclass(kind, getattr(errors, base, None) or getattr(builtins, base)), name
+
+
+def test_a_lifecycle_has_its_released_attributes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model = torch.nn.Linear(2, 1)
+    with ftrain.Session(model=model, optimizer=torch.optim.SGD(model.parameters())) as session:
+        lifecycle = session._lifecycle
+        assert lifecycle.keeper is lifecycle.generation.backend
+        assert lifecycle.records is lifecycle.generation.records
