@@ -46,16 +46,14 @@ class LinkProbe:
 
     async def run(self, order: ProbeOrder) -> ProbeResult:
         """Measure the links to the order's peers, and how promptly this agent ran meanwhile."""
-        measuring = asyncio.gather(*(self._measure(address) for _, address in order.peers))
         lag_s, until_s = 0.0, time.monotonic() + _SETTLE_S + PROBE_S  # while others measure
-        try:
-            while not measuring.done() or time.monotonic() < until_s:
+        async with asyncio.TaskGroup() as group:
+            tasks = {node: group.create_task(self._measure(at)) for node, at in order.peers}
+            while time.monotonic() < until_s or not all(task.done() for task in tasks.values()):
                 before_s = time.monotonic()
                 await asyncio.sleep(_LAG_TICK_S)
                 lag_s = max(lag_s, time.monotonic() - before_s - _LAG_TICK_S)
-        finally:
-            measuring.cancel()
-        delays = zip((node for node, _ in order.peers), measuring.result(), strict=True)
+        delays = ((node, task.result()) for node, task in tasks.items())
         found = tuple((node, delay) for node, delay in delays if delay is not None)
         return ProbeResult(self._node, order.epoch, order.round, found, lag_s)
 

@@ -1,0 +1,36 @@
+"""An agent's probe of its links."""
+
+import asyncio
+import gc
+from types import SimpleNamespace
+
+import pytest
+
+from ftrain.comms.protocol.diagnosis_messages import ProbeOrder
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.agent.link_probe import LinkProbe
+
+JOB = SimpleNamespace(run_id="run", secret="00" * 32, config=FtrainConfig())
+
+
+@pytest.mark.parametrize("after_s", [0, 0.1])
+def test_a_probe_that_the_end_of_the_ranks_cancels_leaves_no_error(after_s):
+    """An error that reaches the event loop ends the agent, and with it the node's snapshots."""
+    errors = []
+
+    async def probe_and_cancel():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        own, other = LinkProbe(JOB, 0), LinkProbe(JOB, 1)
+        task = asyncio.create_task(own.run(ProbeOrder(1, 1, ((1, other.address),))))
+        await asyncio.sleep(after_s)
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled()
+        del task
+        own.close()
+        other.close()
+        await asyncio.sleep(0.05)
+
+    asyncio.run(probe_and_cancel())
+    gc.collect()
+    assert errors == []
