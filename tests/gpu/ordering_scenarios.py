@@ -352,6 +352,14 @@ def gradient_is_staged_after_backward(delay_s):
     assert set(host.tolist()) == {number}
 
 
+def staged_gradient_has_arrived(delay_s):
+    gradient = filled()
+    host = host_buffer(len(gradient), gradient.dtype, [gradient])
+    number = write_late(gradient, delay_s)
+    copy_all([(host, gradient)])
+    assert set(host.tolist()) == {number}
+
+
 def _views_of(flat):
     """A view with an offset, and one that is not contiguous either."""
     views = {"slice": flat[8:1000], "transposed": flat[1000:1600].view(20, 30).t()}

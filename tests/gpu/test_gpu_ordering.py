@@ -61,8 +61,8 @@ NEEDED_BY = {
     "shot _copy_rest synchronize": s.deepspeed_step_follows_the_copy,
     "spot_checks __init__ StreamEvents": s.spot_check_waits_for_its_sample,
     "spot_checks equals synchronize": s.spot_check_waits_for_its_sample,
-    "staging copy_all StreamEvents": s.gradient_is_staged_after_backward,
-    "staging copy_all synchronize": s.gradient_is_staged_after_backward,
+    "staging copy_all StreamEvents": s.staged_gradient_has_arrived,
+    "staging copy_all synchronize": s.staged_gradient_has_arrived,
     "standing _read synchronize": s.transfer_follows_the_donors_kernels,
     "standing stand StreamEvents": s.transfer_follows_the_donors_kernels,
 }
