@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import gc
 import os
+import platform
 import signal
 import threading
 import time
 import uuid
 from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager
 from multiprocessing import forkserver
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
@@ -35,8 +38,37 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Declare the opt-out."""
+    """Declare the opt-out, and have the tests' processes start warm (warm_start/README.md)."""
+    if platform.machine() == "x86_64" and not os.environ.get("COLD_START"):
+        _start_warm()
     config.addinivalue_line("markers", "may_leak(why): exempt from the leak check")
+
+
+def _start_warm() -> None:
+    from ftrain.launch.worker.fork_server import PRELOADED
+
+    folder = str(Path(__file__).with_name("warm_start"))
+    others = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+    paths = os.pathsep.join(dict.fromkeys([folder, *others]))
+    libraries = " ".join(name for name in PRELOADED if not name.startswith("ftrain"))
+    os.environ.update(PYTHONPATH=paths, WARM_START_PATH=paths, WARM_START_LIBRARIES=libraries)
+
+
+@pytest.fixture(scope="session")
+def warm_imports() -> Callable[..., AbstractContextManager[object]]:
+    """``with warm_imports("lightning"):`` scripts and fork servers also begin with these."""
+
+    def also(*modules: str) -> AbstractContextManager[object]:
+        layers = f"{os.environ.get('WARM_START_LIBRARIES')};{' '.join(modules)}"
+        return mock.patch.dict(os.environ, WARM_START_LIBRARIES=layers)
+
+    return also
+
+
+@pytest.fixture
+def cold_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests of importing and starting: every process imports its modules itself."""
+    monkeypatch.delenv("WARM_START_PATH", raising=False)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,0 +1,55 @@
+"""A process that starts warm must look to a test as one that starts normally."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+SCRIPT = """
+import sys
+warm = "torch" in sys.modules
+import json, os, random, signal, threading, time
+import numpy
+import torch
+
+thread = threading.Thread(target=torch.ones(8).sum)
+thread.start()
+thread.join()
+same = {
+    "argv": sys.argv, "path": sys.path, "name": __name__, "parent": os.getppid(),
+    "folder": os.getcwd(), "value": os.environ["OF_THE_TEST"], "threads": torch.get_num_threads(),
+    "descriptors": os.listdir("/proc/self/fd"), "thread": threading.get_native_id() - os.getpid(),
+    "sum": torch.randn(999, generator=torch.Generator().manual_seed(0)).sum().item(),
+}
+own = [random.random(), numpy.random.rand(), torch.rand(1).item(), time.time()]
+try:
+    print(json.dumps([warm, same, own]), flush=True)
+    time.sleep(60)
+except KeyboardInterrupt:
+    sys.exit(7)
+"""
+
+
+def run(folder):
+    command = [sys.executable, "script.py", "an argument"]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as process:
+        seen = json.loads(process.stdout.readline())
+        process.send_signal(signal.SIGINT)
+    assert process.returncode == 7
+    return seen
+
+
+@pytest.mark.skipif("WARM_START_PATH" not in os.environ, reason="warm starts are off")
+def test_only_the_imports_differ_from_a_normal_start(tmp_path, monkeypatch):
+    (tmp_path / "script.py").write_text(SCRIPT)
+    monkeypatch.setenv("OF_THE_TEST", "a value")
+    starts = [run(tmp_path) for _ in range(3)]
+    monkeypatch.delenv("WARM_START_PATH")
+    was_warm, expected, _ = run(tmp_path)
+    assert not was_warm
+    assert any(warm for warm, _, _ in starts)  # now and then the stored addresses are taken
+    assert [same for _, same, _ in starts] == [expected] * 3
+    assert len({number for _, _, own in starts for number in own}) == 12

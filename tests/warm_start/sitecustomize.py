@@ -1,0 +1,53 @@
+"""Replaces a new interpreter with one that has done its imports already. See README.md."""
+
+import os
+import sys
+from importlib.machinery import PathFinder
+
+_FORK_SERVER = "ftrain.launch.worker.fork_server"
+# What each of ftrain's processes imports before it does anything.
+_PROCESSES = {
+    _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session",
+    "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job",
+    "ftrain.launch.agent": "ftrain.launch.agent.node_agent",
+    "ftrain.launch.coordinator": "ftrain.launch.coordinator.job_coordinator",
+    "ftrain.snapshot.manager": "ftrain.snapshot.manager",
+}
+
+
+def _imports_torch(command):
+    try:
+        with open(command[0], "rb") as script:
+            text = b"\n" + script.read()
+    except (OSError, IndexError):
+        return False
+    return b"\nimport torch" in text or b"\nfrom torch" in text
+
+
+def _layers(command):
+    """The modules of each image on which the next one is built."""
+    libraries = os.environ["WARM_START_LIBRARIES"].split(";")
+    if command[:1] != ["-m"]:
+        return libraries if _imports_torch(command) else []
+    if command[1] == "torch.distributed.run":
+        return [libraries[0], command[1]]
+    own = [_PROCESSES[command[1]]] if command[1] in _PROCESSES else []
+    return [*libraries, *own] if command[1] == _FORK_SERVER else own
+
+
+def _start():
+    command, options = sys.orig_argv[1:], []
+    while command[:1] in (["-P"], ["-u"]):
+        options.append(command.pop(0))
+    # With another path, a test may have replaced a module.
+    same_path = os.environ.get("WARM_START_PATH") == os.environ.get("PYTHONPATH")
+    if same_path and (layers := _layers(command)):
+        import warm_interpreter
+
+        warm_interpreter.become(options, layers, command)
+    later = sys.path[sys.path.index(os.path.dirname(__file__)) + 1 :]
+    if hidden := PathFinder.find_spec("sitecustomize", later):  # the GPU emulator has one
+        exec(hidden.loader.get_code("sitecustomize"), {"__name__": "hidden_sitecustomize"})
+
+
+_start()

@@ -1,0 +1,158 @@
+"""Stores an interpreter that has imported slow modules, and continues it in other processes."""
+
+import fcntl
+import os
+import sys
+import zlib
+
+import process_image
+
+HERE = os.path.dirname(os.path.abspath(__file__))
+# What libraries read while they are imported. Each combination of values has its own images.
+_READ_AT_IMPORT = (
+    *("OMP_", "MKL_", "GLIBC_", "MALLOC_", "LD_", "LANG", "LC_", "HOME", "TMPDIR", "PYTHON"),
+    *("TORCH", "PYTORCH", "CUDA_", "DS_", "HF_", "TRANSFORMERS_"),
+)
+_READ_LATER = ("TORCHELASTIC_", "TORCH_NCCL_", "TORCHINDUCTOR_CACHE_DIR", "PYTHONPATH")
+_ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
+_STORE = "--store"
+
+
+def become(options, layers, command):
+    """Run ``python OPTIONS COMMAND`` in a stored interpreter. Returns if that is not possible."""
+    variables = {
+        name: value
+        for name, value in sorted(os.environ.items())
+        if name.startswith(_READ_AT_IMPORT) and not name.startswith(_READ_LATER)
+    }
+    if "pytest-of-" in repr(variables):  # one test's folder: the image would be used once
+        return
+    try:
+        _load(_image(options, variables, layers), command)
+    except OSError:
+        return
+
+
+def _load(path, command):
+    process_image.load(path, repr((command, sys.orig_argv, sys.path, dict(os.environ))))
+
+
+def _image(options, variables, layers):
+    """The path of an image that is up to date. A failure to build it is remembered."""
+    packages = os.path.join(sys.prefix, "lib", "python{}.{}".format(*sys.version_info))
+    installed = os.stat(os.path.join(packages, "site-packages")).st_mtime_ns
+    folder = os.path.join(sys.prefix, "warm-start", str(installed))
+    checkout = os.environ["PYTHONPATH"] if "ftrain" in layers[-1] else ""
+    key = (options, variables, layers, checkout, os.sched_getaffinity(0), os.uname(), _sources())
+    path = os.path.join(folder, f"{zlib.crc32(repr(key).encode()):08x}")
+    if process_image.is_current(path):
+        return path
+    base = _image(options, variables, layers[:-1]) if layers[:-1] else ""
+    os.makedirs(folder, exist_ok=True)
+    with open(f"{path}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (process_image.is_current(path) or os.path.exists(f"{path}.failed")):
+            _build(path, base, options, variables, layers[-1])
+    if not process_image.is_current(path):
+        raise OSError(f"see {path}.failed")
+    return path
+
+
+def _sources():
+    found = 0
+    for name in ("switch.c", "process_image.py", "warm_interpreter.py"):
+        with open(os.path.join(HERE, name), "rb") as file:
+            found = zlib.crc32(file.read(), found)
+    return found
+
+
+def _build(path, base, options, variables, modules):
+    import shutil
+    import subprocess
+
+    folder = os.path.dirname(path)
+    for other in os.scandir(os.path.dirname(folder)):
+        if other.path != folder:  # made before a package was installed
+            shutil.rmtree(other.path, ignore_errors=True)
+    inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
+    program = f"__import__('warm_interpreter').main({path!r}, {base!r}, {modules!r})"
+    built = subprocess.run(
+        [sys.executable, *options, "-c", program],
+        env=variables | inherited | _ONE_THREAD,
+        cwd=folder,
+        input=b"",
+        capture_output=True,
+    )
+    if built.returncode > 0 and "ftrain" not in modules:  # ftrain's source may be corrected
+        with open(f"{path}.failed", "wb") as file:
+            file.write(built.stderr)
+
+
+def main(path, base, modules):
+    """Build an image. Every process that loads it, or one built on it, continues in here."""
+    process_image.die_with_parent()  # which a test may kill
+    command, set_by_imports = [_STORE, path, modules], {}
+    if base:
+        _load(base, command)
+    switch = process_image.prepare(os.path.join(os.path.dirname(path), f"{_sources():08x}.so"))
+    while command[0] == _STORE:
+        before = dict(os.environ)
+        sources = _import(command[2].split())
+        set_by_imports |= {k: v for k, v in os.environ.items() if before.get(k) != v}
+        message = process_image.store(command[1], switch, sources)
+        if message is None:
+            os._exit(0)
+        command = _take_over(message, set_by_imports)
+    _run(command)
+
+
+def _import(names):
+    """Returns the files of ftrain that are loaded: the image is outdated once one changes."""
+    import gc
+    import importlib
+    import runpy  # noqa: F401
+    from contextlib import suppress
+
+    gc.disable()
+    for name in names:
+        with suppress(ModuleNotFoundError):
+            importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
+    sys.stdout.flush()
+    return [m.__file__ for name, m in sys.modules.items() if name.partition(".")[0] == "ftrain"]
+
+
+def _take_over(message, set_by_imports):
+    """Make the stored interpreter that of this process; returns the command to run."""
+    command, sys.orig_argv, sys.path[:], variables = eval(message, {})
+    os.environ.clear()
+    os.environ.update(set_by_imports | variables)
+    sys.path_importer_cache.clear()
+    sys.stdout.reconfigure(line_buffering=os.isatty(1))
+    if process := sys.modules.get("multiprocessing.process"):
+        process.ORIGINAL_DIR = os.getcwd()
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.seed()
+    return command
+
+
+def _run(command):
+    import runpy
+
+    if command[0] == "-m":
+        sys.argv = ["-m", *command[2:]]
+        sys.path[:0] = [] if sys.flags.safe_path else [os.getcwd()]
+        if not hasattr(sys.modules.get(command[1]), "__path__"):
+            sys.modules.pop(command[1], None)  # it runs as __main__
+        runpy._run_module_as_main(command[1])
+        return
+    sys.argv, script = command, os.path.abspath(command[0])
+    sys.path[:0] = [] if sys.flags.safe_path else [os.path.dirname(os.path.realpath(script))]
+    namespace = vars(sys.modules["__main__"])
+    namespace.update(__file__=script, __cached__=None)
+    with open(script, "rb") as file:
+        code = compile(file.read(), script, "exec")
+    exec(code, namespace)
