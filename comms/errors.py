@@ -147,6 +147,18 @@ class SuspectError(FtrainError, ArithmeticError):
         self.step = step
 
 
+class NumericsError(FtrainError, ArithmeticError):
+    """Training has produced a state from which it must not continue.
+
+    ``kind``: a ``FailureKind``.  ``step``: the step that failed, from 0.  ``origin``: the bad
+    values arose on this rank, and did not come from a peer.
+    """
+
+    def __init__(self, text: str, kind: str, step: int, *, origin: bool = False) -> None:
+        super().__init__(text)
+        self.kind, self.step, self.origin = kind, step, origin
+
+
 class CorruptionError(FtrainError, ValueError):
     """Bytes do not match their digest."""
 

@@ -5,6 +5,7 @@ defaults:
   - snapshot: default
   - checkpoint: default
   - recovery: default
+  - numerics: default
   - detection: default
   - faults: none
   - events: default

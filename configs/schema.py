@@ -135,6 +135,13 @@ class RecoveryConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NumericsConfig:
+    """``numerics``: what is done about non-finite updates, loss spikes and corruption."""
+
+    enabled: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DetectionConfig:
     """``detection``: what counts as hung, slow or corrupt, and what is done about it."""
 
@@ -292,6 +299,7 @@ class FtrainConfig:
     snapshot: SnapshotConfig = field(default_factory=SnapshotConfig)
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     recovery: RecoveryConfig = field(default_factory=RecoveryConfig)
+    numerics: NumericsConfig = field(default_factory=NumericsConfig)
     detection: DetectionConfig = field(default_factory=DetectionConfig)
     faults: FaultsConfig = field(default_factory=FaultsConfig)
     events: EventsConfig = field(default_factory=EventsConfig)

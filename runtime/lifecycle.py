@@ -22,7 +22,7 @@ import torch
 from ftrain._compat import moved_names
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankEnvironment
-from ftrain.comms.errors import RestoreError, RunEndedError, SessionError
+from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.backends.snapshots import Backend
 from ftrain.runtime.failures import recorded
@@ -177,6 +177,10 @@ class StepLifecycle:
         self.run.discard_step()
         self._open(environment, first=False)
         self._get_ready()
+
+    def roll_back(self, error: NumericsError) -> None:
+        """Between steps: the state is bad, and the coordinator decides where training continues."""
+        raise error
 
     @property
     def keeper(self) -> Backend:

@@ -66,6 +66,9 @@ class FailureKind(StrEnum):
     STALL = "stall"  # no progress
     CUDA = "cuda"
     CUDA_OOM = "cuda_oom"
+    NON_FINITE = "non_finite"  # an update made weights or optimizer state NaN or infinite
+    SPIKE = "spike"  # a lasting loss spike
+    CORRUPTION = "corruption"  # replicas, or two runs of a step, differ
 
     __repr__ = str.__repr__
 
@@ -143,8 +146,9 @@ class RankFailure:
     cause: str  # plain words: "SIGKILL", "exit code 3", "ValueError: bad shape"
     noticed_ns: int  # CLOCK_MONOTONIC on that node
     traceback: str = ""  # of the user's script, for kind=exception
-    step: int = -1  # boundary, for kind=loss
+    step: int = -1  # kind=loss: the boundary; a NumericsError: the step that failed, from 0
     job_wide: bool = False  # `cause` is a verdict that names the ranks itself
+    origin: bool = False  # a NumericsError: the bad values arose on this rank, and not on a peer
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,6 +243,14 @@ class StageRebuild:
     weights: tuple[float, ...] = ()  # of the sources; only an incident's record has them
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Skip:
+    """The batches of ``count`` steps, from ``step`` on, are drawn and not trained on."""
+
+    step: int
+    count: int = 1
+
+
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
     """Where the ranks of a formation get their state from, and why."""
@@ -256,6 +268,8 @@ class RestorePlan:
     trusted: bool = False  # no loss speaks against it: the script has its own reasons
     stages: tuple[StageRebuild, ...] = ()  # checkfree: the stages that are not restored exactly
     nearest: tuple[tuple[int, tuple[int, ...]], ...] = ()  # large jobs: node, sources to ask first
+    skips: tuple[Skip, ...] = ()  # all of the run's
+    replay_until: int = -1  # up to and including this step, each is checked before the next begins
 
     def nearest_to(self, node: int) -> tuple[int, ...]:
         """The few sources that hold the small state and the tensors of the ranks of ``node``."""

@@ -28,7 +28,7 @@ from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.disk_faults import before_write
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.membership.protocol.records import MembershipHard
-from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.reporting.summary import RunSummary
 
@@ -115,6 +115,7 @@ class RecoveryState:
 
     withdrawn: frozenset[VersionId] = frozenset()  # captured wrongly, though their digests match
     published: VersionKey | None = None  # the last checkpoint, to notice when it is missing
+    skips: frozenset[Skip] = frozenset()
 
 
 class RecoveryStore:
@@ -144,12 +145,18 @@ class RecoveryStore:
         self.record(withdrawn=summary.withdrawn, published=logged if newer_generation else None)
 
     def record(
-        self, *, withdrawn: Collection[VersionId] = (), published: VersionKey | None = None
+        self,
+        *,
+        withdrawn: Collection[VersionId] = (),
+        published: VersionKey | None = None,
+        skips: Collection[Skip] = (),
     ) -> None:
         """Add to the state and sync it; after a failure :meth:`retry` tries again."""
         with self._lock:
             old = self.state
-            self.state = RecoveryState(old.withdrawn.union(withdrawn), published or old.published)
+            self.state = RecoveryState(
+                old.withdrawn.union(withdrawn), published or old.published, old.skips.union(skips)
+            )
             if self.state == old and not self.problem:
                 return
             try:

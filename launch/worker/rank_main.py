@@ -29,6 +29,7 @@ from ftrain.comms.environment import launch_context
 from ftrain.comms.errors import (
     MemoryShortError,
     NoSnapshotsError,
+    NumericsError,
     RestoreError,
     RunDirectoryError,
     StateError,
@@ -101,7 +102,7 @@ def _cause(error: BaseException) -> BaseException:
     if (found := cuda_error(error)) is not None:
         return found
     for one in causes(error):
-        decides = isinstance(one, (*_MISTAKES, SuspectError))
+        decides = isinstance(one, (*_MISTAKES, SuspectError, NumericsError))
         if decides or classify_exception(one) is not ErrorClass.OTHER:
             return one
     return error
@@ -186,7 +187,7 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
     summary = traceback.TracebackException(type(error), error, None)
     summary.__notes__ = None  # else the last note would be taken for the message
     head = list(summary.format_exception_only())[-1].strip()
-    kind, step = "exception", -1
+    kind, step, origin = "exception", -1, False
     if isinstance(error, RestoreError):
         kind, head = "restore", str(error)
     elif isinstance(error, NoSnapshotsError):
@@ -195,12 +196,14 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head = "usage", f"{error}{_place(_without_bootstrap(error.__traceback__))}"
     elif isinstance(error, SuspectError):
         kind, head, step = "loss", str(error), error.step
-    if not _write_record(error_file, head, kind, text, step):
+    elif isinstance(error, NumericsError):
+        kind, head, step, origin = error.kind, str(error), error.step, error.origin
+    if not _write_record(error_file, head, kind, text, step=step, origin=origin):
         sys.stderr.write(text)  # better twice on the terminal than nowhere
 
 
-def _write_record(error_file: str, head: str, kind: str, text: str, step: int = -1) -> bool:
-    extra = {"py_callstack": text, "timestamp": str(int(time.time())), "kind": kind, "step": step}
+def _write_record(error_file: str, head: str, kind: str, text: str, **more: object) -> bool:
+    extra = {"py_callstack": text, "timestamp": str(int(time.time())), "kind": kind, **more}
     record = {"message": {"message": head, "extraInfo": extra}}
     try:
         fresh = f"{error_file}.new"
@@ -244,7 +247,8 @@ class RankError:
     line: str = ""  # "ValueError: bad shape"
     traceback: str = ""
     kind: str = "exception"  # of a RankFailure
-    step: int = -1  # of a RankFailure
+    step: int = -1  # likewise
+    origin: bool = False  # likewise
 
 
 def read_error_file(path: str) -> RankError:
@@ -262,6 +266,7 @@ def read_error_file(path: str) -> RankError:
             str(extra["py_callstack"]),
             str(extra.get("kind", "exception")),
             int(extra.get("step", -1)),
+            bool(extra.get("origin")),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()

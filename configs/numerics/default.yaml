@@ -1,0 +1,1 @@
+enabled: true  # look for non-finite updates, loss spikes and corruption
