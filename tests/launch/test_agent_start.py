@@ -15,6 +15,7 @@ from ftrain.configs.schema import FtrainConfig
 
 
 @pytest.mark.parametrize("descriptors", [8, 10])  # for itself, and for its helpers
+@pytest.mark.usefixtures("cold_start")
 def test_without_descriptors(tmp_path: Path, descriptors: int) -> None:
     job = JobSpec(
         run_id="x",

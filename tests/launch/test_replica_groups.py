@@ -332,6 +332,7 @@ def test_a_group_that_gets_its_state_behind_the_last_step_saves_it(tmp_path: Pat
 @pytest.mark.parametrize(
     "after_s", [pytest.param(0.02, marks=SOAK), 0.5, pytest.param(2.0, marks=SOAK)]
 )
+@pytest.mark.usefixtures("cold_start")
 def test_a_stop_while_groups_start_needs_no_words_of_pythons(
     tmp_path: Path, after_s: float
 ) -> None:

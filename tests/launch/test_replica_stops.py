@@ -119,6 +119,7 @@ def test_who_is_left_without_anybody_saves_the_model(
 
 @pytest.mark.slow
 @SLOW
+@pytest.mark.usefixtures("cold_start")
 def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

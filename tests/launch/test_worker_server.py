@@ -47,9 +47,11 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def server(place: Path, no_other_children: None) -> Iterator[Serving]:
-    """A server whose script each test writes anew."""
+    """A server whose script each test writes anew. It starts cold: its imports are under test."""
     (place / "train.py").write_text("")
-    serving = Serving(["train.py", "--lr", "0.1", ""], cwd=place)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("WARM_START_PATH", raising=False)
+        serving = Serving(["train.py", "--lr", "0.1", ""], cwd=place)
     assert [text for text in serving.ready.problems if "ftrain.runtime" not in text] == []
     yield serving
     serving.close()
@@ -338,6 +340,7 @@ def test_nothing_outlives_the_agent(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("cold_start")
 def test_a_script_that_hides_a_module_of_python_is_named(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
     (tmp_path / "grp.py").write_text("import torch; torch.ones(1)")
