@@ -89,6 +89,7 @@ class StepLifecycle:
         self.batch: Any = None
         self.exit_code = 0  # for the script, after a stop
         self.logged: dict[str, Any] = {}
+        self.ledger: dict[str, Any] = {}  # which batch the newest counted step had
         self.stepped = False  # an optimizer has stepped in the current step
         self.in_lockstep = True  # all ranks take the same steps, so snapshots are consistent
         self.optimizer_steps: int = 0  # in this generation
@@ -181,6 +182,14 @@ class StepLifecycle:
     def roll_back(self, error: NumericsError) -> None:
         """Between steps: the state is bad, and the coordinator decides where training continues."""
         raise error
+
+    def _rolled_back(self, *, last: bool, stopping: bool = False) -> bool:
+        """Roll back if an observer finds the state bad; ``last``: no step follows."""
+        for call in self._on.numerics_error:
+            if (error := call(last=last, stopping=stopping)) is not None:
+                self.roll_back(error)
+                return True
+        return False
 
     @property
     def keeper(self) -> Backend:
@@ -297,6 +306,8 @@ class StepLifecycle:
         collectives = collectives_enqueued() if self.in_lockstep else -1
         if self.stepped and self.in_lockstep:
             self._capture(collectives)  # before the agent can see that the boundary was reached
+        if self._rolled_back(last=run.finished):
+            return
         if self._steps_done == _UNSTEPPED_WARNING:
             self._warn_if_never_stepped()
         for call in on.step_ended:
@@ -311,9 +322,8 @@ class StepLifecycle:
     def _record(self, now_ns: int) -> None:
         run, logged, self.logged = self.run, self.logged, {}
         host_s, on_gpu = self._clock.end(now_ns)
-        self.generation.records.step(
-            run.step - 1, now_ns, host_s, run.data.ledger(), logged, on_gpu
-        )
+        self.ledger = run.data.ledger()
+        self.generation.records.step(run.step - 1, now_ns, host_s, self.ledger, logged, on_gpu)
         if run.finished or self.flush_records:
             self.generation.records.flush()
         elif run.loss.suspects(run.step):
@@ -383,6 +393,8 @@ class StepLifecycle:
         if generation.pause_requested:
             self.set_phase(Phase.HOLDING)
             if generation.wait_for_stop(step):
+                if self._rolled_back(last=True, stopping=True):
+                    return False
                 self._stop()
                 return False
         self.set_phase(Phase.BOUNDARY)
@@ -394,6 +406,8 @@ class StepLifecycle:
             return
         if self._steps_done == self.run.step < _UNSTEPPED_WARNING:
             self._warn_if_never_stepped()
+        if self._rolled_back(last=True):
+            return
         for call in self._on.before_finish:
             call()
         self.keep_last()

@@ -361,7 +361,7 @@ class Session:
         if self._lifecycle.begin_step(self._draw):
             return True
         self._lifecycle.finish()
-        return False
+        return self._lifecycle.stage is Stage.NEW and self._begin_step()  # it has rolled back
 
     def _draw(self) -> Any:
         if self._run.total_steps is not None:

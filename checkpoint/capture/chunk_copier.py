@@ -14,6 +14,7 @@ from functools import partial
 import torch
 
 from ftrain.checkpoint.capture.copying import CopyProgram
+from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.gpu_streams import GpuStreams, streams_on
 from ftrain.checkpoint.device import StreamEvents
 from ftrain.checkpoint.formats.digest import NO_DIGEST, digest_of
@@ -69,6 +70,7 @@ class ChunkCopier:
     def __init__(self) -> None:
         self.copy_ns = 0
         self.hash_ns = 0
+        self.finite: FiniteCheck | None = None
         self._streams: GpuStreams | None = None
 
     def close(self) -> None:
@@ -121,7 +123,7 @@ class ChunkCopier:
             streams.synchronize()
 
     def fill(self, writer: ImageWriter, chunk: int, program: CopyProgram) -> None:
-        """Copy the rest of a chunk and hash it. Raises FrozenTensorChangedError."""
+        """Copy the rest of a chunk and hash it. Raises FrozenTensorChangedError, NonFiniteError."""
         began = time.monotonic_ns()
         self._copy(writer, chunk, program)
         copied = time.monotonic_ns()
@@ -187,4 +189,6 @@ class ChunkCopier:
             raise FrozenTensorChangedError(
                 f"{names[0]} or one behind it changed though it is frozen"
             )
+        if self.finite is not None and expected == NO_DIGEST:
+            self.finite.scan(writer, chunk)
         writer.finish_chunk(chunk, digest)

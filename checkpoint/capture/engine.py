@@ -43,6 +43,7 @@ from ftrain.checkpoint.capture.chunk_copier import (
     FrozenTensorChangedError,
 )
 from ftrain.checkpoint.capture.copying import CopyProgram
+from ftrain.checkpoint.capture.finite import FiniteCheck, NonFiniteError
 from ftrain.checkpoint.capture.frozen_tensors import FrozenTensors, OpenBlock
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.capture.slots import FinishRequest, Slots
@@ -51,7 +52,7 @@ from ftrain.checkpoint.device import StreamEvents, in_cuda_graph, use_in_thread
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX, ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter, resume_writer
 from ftrain.checkpoint.formats.image_plan import ImagePlan
-from ftrain.checkpoint.tensors import StateTensor, plan_image
+from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import FtrainError, MemoryShortError, PeerLostError
 from ftrain.comms.process import let_others_run_on
 from ftrain.comms.protocol.messages import Share, VersionId
@@ -170,6 +171,10 @@ class CaptureEngine:
 
     # ---- the training thread's side
 
+    def require_finite(self, check: FiniteCheck) -> None:
+        """Seal no snapshot that fails ``check``: set its alarm, and take no later one."""
+        self._copier.finite = check
+
     def start(
         self,
         version: VersionId,
@@ -192,6 +197,9 @@ class CaptureEngine:
                 self._lock.wait()
             self._live = None
             filling = self._filling
+        finite = self._copier.finite
+        if finite is not None and finite.alarm is not None:
+            return
         if filling:  # its copy may still land in the slot that this version would get
             self._skip("the copy of an abandoned snapshot has not ended yet")
             return
@@ -200,6 +208,9 @@ class CaptureEngine:
                 job = self._begin(version, tensors, small, collectives, wait_s)
                 with self._lock:
                     self._job = self._live = job
+        except NonFiniteError as error:
+            self._sound_alarm(version, error)
+            return
         except MemoryShortError as error:
             if self._needs_memory or (self._plan is None and version.step == 0):
                 raise
@@ -303,6 +314,9 @@ class CaptureEngine:
                 self._abandon(job, "writes outside the optimizer were found just before")
             else:
                 self._capture(job)
+        except NonFiniteError as error:
+            assert job is not None
+            self._refuse(job, error)
         except FrozenTensorChangedError as error:
             if job is not None and job.has_block:
                 self._skip(f"{error}; the next snapshot copies them again")
@@ -419,7 +433,12 @@ class CaptureEngine:
             room = max(_SMALL_BYTES_MIN, len(small) * 3 // 2)  # cleared for every version
             room = min(room, SMALL_BYTES_MAX)
             plan = plan_image(tensors, self._share_of, room, self._chunk_bytes)
+        copied_bytes, finite = self._block.bytes_copied, self._copier.finite
         self._block.prepare(plan, tensors, verify=verify)
+        if finite is not None and self._block.bytes_copied != copied_bytes:  # as for an EMA copy
+            frozen = [tensor for tensor in tensors if tensor.changes is Changes.NEVER]
+            if (bad := finite.first_bad(frozen)) is not None:
+                raise NonFiniteError(bad)
         slot_bytes = plan.total_bytes - self._block.block_bytes
         if plan is not self._plan or slot_bytes != self._slot_bytes:
             self._reserve(slot_bytes)
@@ -544,12 +563,23 @@ class CaptureEngine:
                 "from now on, before anything else runs in the current stream"
             )
 
+    def _refuse(self, job: _Job, error: NonFiniteError) -> None:
+        with self._lock:
+            if job.stage is not _Stage.GIVEN_UP:  # else the copy may be of a later step
+                self._sound_alarm(job.version, error)
+                self._abandon(job, "")
+
+    def _sound_alarm(self, version: VersionId, error: NonFiniteError) -> None:
+        assert self._copier.finite is not None
+        self._copier.finite.alarm = version.step, error.tensor
+
     def _abandon(self, job: _Job, reason: str) -> None:
-        """Give a version up that is not sealed."""
+        """Give a version up that is not sealed; with a ``reason`` it counts as skipped."""
         with self._lock:
             if job.stage is _Stage.GIVEN_UP:
                 return
-            self._skip(reason)
+            if reason:
+                self._skip(reason)
             job.stage = _Stage.GIVEN_UP
             job.writer.abandon()  # nobody shall finish what may be torn
             if self._live is job:  # nor is another's to be finished from it

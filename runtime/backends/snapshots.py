@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.device import PageLock, gpus_of
 from ftrain.checkpoint.formats.header import ImageIdentity
@@ -50,6 +51,7 @@ class Backend(Protocol):
     resumed: bool
     stop_asked: bool  # by a signal to this process
     unsaved: str  # why the run's last version is not durable, if this rank knows
+    scans_snapshots: bool  # each boundary that capture() keeps is checked for non-finite values
 
     def restore(self, state: TrainingState) -> dict[str, Any] | None: ...
     def capture(
@@ -63,6 +65,7 @@ class Backend(Protocol):
         copied_step_s: float = 0.0,
     ) -> bool: ...
     def expect(self, tensors: tuple[StateTensor, ...]) -> None: ...
+    def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None: ...
     def barrier(self) -> None: ...
     def drain(self) -> None: ...
     def finish(self) -> None: ...
@@ -92,6 +95,7 @@ class SnapshotBackend:
 
     stop_asked = False  # signals go to the agent, and its wishes come through the telemetry page
     unsaved = ""  # the coordinator sees to that
+    scans_snapshots = True
 
     def __init__(self, environment: RankEnvironment, context: RankContext, note: Note) -> None:
         self._context = context
@@ -269,6 +273,10 @@ class SnapshotBackend:
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
         """Have room made for versions of these tensors, meanwhile."""
         self._engine.expect(tensors)
+
+    def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
+        """Scan each snapshot with ``check`` while it is copied."""
+        self._engine.require_finite(check)
 
     def barrier(self) -> None:
         """To be called before any registered optimizer writes."""

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
+from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.capture.slots import FinishRequest
@@ -174,6 +175,8 @@ class StandaloneBackend:
         disconnect: releases what ``planned`` needs.
     """
 
+    scans_snapshots = False
+
     def __init__(
         self,
         environment: RankEnvironment,
@@ -207,6 +210,7 @@ class StandaloneBackend:
         self._answer: Callable[[], list[int]] | None = None  # of the ranks, on its way from a GPU
         self._slots = LocalSlots()
         self._engine: CaptureEngine | None = None
+        self._verify: Callable[[], None] = lambda: None
         self._save_asked = False
         self._saved_step = -1
         self._refusal = ""  # why this rank's part of the newest attempt failed
@@ -353,6 +357,10 @@ class StandaloneBackend:
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
         """Room is made when a version is written."""
 
+    def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
+        """All ranks call ``verify`` before they write a checkpoint; it raises NumericsError."""
+        self._verify = verify
+
     def barrier(self) -> None:
         """Nothing is captured behind the step."""
 
@@ -445,6 +453,7 @@ class StandaloneBackend:
     ) -> None:
         if step == self._saved_step:
             return
+        self._verify()
         version = VersionId(self.epoch, step)
         try:
             well = self._write_file(version, tensors, small, collectives)

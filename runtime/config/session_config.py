@@ -33,6 +33,7 @@ STANDALONE_KEYS = frozenset(
         "checkpoint.bytes_per_s_max",
         "checkpoint.verify",
         "snapshot.chunk_bytes",
+        "numerics.enabled",
         "events.bytes_max",
     }
 )

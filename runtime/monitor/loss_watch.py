@@ -28,6 +28,8 @@ class LossWatch:
         context = environment.context
         if context is None or not context.smp_socket or context.formation.restore.trusted:
             return cls(0)
+        if context.formation.restore.replay_until >= 0:  # the replay expects a bad step
+            return cls(0)
         detection = context.config.detection
         return cls(detection.suspect_steps if detection.enabled else 0)
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.optim import Optimizer
 
+from ftrain.comms.errors import NumericsError
 from ftrain.comms.protocol.phases import Phase
 
 if TYPE_CHECKING:
@@ -67,6 +68,11 @@ class StepObserver:
 
     def before_snapshot(self) -> None:
         """The state is that of the new step boundary."""
+
+    def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
+        """Why training must roll back, if it must.  ``last``: no step follows this boundary.
+        ``stopping``: that is because of a stop request, so other ranks may have left already."""
+        return None
 
     def step_ended(self, now_ns: int, collectives: int) -> None:
         """The snapshot has begun, if one is due.  The arguments are those of the boundary."""

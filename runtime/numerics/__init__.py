@@ -1,0 +1,1 @@
+"""Finds non-finite updates and other bad numbers inside a rank."""

@@ -1,0 +1,54 @@
+"""Warns of buffers that turn NaN, which does not show in training, only in evaluation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import torch
+
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
+from ftrain.runtime.state.modules import buffers_of
+
+
+class BufferWatch:
+    """Infinities are normal in buffers (minimum and maximum trackers), and so is NaN in a buffer
+    that had it at the first :meth:`start`."""
+
+    def __init__(self, models: Mapping[str, torch.nn.Module], warn: Callable[[str], None]) -> None:
+        self._models, self._warn = models, warn
+        self._known: set[str] | None = None
+        self._pending: list[tuple[list[str], torch.Tensor]] = []
+        self._arrived, self._step = StreamEvents(()), 0
+
+    def start(self, step: int) -> None:
+        """Begin a check of the buffers at boundary ``step``, without waiting for a GPU."""
+        by_device: dict[torch.device, dict[str, torch.Tensor]] = {}
+        for model_name, model in self._models.items():
+            for name, buffer in buffers_of(model.named_modules()):
+                dense = buffer.layout is torch.strided and not buffer.is_meta
+                if dense and buffer.is_floating_point() and buffer.element_size() > 1:
+                    flags = by_device.setdefault(buffer.device, {})
+                    flags[f"{model_name}/{name}"] = buffer.isnan().any()
+        stacked = [(list(flags), torch.stack(list(flags.values()))) for flags in by_device.values()]
+        self._pending = [(names, copy_to_host(flags)) for names, flags in stacked]
+        self._arrived, self._step = StreamEvents(gpus_of(flags for _, flags in stacked)), step
+        if not stacked and self._known is None:
+            self._known = set()
+
+    def poll(self, *, wait: bool = False) -> None:
+        """Report the check's result, if it has arrived."""
+        if not self._pending or not (wait or self._arrived.query()):
+            return
+        self._arrived.synchronize()
+        pending, self._pending = self._pending, []
+        found = [n for names, nan in pending for n, bad in zip(names, nan, strict=True) if bad]
+        if self._known is None:
+            self._known = set(found)
+        if new := [name for name in found if name not in self._known]:
+            self._known.update(new)
+            others = f" and {len(new) - 1} more" if len(new) > 1 else ""
+            self._warn(
+                f"the buffer {new[0]}{others} turned NaN before step {self._step}: training "
+                "continues and saves it, but evaluation may be wrong; look for a batch with "
+                "non-finite values"
+            )

@@ -1,0 +1,151 @@
+"""Turns a non-finite update into a :class:`NumericsError` that says where it came from."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck
+from ftrain.comms.errors import NumericsError
+from ftrain.comms.protocol.messages import FailureKind
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.generation import note
+from ftrain.runtime.numerics.buffers import BufferWatch
+from ftrain.runtime.numerics.origin import LocalValues, any_not_finite
+from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.process_group import Agreement
+from ftrain.runtime.state.sharding import key_of
+
+_UPDATES_KEPT = 8  # an alarm is at most two updates late
+_BUFFERS_EVERY_STEPS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class _Update:
+    """An optimizer step that led to boundary ``end``, from the state of boundary ``start``."""
+
+    start: int
+    end: int
+    sound: int  # the newest boundary before it that was checked
+    ledger: dict[str, Any]  # of its last batch
+    values: list[torch.Tensor]
+
+
+class NonFiniteObserver(StepObserver):
+    """Has every snapshot and checkpoint checked, and checks the live state where none follows."""
+
+    _check: FiniteCheck | None = None  # once the loop has started
+
+    def loop_started(self) -> None:
+        run, plan = self._run, self._generation.plan
+        self._replay_until = plan.replay_until if plan is not None else -1
+        self._updates: deque[_Update] = deque(maxlen=_UPDATES_KEPT)
+        self._updated = self._verified = self._sound = run.step  # boundaries
+        with self._lifecycle.in_phase(Phase.UNTRACKED):
+            self._check = FiniteCheck(run.training.layout().tensors)
+        self._generation.backend.require_finite(self._check, self._before_checkpoint)
+        self._local = LocalValues(thorough=run.step <= self._replay_until)
+        self._buffers = BufferWatch(run.training.models, self._warn)
+        self._buffers.start(run.step)
+        self._buffers.poll(wait=True)
+
+    def step_counted(self) -> None:
+        step = self._run.step
+        if not step % _BUFFERS_EVERY_STEPS:
+            self._buffers.start(step)
+        self._buffers.poll()
+        if step > self._replay_until:
+            self._local.relax()
+
+    def before_snapshot(self) -> None:
+        if self._lifecycle.stepped:
+            step, ledger = self._run.step, self._lifecycle.ledger
+            self._sound = max(self._sound, self._verified)
+            if self._generation.backend.scans_snapshots:
+                self._sound = max(self._sound, self._page[Word.KEPT_STEP])
+            self._updates.append(
+                _Update(self._updated, step, self._sound, ledger, self._local.take())
+            )
+            self._updated = step
+
+    def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
+        if self._check is None:
+            return None
+        if last:
+            self._buffers.start(self._run.step)
+            self._buffers.poll(wait=True)
+        if last or self._run.step <= self._replay_until + 1:
+            together = self._lifecycle.in_lockstep and not stopping and self._is_sharded()
+            return self._verify(together=together)
+        return self.known_error()
+
+    def known_error(self) -> NumericsError | None:
+        """The error for a snapshot that was refused."""
+        if self._check is None or self._check.alarm is None:
+            return None
+        return self._error(*self._check.alarm)
+
+    def close(self) -> None:
+        if self._check is not None:
+            self._local.close()
+
+    def _before_checkpoint(self) -> None:
+        if (error := self._verify(together=True)) is not None:
+            raise error
+
+    def _verify(self, *, together: bool) -> NumericsError | None:
+        """Check the live state; ``together``: a collective, after which all ranks have an error."""
+        assert self._check is not None
+        run = self._run
+        if self._verified == run.step:
+            return self.known_error()
+        with self._lifecycle.in_phase(Phase.UNTRACKED):
+            bad = self._check.first_bad(run.training.layout().tensors)
+            if bad is not None:  # an earlier snapshot may have had it already
+                self._generation.backend.drain()
+            step, bad = self._check.alarm or (run.step, bad)
+            # The earliest step, and the lowest rank that knows of it.
+            size = run.training.world_size
+            mine = (run.step + 1) * size if bad is None else step * size + run.training.rank
+            step, rank = divmod(-Agreement().most([-mine])[0] if together else mine, size)
+        if step > run.step:
+            self._verified = run.step
+            return None
+        return self._error(min(step, self._updated), bad or f"rank {rank} has the tensors")
+
+    def _is_sharded(self) -> bool:
+        """Whether other ranks may have parameters that this one lacks."""
+        training = self._run.training
+        everyone, names = key_of(range(training.world_size)), training.named_parameters()
+        return any(t.share != everyone and t.name in names for t in training.layout().tensors)
+
+    def _error(self, boundary: int, bad: BadTensor | str) -> NumericsError:
+        step, rank = max(0, boundary - 1), self._run.training.rank
+        update = next((one for one in self._updates if one.end == boundary), None)
+        exact = update is not None and update.sound >= update.start
+        # After an unchecked update, every rank's loss may be NaN because the weights were.
+        origin = update is not None and exact and any_not_finite(update.values)
+        when = f"step {step}" if exact else f"step {step} or an earlier one"
+        text = f"{when} made the training state non-finite on rank {rank}: {bad}"
+        if update is not None and exact:
+            own = "were not finite" if origin else "were finite"
+            text += f"; this rank's own loss and gradients {own} ({_samples(update)})"
+        return NumericsError(text, FailureKind.NON_FINITE, step, origin=origin)
+
+    def _warn(self, text: str) -> None:
+        if self._run.training.rank == 0 or self._is_sharded():
+            note(text)
+
+
+def _samples(update: _Update) -> str:
+    ledger, count = update.ledger, update.end - update.start
+    if "index" not in ledger:
+        return "the Session has no data"
+    text = f"batch {ledger['index']} of epoch {ledger['epoch']}"
+    if ledger.get("digest"):
+        text += f", sample digest {ledger['digest']}"
+    return text if count == 1 else f"the {count} batches up to {text}"

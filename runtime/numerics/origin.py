@@ -1,0 +1,77 @@
+"""Remembers, on the device, whether a rank's own loss and gradients were finite."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+import torch
+from torch.utils.hooks import RemovableHandle, unserializable_hook
+
+from ftrain.checkpoint.device import in_cuda_graph
+from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
+from ftrain.runtime.state.sharding import local_part
+
+_VALUES_MAX = 8192  # of one update
+_SAMPLE_ELEMENTS = 1 << 20  # of a gradient in an ordinary step
+
+
+class LocalValues:
+    """Collects the loss given to backward, and the sum of a gradient before it is averaged.
+
+    The gradient is that of the parameter farthest from the loss, which a NaN in any later layer
+    reaches.  With ``thorough`` all gradients are summed.
+    """
+
+    def __init__(self, *, thorough: bool) -> None:
+        self._thorough = thorough
+        self._values: deque[torch.Tensor] = deque(maxlen=_VALUES_MAX)
+        self._hooks: list[RemovableHandle] = []
+        self._searches = 3  # for parameters in the graph, which are too slow for every step
+        add_listener(self._on_backward)
+
+    def take(self) -> list[torch.Tensor]:
+        """The values since the last call, for :func:`any_not_finite`."""
+        values = list(self._values)
+        self._values.clear()
+        return values
+
+    def relax(self) -> None:
+        """End ``thorough``."""
+        if self._thorough:
+            self._thorough = False
+            self._unhook(keep=1)
+
+    def close(self) -> None:
+        """Remove all hooks."""
+        remove_listener(self._on_backward)
+        self._unhook(keep=0)
+
+    def _unhook(self, keep: int) -> None:
+        while len(self._hooks) > keep:
+            self._hooks.pop(0).remove()
+
+    def _on_backward(self, roots: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
+        # A copy, because scripts average the loss in place to log it.
+        self._values.extend(local_part(r.detach()).clone() for r in roots if r.numel() == 1)
+        if self._searches and not self._hooks:
+            self._searches -= 1
+            hook = unserializable_hook(lambda gradient: self._on_gradient(gradient))  # type: ignore[no-untyped-call]
+            parameters = parameters_behind(roots)[0 if self._thorough else -1 :]
+            self._hooks = [one.register_hook(hook) for one in parameters]  # type: ignore[no-untyped-call]
+        return roots
+
+    def _on_gradient(self, gradient: torch.Tensor | None) -> None:
+        if gradient is None or torch.compiler.is_compiling() or in_cuda_graph():
+            return
+        local = local_part(gradient.detach())
+        if local.layout is not torch.strided or local.element_size() == 1 or local.is_complex():
+            return
+        if local.is_cpu and not self._thorough and local.numel() > _SAMPLE_ELEMENTS:
+            local = local[: max(1, len(local) * _SAMPLE_ELEMENTS // local.numel())]
+        self._values.append(local.sum(dtype=torch.float32))
+
+
+def any_not_finite(values: Sequence[torch.Tensor]) -> bool:
+    """Read what :meth:`LocalValues.take` returned, which waits for the GPU."""
+    return not all(bool(value.isfinite().all()) for value in values)
