@@ -59,13 +59,15 @@ from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.formats.manifest import DurableVersion, FileRecord
+from ftrain.checkpoint.non_finite_scan import NonFinite, names_text, scan
+from ftrain.checkpoint.protocol.marks import Mark, Marks
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.publisher import Contents, Publisher
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_view
-from ftrain.comms.errors import RestoreError, StateError, UsageError
+from ftrain.comms.errors import CorruptionError, RestoreError, StateError, UsageError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.runtime.interop.outline import DCP, all_items
@@ -95,7 +97,8 @@ class FtrainWriter(StorageWriter):
 
     A checkpoint exists once every rank's file is on disk and its manifest is published.  Once
     a new writer has started in the directory, this one can no longer save, and anything that it
-    publishes late is ignored.
+    publishes late is ignored.  A checkpoint in which a tensor has become NaN or infinite is marked
+    unsound: it does not count for ``keep_last``, and is loaded only if its step is named.
 
     Args:
         directory: the checkpoint directory; all ranks have to see the same one.
@@ -182,27 +185,52 @@ class FtrainWriter(StorageWriter):
         segments = lay_out(_segment(item, share.key) for item in tensors)
         image = ImagePlan(segments, (share,), 0, SnapshotConfig().chunk_bytes)
         small = {DCP: {"values": _values(plan, planner), "paths": dict(plan.planner_data or {})}}
+        values = NonFinite()
+
+        def checked(item: WriteItem, segment: Segment) -> memoryview:
+            data = _bytes(planner, item)
+            values.add(segment.name, segment.dtype, data)
+            return data
+
         record = self._store.write_tensors(
             order.fence,
             identity,
             image,
-            (_bytes(planner, item) for item in tensors),
+            map(checked, tensors, segments),
             encode_tree(small, "the state"),
         )
         done: Future[list[WriteResult]] = Future()
-        done.set_result([WriteResult(MetadataIndex(f"rank{record.rank}"), record.nbytes, record)])
+        written = record, values.nan, values.infinite
+        done.set_result([WriteResult(MetadataIndex(f"rank{record.rank}"), record.nbytes, written)])
         return done
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         """Publish the checkpoint: every rank's file is there."""
         order = self._order
         assert order is not None
-        files = [result.storage_data for of_rank in results for result in of_rank]
+        files, nan, infinite = zip(*(r.storage_data for of in results for r in of), strict=True)
         assert all(isinstance(record, FileRecord) for record in files)
         version = VersionId(order.fence, order.step)
         self._require_newest()  # still
+        self._mark_if_unsound(version, NonFinite(set(), set().union(*nan), set().union(*infinite)))
         contents = Contents(order.topology, files)
         self._publisher.publish(order.fence, version, order.world_size, contents)
+
+    def _mark_if_unsound(self, version: VersionId, values: NonFinite) -> None:
+        """Compare with the newest sound checkpoint, so that masks are no reason for a mark."""
+        for sound in self._store.versions() if values.names else ():
+            try:
+                with self._store.opened(sound) as files:
+                    names = values.new_since(scan(all_readable(files), values.names))
+            except CorruptionError:
+                continue
+            if names:
+                reason = f"NaN or infinity in {names_text(names)}"
+                epoch, step = version.epoch, version.step
+                mark = Mark(epoch, step - 1, reason, first_epoch=epoch, until=step)
+                self._store.add_marks(Marks((mark,)))
+                _warn(f"the checkpoint of step {step} is {mark}; step {sound.step} is kept")
+            return
 
     def _require_newest(self) -> None:
         """StateError if another writer has begun since: nobody would see what is saved here."""
@@ -260,6 +288,8 @@ class FtrainReader(StorageReader):
             CorruptionError: its files are damaged.
         """
         self._version = self._store.find(self._step)
+        for marked in self._store.survey().passed_over if self._step is None else ():
+            _warn(f"{marked}; step {self._version.step} is loaded")
         with closing(LazyFiles(self._version)) as files:
             items = all_items(_outline(files))
         self._tensors = {item.name: item.tensor for item in items if item.tensor is not None}

@@ -21,10 +21,11 @@ from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol.lineage import Fence
+from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.storage.files import LocalFile, ReadableFile, read_plain
 from ftrain.checkpoint.storage.read_errors import retrying, unreadable
 from ftrain.checkpoint.storage.retention import VersionKey
-from ftrain.comms.errors import CorruptionError, StateError
+from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.comms.wire import BAD_INPUT
 
@@ -215,6 +216,29 @@ class FenceFile:
     def encode(self) -> bytes:
         """As JSON for people and programs."""
         return encode_record(self)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MarksFile:
+    """The content of ``marks.json``."""
+
+    format: Literal[2] = FORMAT
+    content: Marks
+    xxh3: str = ""  # as in the manifest
+
+
+def parse_marks(content: bytes | None, where: str) -> Marks:
+    """What the ``marks.json`` at ``where`` says; None: there is no such file.
+
+    Raises ``RunDirectoryError`` if it is damaged, since any checkpoint may then be an unsound one.
+    """
+    try:
+        return Marks() if content is None else _decode(where, content, MarksFile).content
+    except CorruptionError as error:
+        raise RunDirectoryError(
+            f"{error}. It says which checkpoints must not be resumed: restore the file, or delete "
+            "it and choose a checkpoint with `ftrain checkpoints rollback`"
+        ) from None
 
 
 def file_name(rank: int) -> str:

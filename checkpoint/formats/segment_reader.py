@@ -175,8 +175,15 @@ class SegmentReader:
         for error in self.damage(progress):
             raise error
 
-    def damage(self, progress: Callable[[int], None]) -> Iterator[CorruptionError]:
-        """Everything in the file that differs from what its footer says."""
+    def damage(
+        self,
+        progress: Callable[[int], None],
+        on_chunk: Callable[[int, memoryview], None] = lambda chunk, data: None,
+    ) -> Iterator[CorruptionError]:
+        """Everything in the file that differs from what its footer says.
+
+        ``on_chunk`` is given each intact chunk of the tensors.
+        """
         scratch = Scratch()
         header = scratch.stored(PAGE_BYTES)
         try:
@@ -187,7 +194,9 @@ class SegmentReader:
             yield error
         for number, row in enumerate(self.footer.chunks):
             try:
-                self.read(number, scratch)
+                data = self.read(number, scratch)
+                if number < self.chunks:
+                    on_chunk(number, data)
                 pad = scratch.stored(padded(row.stored) - row.stored)
                 self._file.read_into(row.at + row.stored, [pad])
                 if any(pad):

@@ -19,18 +19,22 @@ from ftrain.checkpoint.formats.manifest import (
     FenceFile,
     FileRecord,
     Manifest,
+    MarksFile,
     PublishedVersion,
+    encode_record,
     parse_fence,
     parse_manifest,
+    parse_marks,
     require_place,
 )
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol.lineage import Fence, completed, newest
+from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.remote.pieces import OBJECT_NAMES, stored_bytes
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.reading import RemoteFile
 from ftrain.checkpoint.remote.upload import object_name, require_object, upload
-from ftrain.checkpoint.storage.listing import NEW_SEGMENT_NAMES
+from ftrain.checkpoint.storage.listing import MARKS_NAME, NEW_SEGMENT_NAMES
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.versions import Files, Survey, find_version, survey_of
@@ -255,6 +259,22 @@ class RemoteStore:
         """(fence, step) of the versions that are never deleted."""
         return _keys(_PIN, self.place.sizes())
 
+    def marks(self) -> Marks:
+        """The marks on the versions here."""
+        return parse_marks(self.place.get(MARKS_NAME), self.place.where(MARKS_NAME))
+
+    def add_marks(self, marks: Marks) -> None:
+        """Merge ``marks`` into the stored ones, atomically."""
+        if marks == Marks():
+            return
+        stored = self.marks()
+        if (merged := stored.merged(marks)) != stored:
+            self.place.put(MARKS_NAME, encode_record(MarksFile(content=merged)))
+
+    def fences(self) -> dict[int, Fence]:
+        """The generations that were begun, by number."""
+        return self._fences(self.place.sizes())[0] | self.marks().fences
+
     def sweep(
         self, policy: Retention, run_id: str, *, active: Collection[VersionKey] = ()
     ) -> tuple[str, ...]:
@@ -270,7 +290,7 @@ class RemoteStore:
         survey = self._survey(sizes)
         mine = [v.key for v in survey.versions if v.manifest.run_id == run_id]
         keep = policy.remaining(mine, (version.key for version in survey.hidden))
-        keep |= {version.key for version in survey.unrecorded}
+        keep |= {version.key for version in survey.unrecorded} | survey.marked_kept(policy)
         keep |= frozenset(active) | _keys(_PIN, sizes)
         removed: list[str] = []
         manifests = _keys(_MANIFEST, sizes)
@@ -334,6 +354,8 @@ class RemoteStore:
 
     def _survey(self, sizes: Mapping[str, int]) -> Survey[RemoteVersion]:
         fences, _, problems = self._fences(sizes)
+        marks = self.marks() if MARKS_NAME in sizes else Marks()
+        fences |= marks.fences
         names = [name for name in sizes if _MANIFEST.fullmatch(name)]
         stated = self.place.side_by_side(self._stated, names)
         for name, one in zip(names, stated, strict=True):
@@ -344,7 +366,7 @@ class RemoteStore:
         numbers = (name.partition("/")[0] for name in sizes)
         highest = max((int(n) for n in numbers if re.fullmatch(_NUMBER, n)), default=0)
         return survey_of(
-            self.name, found, fences, newest(fences.values()), sorted(problems), highest
+            self.name, found, fences, newest(fences.values()), sorted(problems), highest, marks
         )
 
     def _fences(

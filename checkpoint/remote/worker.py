@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from ftrain.checkpoint.formats.manifest import FileRecord, stated_version
+from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.remote.fetch import fetch, fetch_fences, fetch_files
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.messages import (
@@ -105,8 +106,17 @@ class Worker:
         return RemoteStore(place)
 
     def _begin_fences(self, request: StoreBeginFences) -> Answer:
-        self._store.begin_fences(DurableStore(request.directory).fence_files())
+        local = DurableStore(request.directory)
+        records = local.fence_files()
+        if (marks := local.marks()) != Marks() and self._is_copy_of(local):
+            self._store.add_marks(marks)  # first: a fence alone would let a sweep delete too much
+        self._store.begin_fences(records)
         return StoreDone()
+
+    def _is_copy_of(self, local: DurableStore) -> bool:
+        """Whether the store is this run's: marks of another run would hide good checkpoints."""
+        here, there = ({file.run_id for file in one.fence_files()} for one in (local, self._store))
+        return not (here and there) or bool(here & there)
 
     def _upload(self, request: StoreUpload) -> Answer:
         path = Path(request.directory, str(request.fence), f"{request.step}.json")
@@ -137,6 +147,12 @@ class Worker:
         return StoreDone((published.where,))
 
     def _versions(self, request: StoreAskVersions) -> Answer:
+        if request.directory:
+            local = DurableStore(request.directory)
+            here, there = local.marks(), self._store.marks()
+            if here != there and self._is_copy_of(local):
+                self._store.add_marks(here)
+                local.add_marks(there)
         survey = self._store.survey()
         return StoreVersions(
             tuple(map(_described, survey.versions)),
@@ -166,7 +182,7 @@ class Worker:
         return StoreDone()
 
     def _sweep(self, request: StoreSweep) -> Answer:
-        policy = Retention(request.keep_last, request.keep_every)
+        policy = Retention(request.keep_last, request.keep_every, request.pins)
         return StoreDone(self._store.sweep(policy, request.run_id, active=request.active))
 
     # ---- reports

@@ -26,9 +26,11 @@ from ftrain.checkpoint.formats.manifest import (
     FenceFile,
     FileRecord,
     Manifest,
+    MarksFile,
     PublishedVersion,
     decode_fence,
     decode_manifest,
+    encode_record,
     file_name,
     open_files,
 )
@@ -41,22 +43,26 @@ from ftrain.checkpoint.formats.segment_writer import (
 )
 from ftrain.checkpoint.formats.summary import require_complete
 from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settling
+from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.storage.directory import (
     explained,
     fresh_name,
     make_folders,
     numbered,
     put_once,
+    replace_file,
 )
 from ftrain.checkpoint.storage.files import LocalFile, NewFile, sync_folder
 from ftrain.checkpoint.storage.listing import (
     FENCE_NAME,
+    MARKS_NAME,
     PIN_SUFFIX,
     counted_versions,
     list_pinned,
     manifest_path,
     read_fences,
     read_manifests,
+    read_marks,
     survey_directory,
 )
 from ftrain.checkpoint.storage.rate_limit import Pace
@@ -382,6 +388,26 @@ class DurableStore:
     def pinned(self) -> frozenset[VersionKey]:
         """(fence, step) of the versions that are never deleted."""
         return list_pinned(self.directory)
+
+    def marks(self) -> Marks:
+        """The marks on the versions here; ``RunDirectoryError``."""
+        return read_marks(self.directory)
+
+    def add_marks(self, marks: Marks) -> None:
+        """Merge ``marks`` into the stored ones, atomically; ``RunDirectoryError``.
+
+        Only the process that holds the directory may call it, in one thread at a time.
+        """
+        stored = self.marks()
+        if (merged := stored.merged(marks)) != stored:
+            content = encode_record(MarksFile(content=merged))
+            with explained(self.directory, len(content)):
+                make_folders(self.directory)
+                replace_file(self.directory / MARKS_NAME, content)
+
+    def fences(self) -> dict[int, Fence]:
+        """The generations that were begun, by number; ``RunDirectoryError``."""
+        return read_fences(self.directory)[0]
 
     # ---- helpers
 

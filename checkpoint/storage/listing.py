@@ -7,24 +7,29 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from ftrain.checkpoint.formats.manifest import (
+    MANIFEST_BYTES_MAX,
     DurableVersion,
     decode_fence,
+    parse_marks,
     stated_version,
 )
 from ftrain.checkpoint.protocol.lineage import Fence, completed, filed, settling
+from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.storage.directory import (
     numbered,
 )
+from ftrain.checkpoint.storage.files import read_plain
 from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import Survey, survey_of
-from ftrain.comms.errors import CorruptionError
+from ftrain.comms.errors import CorruptionError, RunDirectoryError
 from ftrain.comms.protocol.messages import VersionId
 
 _LISTINGS_MAX = 20  # of a directory that is being swept meanwhile
 SEGMENT_NAMES = re.compile(r"rank\d{1,10}\.seg(\.\d+\.new)?")
 NEW_SEGMENT_NAMES = re.compile(r"rank\d{1,10}\.seg\.\d+\.new")
 FENCE_NAME = "fence.json"
+MARKS_NAME = "marks.json"
 PIN_SUFFIX = ".pin"
 
 
@@ -47,7 +52,21 @@ def survey_directory(directory: Path) -> Survey[DurableVersion]:
         )  # what some were swept for was published since
     highest = max((fence for fence, _ in numbered(directory, "")), default=0)
     record = settling(fences.values(), counted_versions(stated, fences))
-    return survey_of(str(directory), found, fences, record, [*problems, *unreadable], highest)
+    problems += unreadable
+    marks = read_marks(directory)
+    return survey_of(str(directory), found, fences, record, problems, highest, marks)
+
+
+def read_marks(directory: Path) -> Marks:
+    """The marks on the directory's checkpoints; raises ``RunDirectoryError``."""
+    path = directory / MARKS_NAME
+    try:
+        content = read_plain(path, MANIFEST_BYTES_MAX)
+    except (FileNotFoundError, NotADirectoryError):
+        content = None
+    except OSError as error:
+        raise RunDirectoryError(f"{path} can't be read: {error.strerror}") from None
+    return parse_marks(content, str(path))
 
 
 def read_fences(directory: Path) -> tuple[dict[int, Fence], list[str]]:
@@ -63,7 +82,7 @@ def read_fences(directory: Path) -> tuple[dict[int, Fence], list[str]]:
         except CorruptionError as error:
             problems.append(str(error))
             found[fence] = None
-    return completed(found), problems
+    return completed({**found, **read_marks(directory).fences}), problems
 
 
 def read_manifests(directory: Path) -> tuple[list[DurableVersion], list[str]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ftrain.checkpoint.formats.manifest import FileRecord
@@ -34,6 +34,7 @@ class Publisher:
         on_warning: called with the message of a failed sweep.
         in_use: the checkpoints that a sweep must keep for now, such as one being uploaded.
         withdrawn: the invalid versions, which a sweep never keeps.
+        pins: steps; a sweep keeps the newest checkpoint at or before each.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class Publisher:
         on_warning: Callable[[str], None] = _log.warning,
         in_use: Callable[[], Collection[VersionKey]] = tuple,
         withdrawn: Callable[[], Collection[VersionId]] = tuple,
+        pins: Callable[[], Collection[int]] = tuple,
     ) -> None:
         self._store = store
         self._run_id = run_id
@@ -54,6 +56,7 @@ class Publisher:
         self._on_warning = on_warning
         self._in_use = in_use
         self._withdrawn = withdrawn
+        self._pins = pins
         self._latest: tuple[int, str, VersionId | None] | None = None
 
     def begin(self, fence: int, parent: VersionId | None, *, defer: bool = False) -> None:
@@ -98,9 +101,10 @@ class Publisher:
         """Delete what the retention policy does not keep.  A failure is only a warning."""
         if self._retention is None:
             return
+        retention = replace(self._retention, pins=tuple(self._pins()))
         try:
             self._store.sweep(
-                self._retention, self._run_id, active=self._in_use(), withdrawn=self._withdrawn()
+                retention, self._run_id, active=self._in_use(), withdrawn=self._withdrawn()
             )
         except FtrainError as error:
             self._on_warning(f"old checkpoints can't be deleted: {error}")

@@ -13,13 +13,14 @@ VersionKey = tuple[int, int]  # (fence, step)
 @dataclass(frozen=True, slots=True)
 class Retention:
     """Keep the newest ``last`` versions, by fence and then by step, and for good the first one of
-    every ``every`` steps (0: none).
+    every ``every`` steps (0: none).  Also keep the newest at or before each step in ``pins``.
 
     Raises ``UsageError`` when ``last`` is below 1 or ``every`` below 0.
     """
 
     last: int
     every: int = 0
+    pins: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         """A run never gives up its last version."""
@@ -37,7 +38,16 @@ class Retention:
             for version in sorted(ordered, key=lambda version: version[1]):
                 firsts.setdefault(version[1] // self.every, version)
             kept |= set(firsts.values())
+        for pin in self.pins:
+            kept.update([version for version in ordered if version[1] <= pin][-1:])
         return frozenset(kept)
+
+    def kept_unsound(
+        self, sound: Iterable[VersionKey], unsound: Iterable[VersionKey]
+    ) -> frozenset[VersionKey]:
+        """The ``unsound`` versions that stay for inspection: those among the newest of all."""
+        unsound = frozenset(unsound)
+        return unsound.intersection(sorted(unsound.union(sound))[-self.last :])
 
     def retired(self, versions: Iterable[VersionKey]) -> frozenset[VersionKey]:
         """Those of ``versions`` that may be deleted."""

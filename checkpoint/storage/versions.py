@@ -16,7 +16,8 @@ from typing import Generic, Protocol, TypeVar
 from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.protocol.lineage import Fence
-from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.checkpoint.protocol.marks import Mark, MarkKind, Marks
+from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 
 _V = TypeVar("_V", bound=PublishedVersion)
@@ -35,15 +36,39 @@ class Damaged(Generic[_V_co]):
 
 
 @dataclass(frozen=True, slots=True)
+class Marked(Generic[_V_co]):
+    """A complete version that is not resumed or exported by default."""
+
+    version: _V_co
+    mark: Mark
+
+    def __str__(self) -> str:
+        return f"step {self.version.step} is {self.mark}"
+
+
+@dataclass(frozen=True, slots=True)
 class Survey(Generic[_V_co]):
     """What a store holds."""
 
-    versions: tuple[_V_co, ...]  # complete, of the history; newest first by (fence, step)
+    versions: tuple[_V_co, ...]  # complete, of the history, unmarked; newest first by (fence, step)
     hidden: tuple[_V_co, ...]  # complete, published by what was over, or never granted
     damaged: tuple[Damaged[_V_co], ...]
     problems: tuple[str, ...]  # a sentence for each that does not count, the newest version's first
     fence: int  # highest that anything is filed under; 0: nothing is
     granted: int = 0  # newest that was begun; 0: none was
+    marked: tuple[Marked[_V_co], ...] = ()  # newest first
+
+    @property
+    def passed_over(self) -> tuple[Marked[_V_co], ...]:
+        """The marked ones that are newer than every version that can be resumed."""
+        newest = self.versions[0].key if self.versions else (-1, -1)
+        return tuple(one for one in self.marked if one.version.key > newest)
+
+    def marked_kept(self, policy: Retention) -> frozenset[VersionKey]:
+        """The marked ones that retention keeps: all that are set aside, and recent unsound ones."""
+        unsound = {one.version.key for one in self.marked if one.mark.kind is MarkKind.UNSOUND}
+        recent = policy.kept_unsound((version.key for version in self.versions), unsound)
+        return recent | {one.version.key for one in self.marked if one.version.key not in unsound}
 
     @property
     def superseded(self) -> tuple[_V_co, ...]:
@@ -98,6 +123,17 @@ class VersionStore(Protocol):
     def pin(self, key: VersionKey, *, pinned: bool = True) -> None:
         """Never delete this version, or do again as the policy says."""
 
+    def marks(self) -> Marks:
+        """The marks on its versions."""
+        ...
+
+    def add_marks(self, marks: Marks) -> None:
+        """Merge ``marks`` into the stored ones, atomically."""
+
+    def fences(self) -> dict[int, Fence]:
+        """The generations that were begun, by number."""
+        ...
+
     def remove(self, versions: Iterable[PublishedVersion]) -> None:
         """Delete versions: the manifests first, so that nobody can find them."""
 
@@ -109,6 +145,7 @@ def survey_of(
     latest: Fence | None,
     problems: Iterable[str],
     highest: int,
+    marks: Marks | None = None,
 ) -> Survey[_V]:
     """What a store holds, put in order.
 
@@ -119,14 +156,20 @@ def survey_of(
         latest: the one that settles what the history is.
         problems: what else is wrong.
         highest: fence that anything is filed under.
+        marks: of the store.
     """
+    marks = marks or Marks()
+    marked: list[Marked[_V]] = []
     shown: list[_V] = []
     hidden: list[_V] = []
     damaged: list[Damaged[_V]] = []
     for version, damage in sorted(found, key=lambda pair: pair[0].key, reverse=True):
+        in_history = bool(latest and version.fence in fences and latest.shows(version.version))
         if damage:
             damaged.append(Damaged(version, damage))
-        elif latest and version.fence in fences and latest.shows(version.version):
+        elif mark := marks.of(version.version, in_history=in_history):
+            marked.append(Marked(version, mark))
+        elif in_history:
             shown.append(version)
         else:
             hidden.append(version)
@@ -137,7 +180,10 @@ def survey_of(
         for fence in sorted(unbegun, reverse=True)
         if fence > granted or not shown  # else it was swept, and what came after is here
     ]
-    if hidden and not (shown or lost):
+    aside = [one for one in marked if one.mark.kind is MarkKind.SET_ASIDE]
+    if aside and not (shown or lost):  # the run must not start over silently
+        lost = [f"no checkpoint of the run's history is left in {name}, and {aside[0]}"]
+    if hidden and not (shown or lost or marked):
         lost = [
             f"{name}/{hidden[0].fence}/{hidden[0].step}.json is not of the history that generation "
             f"{granted} resumes from, of which nothing is left"
@@ -147,24 +193,27 @@ def survey_of(
         tuple(hidden),
         tuple(damaged),
         (*lost, *(one.damage for one in damaged), *problems),
-        highest,
+        max(highest, marks.epoch),
         granted,
+        tuple(marked),
     )
 
 
 def find_version(survey: Survey[_V], name: str, step: int | None) -> _V:
-    """The newest version of the history, or that of ``step``; ``name``: of the store.
+    """The newest version of the history, or that of ``step``, which may be a marked one.
 
     Raises:
         RunDirectoryError: there is none.
         UsageError: there are others only.
     """
-    if not survey.versions:
-        why = f": {survey.problems[0]}" if survey.problems else ""
-        raise RunDirectoryError(f"there is no complete checkpoint in {name}{why}")
-    for version in survey.versions:
-        if step is None or version.step == step:
+    for version in (*survey.versions, *(one.version for one in survey.marked)):
+        if version.step == step:
             return version
+    if not survey.versions:
+        why = next((f": {one}" for one in (*survey.problems, *survey.marked)), "")
+        raise RunDirectoryError(f"there is no complete checkpoint in {name}{why}")
+    if step is None:
+        return survey.versions[0]
     there = ", ".join(str(version.step) for version in survey.versions[:_NAMED_MAX])
     why = next((f" ({one.damage})" for one in survey.damaged if one.version.step == step), "")
     if any(version.step == step for version in survey.hidden):

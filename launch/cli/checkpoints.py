@@ -28,6 +28,7 @@ object store URI (checkpoint.remote: s3://, gs://, hdfs:// or file:///).
   ftrain checkpoints export --to safetensors RUN weights/
   ftrain checkpoints import --from safetensors weights/ NEW_RUN
   ftrain checkpoints prune RUN --keep-last 3 --keep-every 1000 --dry-run
+  ftrain checkpoints rollback RUN --step 400       resume from step 400 next time
   ftrain checkpoints list RUN --remote             also list those in checkpoint.remote
   ftrain checkpoints verify "s3://bucket/prefix?region=eu-central-1"
 
@@ -66,8 +67,15 @@ _PRUNE = """\
         also keep the first checkpoint of every 1000 steps
   ftrain checkpoints prune RUN --pin 400                    never delete step 400
   ftrain checkpoints prune RUN --unpin 400
+  ftrain checkpoints prune RUN --marked                     delete the unsound and set-aside ones
 
-The newest checkpoint is never deleted.
+The newest sound checkpoint is never deleted.
+"""
+_ROLLBACK = """\
+  ftrain checkpoints rollback RUN --step 400                  resume from step 400
+  ftrain checkpoints rollback RUN --step 400 --skip 450:453   and leave out 450, 451 and 452
+
+Newer checkpoints are set aside, not deleted. To undo a rollback, roll back to one of them.
 """
 
 
@@ -109,7 +117,7 @@ def _tidy(out: str) -> None:
 def _parser() -> Parser:
     parser = Parser(
         prog="ftrain checkpoints",
-        usage="ftrain checkpoints {list,show,verify,export,import,prune} ...",
+        usage="ftrain checkpoints {list,show,verify,export,import,prune,rollback} ...",
         description="Inspect, verify, convert and delete a run's checkpoints.",
         epilog=_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -130,7 +138,7 @@ def _parser() -> Parser:
         command.add_argument("--json", action="store_true", help="print the result as JSON")
         return command
 
-    of_step = {"type": int, "metavar": "N", "help": "use the checkpoint of step N"}
+    of_step: dict[str, Any] = {"type": int, "metavar": "N", "help": "use the checkpoint of step N"}
     listing = add("list", _list, "list the checkpoints")
     listing.add_argument("--verify", action="store_true", help="also verify their checksums")
     listing.add_argument(
@@ -148,7 +156,19 @@ def _parser() -> Parser:
     pruning.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
     for name, text in (("--pin", "never delete this step"), ("--unpin", "remove a pin")):
         pruning.add_argument(name, type=int, action="append", default=[], metavar="STEP", help=text)
-    for command in (listing, showing, verifying, pruning):
+    pruning.add_argument(
+        "--marked", action="store_true", help="delete those that are unsound or set aside"
+    )
+    rolling = add("rollback", _rollback, "make the next launch resume from a step", _ROLLBACK)
+    rolling.add_argument("--step", required=True, **of_step)
+    rolling.add_argument(
+        "--skip",
+        action="append",
+        default=[],
+        metavar="A:B",
+        help="leave out the batches of steps A to B-1",
+    )
+    for command in (listing, showing, verifying, pruning, rolling):
         command.add_argument("place", metavar="RUN_OR_URI", help=_PLACE)
     _add_transfers(add, of_step)
     return parser
@@ -219,8 +239,16 @@ def _prune(found: argparse.Namespace) -> int:
         found.dry_run,
         tuple(found.pin),
         tuple(found.unpin),
+        found.marked,
     )
     return prune(found.place, request, as_json=found.json)
+
+
+def _rollback(found: argparse.Namespace) -> int:
+    from ftrain.launch.cli.rollback import rollback
+
+    _tell(rollback(found.place, found.step, found.skip), as_json=found.json)
+    return 0
 
 
 def _export(found: argparse.Namespace) -> int:

@@ -28,7 +28,7 @@ Fault-tolerant training of PyTorch scripts.
                          inject a fault into a running job
   report RUN_DIR         summarize a run's failures and recoveries (--html, --parquet, ...)
   diagnose RUN_DIR       replay the rules that name hung, slow and corrupt ranks and links
-  checkpoints list|show|verify|export|import|prune RUN_OR_URI
+  checkpoints list|show|verify|export|import|prune|rollback RUN_OR_URI
                          manage checkpoints (ftrain checkpoints --help)
   doctor [train.py]      check this machine and, optionally, a script
 

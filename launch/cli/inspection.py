@@ -7,12 +7,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from ftrain.checkpoint.catalogue import SavedTensor, catalogue
 from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.non_finite_scan import NonFinite, names_text
+from ftrain.checkpoint.protocol.marks import Mark, MarkKind
 from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, UsageError
 from ftrain.launch.common.checkpoint_location import copies_of, open_place, place_text
@@ -25,6 +28,7 @@ from ftrain.launch.common.formatting import (
 )
 
 _COLUMNS = ("step", "age", "location", "ranks", "size", "complete", "verified", "")
+_OPTIMIZER = "optim"  # how the names of optimizer state begin
 _LOCATIONS = {"L3": "disk", "L4": "object store"}
 
 
@@ -38,6 +42,9 @@ class _Row:
     damage: str = ""  # a file that is missing or has another size
     pinned: bool = False
     found: list[str] | None = None  # damage that was found in reading all of it; None: not read
+    mark: Mark | None = None
+    values: NonFinite = field(default_factory=NonFinite)
+    non_finite: tuple[str, ...] = ()  # tensors with such values, without masks
 
     def told(self, now_s: float) -> dict[str, Any]:
         """For programs."""
@@ -57,12 +64,16 @@ class _Row:
             "damage": self.found or [],
             "counts": self.counts,
             "pinned": self.pinned,
+            "mark": self.mark and {"kind": self.mark.kind, "reason": self.mark.reason},
+            "non_finite": list(self.non_finite),
             "manifest": f"{_folder(self.store, self.version)}.json",
         }
 
     def cells(self, now_s: float) -> tuple[str, ...]:
         """For people."""
-        remarks = ["pinned"] * self.pinned + ["not of the run's history"] * (not self.counts)
+        remarks = ["pinned"] * self.pinned
+        if not self.counts:
+            remarks.append(str(self.mark or "not of the run's history"))
         verified = "" if self.found is None else ("no" if self.found else "yes")
         return (
             str(self.version.step),
@@ -156,7 +167,10 @@ def verify_versions(place: str, step: int | None, *, as_json: bool) -> int:
     for problem in problems:
         print(problem)
     total = sum(row.version.nbytes for row in rows if row.found is not None)
-    good = sum(row.found == [] for row in rows)
+    for row in (row for row in rows if row.mark):
+        print(f"step {row.version.step} is {row.mark}")
+    unsound = [row for row in rows if row.mark and row.mark.kind is MarkKind.UNSOUND]
+    good = sum(row.found == [] and row not in unsound for row in rows)
     rate = f", {size_text(int(total / took_s))}/s" if took_s > 0.1 else ""
     what = "checkpoints" if not unlisted else "checkpoints whose manifests can be read"
     print(
@@ -174,32 +188,57 @@ def _verify(rows: list[_Row]) -> list[str]:
     gone: list[_Row] = []
     with progress_bar("verifying", sum(row.version.nbytes for row in whole)) as progress:
         for row in whole:
-            row.found = damage_of(row.store, row.version, progress)
+            row.found = damage_of(row.store, row.version, progress, row.values)
             if row.found and not _is_there(row):
                 gone.append(row)  # the run swept it meanwhile
             else:
                 problems += row.found
     rows[:] = [row for row in rows if row not in gone]
+    for row in rows:
+        if row.found is not None and (names := _non_finite(row, rows)):
+            row.non_finite = tuple(sorted(names))
+            row.found.append(
+                f"step {row.version.step} in {row.store.name} has NaN or infinity in "
+                f"{names_text(names)}: resume from an earlier one with ftrain checkpoints rollback"
+            )
+            problems.append(row.found[-1])
     return problems
+
+
+def _non_finite(row: _Row, rows: Iterable[_Row]) -> set[str]:
+    """Tensors with a NaN, or with an infinity that is no mask: masks are not optimizer state, and
+    are in every earlier checkpoint too."""
+    names = row.values.nan | {n for n in row.values.infinite if n.startswith(_OPTIMIZER)}
+    for earlier in (other for other in rows if other.version.step < row.version.step):
+        names |= row.values.new_since(earlier.values)
+    return names
 
 
 def _is_there(row: _Row) -> bool:
     """Whether the version is still published."""
     survey = row.store.survey()
-    known = [*survey.versions, *survey.hidden, *(one.version for one in survey.damaged)]
+    known = [*survey.versions, *survey.hidden]
+    known += [one.version for one in survey.damaged] + [one.version for one in survey.marked]
     return any(version.key == row.version.key for version in known)
 
 
 def damage_of(
-    store: VersionStore, version: PublishedVersion, progress: Callable[[int], None]
+    store: VersionStore,
+    version: PublishedVersion,
+    progress: Callable[[int], None],
+    values: NonFinite | None = None,
 ) -> list[str]:
-    """One message for everything in a version's files that is not as it was written."""
+    """One message for everything in a version's files that is not as it was written.
+
+    The non-finite tensors are added to ``values``.
+    """
+    values = values or NonFinite()
     found: list[str] = []
     with store.opened(version) as files:
         readers = [file for file in files if isinstance(file, SegmentReader)]
         found += [str(file) for file in files if isinstance(file, CorruptionError)]
         for reader in readers:
-            found += [str(error) for error in reader.damage(progress)]
+            found += map(str, reader.damage(progress, partial(values.add_chunk, reader)))
         if len(readers) == len(files):
             found += _lacking(f"{_folder(store, version)}.json", readers)
     return found
@@ -216,10 +255,12 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
     with ExitStack() as stack:
         store = stack.enter_context(open_place(place))
         version = store.find(step)
-        passed = store.survey().problems if step is None else ()
+        survey = store.survey()
+        passed = [*survey.problems, *map(str, survey.passed_over)] if step is None else []
+        mark = next((one.mark for one in survey.marked if one.version.key == version.key), None)
         readers = all_readable(stack.enter_context(store.opened(version)))
         tensors = catalogue(readers)
-        told = _told(store, version, readers, tensors) | {"not_used": list(passed)}
+        told = _told(store, version, mark, readers, tensors) | {"not_used": list(passed)}
     if as_json:
         print(json.dumps(told, indent=2))
         return 0
@@ -231,6 +272,8 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
         f"{count_text(manifest.world_size, 'rank')} in generation {manifest.epoch}{later}"
     )
     print(f"{size_text(version.nbytes)} in {_folder(store, version)}")
+    if mark is not None:
+        print(mark)
     for key, value in manifest.extra.items():
         print(f"{key}: {value}")
     print()
@@ -264,6 +307,7 @@ def _rows(store: VersionStore) -> tuple[list[_Row], list[str]]:
     pinned = store.pinned()
     rows = [_Row(store, version) for version in survey.versions]
     rows += [_Row(store, version, counts=False) for version in survey.hidden]
+    rows += [_Row(store, one.version, counts=False, mark=one.mark) for one in survey.marked]
     rows += [_Row(store, one.version, damage=one.damage) for one in survey.damaged]
     for row in rows:
         row.pinned = row.version.key in pinned
@@ -296,11 +340,12 @@ def _file_cells(readers: Sequence[SegmentReader]) -> Iterator[tuple[str, ...]]:
 def _told(
     store: VersionStore,
     version: PublishedVersion,
+    mark: Mark | None,
     readers: Sequence[SegmentReader],
     tensors: Sequence[SavedTensor],
 ) -> dict[str, Any]:
     """What :func:`show_version` shows, for programs."""
-    row = _Row(store, version, pinned=version.key in store.pinned())
+    row = _Row(store, version, not mark, pinned=version.key in store.pinned(), mark=mark)
     files = [
         {
             "rank": reader.identity.rank,

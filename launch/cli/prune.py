@@ -23,6 +23,7 @@ class PruneRequest:
     dry_run: bool
     pin: tuple[int, ...]
     unpin: tuple[int, ...]
+    marked: bool = False  # also delete those that are unsound or set aside
 
 
 def prune(place: str, request: PruneRequest, *, as_json: bool) -> int:
@@ -35,7 +36,7 @@ def prune(place: str, request: PruneRequest, *, as_json: bool) -> int:
         RunDirectoryError: something can't be deleted, or there is no version.
         ObjectStoreError: the store can't be used.
     """
-    if request.keep_last is None and not (request.pin or request.unpin):
+    if request.keep_last is None and not (request.pin or request.unpin or request.marked):
         raise UsageError("say how many checkpoints to keep: --keep-last 3 (try it with --dry-run)")
     if request.keep_last is None and request.keep_every:
         raise UsageError("--keep-every is what to keep besides --keep-last: give that as well")
@@ -68,7 +69,7 @@ def _prune(store: VersionStore, request: PruneRequest, *, as_json: bool) -> int:
     would = "would be deleted" if request.dry_run else "deleted"
     for version in doomed:
         print(f"step {version.step} {would}: {size_text(version.nbytes)}")
-    if request.keep_last is not None:
+    if request.keep_last is not None or request.marked:
         total = size_text(sum(version.nbytes for version in doomed))
         count = f"{len(doomed)} checkpoint{'s' if len(doomed) != 1 else ''}"
         print(f"{count} of {total} {would}; kept: {', '.join(map(str, kept)) or 'none'}")
@@ -90,8 +91,9 @@ def _pinned_at(step: int, pinned: Collection[VersionKey], name: str) -> list[Ver
 def _to_delete(
     survey: Survey[PublishedVersion], request: PruneRequest, pinned: frozenset[VersionKey]
 ) -> list[PublishedVersion]:
+    marked = [one.version for one in survey.marked if one.version.key not in pinned]
     if request.keep_last is None:
-        return []
+        return marked if request.marked else []
     try:
         policy = Retention(request.keep_last, request.keep_every)
     except UsageError:
@@ -103,4 +105,5 @@ def _to_delete(
     doomed = [version for version in survey.versions if version.key in retired]
     if policy.satisfied(version.key for version in survey.versions):
         doomed += [version for version in survey.superseded if version.key not in pinned]
-    return doomed
+    stay = frozenset() if request.marked else survey.marked_kept(policy)
+    return doomed + [version for version in marked if version.key not in stay]

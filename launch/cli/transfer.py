@@ -51,9 +51,9 @@ def export_version(
 
     with open_place(place) as store:
         version = store.find(step)
-        survey = store.survey() if step is None else None
-        older = [v for v in survey.versions if v.key < version.key] if survey else []
-        passed = list(survey.problems) if survey else []
+        survey = store.survey()
+        older = [v for v in survey.versions if v.key < version.key] if step is None else []
+        passed = [*survey.problems, *map(str, survey.passed_over)] if step is None else []
         while True:
             try:
                 with whole_version(store.opened(version)) as whole:
@@ -73,6 +73,7 @@ def export_version(
                 version, *older = older
     text = [f"not used: {problem}" for problem in passed]
     text += [f"{text}: taken from another copy" for text in repaired]
+    text += [str(one) for one in survey.marked if one.version.key == version.key]
     text += [note] if note else []
     text.append(
         f"step {version.step}: {len(tensors)} tensors, {size_text(total)}, written to {out}"

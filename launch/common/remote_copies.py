@@ -88,6 +88,7 @@ class RemoteCopies:
     ) -> None:
         self._spread = spread or _all_here
         self.active: frozenset[VersionKey] = frozenset()  # being copied: not to be removed
+        self.pins: Callable[[], Sequence[int]] = tuple  # as in Retention
         self.failures: Counter[str] = Counter()  # by kind
         self._config = config
         self._durable = durable
@@ -153,6 +154,8 @@ class RemoteCopies:
     async def _copy_newest(self) -> None:
         versions = await off_loop(self._durable.versions)
         if not versions or versions[0].key == self._copied:
+            if (await off_loop(self._durable.marks)).marks:
+                await self._begin_fences()  # they may be about copies
             return
         version = versions[0]
         self.active = frozenset({version.key})
@@ -179,7 +182,7 @@ class RemoteCopies:
     async def _sweep(self) -> None:
         """Delete older copies; where that is not allowed, the new one is there all the same."""
         keep_last, keep_every = self._config.remote_keep_last, self._config.remote_keep_every
-        sweep = StoreSweep(keep_last, keep_every, self._run_id, ())
+        sweep = StoreSweep(keep_last, keep_every, self._run_id, (), tuple(self.pins()))
         try:
             await _ask(self._client, sweep, StoreDone)
         except FtrainError as error:
@@ -225,7 +228,7 @@ async def fetch_newest(
     here = await asyncio.to_thread(durable.versions)
     client = store_client(config, say)
     try:
-        return await _fetch_newer(client, durable, here, say, hosts)
+        return await _fetch_newer(client, durable, say, hosts)
     except ObjectStoreError as error:
         if not here:
             raise
@@ -235,10 +238,9 @@ async def fetch_newest(
         await client.close()
 
 
-async def _fetch_newer(
-    client: StoreClient, durable: DurableStore, here: Sequence[DurableVersion], say: Say, hosts: int
-) -> str:
-    held = await _ask(client, StoreAskVersions(), StoreVersions)
+async def _fetch_newer(client: StoreClient, durable: DurableStore, say: Say, hosts: int) -> str:
+    held = await _ask(client, StoreAskVersions(str(durable.directory)), StoreVersions)
+    here = await asyncio.to_thread(durable.versions)  # now with the store's marks
     for problem in held.problems:
         say(problem)
     lacks = f"step {here[0].step} is the newest whole one here" if here else "none is here"

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
+from ftrain.checkpoint.protocol.marks import MarkKind, Marks, unsound_after
 from ftrain.checkpoint.storage.directory import names_in
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.listing import SEGMENT_NAMES, list_manifests
@@ -16,7 +17,7 @@ from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec
-from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.launch.common.events import (
     PublishedEvent,
     WarningEvent,
@@ -51,6 +52,11 @@ class CheckpointAccess:
         self._discovered: VersionKey = (0, 0)
         self._discovering = threading.Lock()
         self.newest: VersionId | None = None  # published or discovered by this process
+        self._marking = threading.Lock()
+        self.pins: dict[str, int] = {}  # by purpose: keep the newest checkpoint up to that step
+        self.skips: tuple[Skip, ...] = ()  # of `checkpoints rollback`, as of versions()
+        if copies is not None:
+            copies.pins = self._pinned_steps
         config = job.config.checkpoint
         self.publisher = Publisher(
             store,
@@ -60,6 +66,7 @@ class CheckpointAccess:
             on_warning=self._warn,
             in_use=lambda: copies.active if copies is not None else (),
             withdrawn=lambda: bad.withdrawn,
+            pins=self._pinned_steps,
         )
 
     def versions(self) -> tuple[list[DurableVersion], tuple[str, ...]]:
@@ -67,6 +74,9 @@ class CheckpointAccess:
         if not self._job.config.checkpoint.enabled:
             return [], ()
         survey = self._store.survey()
+        marks = self._store.marks()
+        self._bad.rule_out(mark for mark in marks.marks if mark.kind is MarkKind.UNSOUND)
+        self.skips = marks.skips
         problems = all_problems(self._store, survey, self._published)
         for problem in problems:
             self._warn(problem)
@@ -96,6 +106,22 @@ class CheckpointAccess:
                 if not self._reported_earlier(found):
                     self._notify(found.fence, found.version, found.path)
             return bool(new)
+
+    def mark_unsound(self, epoch: int, after: int, reason: str) -> None:
+        """Mark what the history of generation ``epoch`` has, or will have, after step ``after``.
+
+        Repeating it changes nothing.  A failure is only a warning: the next generation's fence
+        takes the same checkpoints out of the history.
+        """
+        with self._marking:
+            try:
+                marks = unsound_after(after, epoch, self._store.fences().values(), reason)
+                self._store.add_marks(Marks(marks))
+            except FtrainError as error:
+                self._warn(f"the checkpoints after step {after} can't be marked: {error}")
+
+    def _pinned_steps(self) -> tuple[int, ...]:
+        return tuple(self.pins.values())
 
     def sweep(self) -> None:
         """Apply the retention policy."""

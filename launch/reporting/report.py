@@ -25,7 +25,7 @@ from ftrain.launch.common.formatting import count_text, end_text, table_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
 from ftrain.launch.reporting.incidents import PHASE_NAMES, RECOVERY_PHASES, SOURCE_NAMES
-from ftrain.launch.reporting.status import read_status
+from ftrain.launch.reporting.status import marked_checkpoints, read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
 _GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
@@ -54,6 +54,8 @@ def show_report(run_dir: str) -> int:
     for number, launch in enumerate(launches, start=1):
         print()
         _show_launch(number, launch)
+    if marked := marked_checkpoints(path):
+        print("", *marked, sep="\n")
     return 0
 
 

@@ -86,6 +86,7 @@ class PastStatus:
     step: int  # steps completed
     durable_step: int  # -1 none
     damage: str  # why there is none, if there were some
+    marked: tuple[str, ...] = ()  # newer checkpoints that are not resumed, and why
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,7 +362,24 @@ def _past(path: Path, summary: RunSummary) -> PastStatus:
     for record in read_records(path / "steps" / "rank0.jsonl", StepRecord):
         step = record.step + 1  # the newest, not the highest: a launch may have gone back
     durable_step, damage = _newest_checkpoint(path)
-    return PastStatus(exit_code, step, durable_step, damage)
+    return PastStatus(exit_code, step, durable_step, damage, marked_checkpoints(path, newer=True))
+
+
+def marked_checkpoints(path: Path, *, newer: bool = False) -> tuple[str, ...]:
+    """A line for each mark on a run's checkpoints; ``newer``: than the one that is resumed."""
+    try:
+        survey = DurableStore(versions_folder(path)).survey()
+    except FtrainError:
+        return ()  # never launched, or the directory is gone
+    steps: dict[str, list[str]] = {}
+    for one in reversed(survey.passed_over if newer else survey.marked):
+        steps.setdefault(str(one.mark), []).append(str(one.version.step))
+    return tuple(
+        f"checkpoint {found[0]} is {mark}"
+        if len(found) == 1
+        else f"checkpoints {', '.join(found)} are {mark}"
+        for mark, found in steps.items()
+    )
 
 
 def _newest_checkpoint(path: Path) -> tuple[int, str]:
@@ -384,6 +402,7 @@ def _past_text(past: PastStatus, *, single_job: bool) -> str:
     text += (
         f"; {count_text(past.step, 'step')} completed" if past.step else "; no step was recorded"
     )
+    text = "; ".join((text, *past.marked))
     if past.durable_step < 0:
         again = (
             "" if code == 0 or not single_job else "; the same command starts from the beginning"
@@ -391,10 +410,11 @@ def _past_text(past: PastStatus, *, single_job: bool) -> str:
         what = (
             f"no checkpoint can be used ({past.damage})"
             if past.damage
-            else "no checkpoint was saved"
+            else f"no {'other ' * bool(past.marked)}checkpoint was saved"
         )
         return f"{text}; {what}{again}"
-    again = "" if code == 0 or not single_job else "; the same command resumes from there"
+    done = code == 0 and not past.marked
+    again = "" if done or not single_job else "; the same command resumes from there"
     return f"{text}; newest checkpoint at step {past.durable_step}{again}"
 
 

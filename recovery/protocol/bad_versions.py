@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
+from ftrain.checkpoint.protocol.marks import Mark
 from ftrain.comms.protocol.messages import (
     Formation,
     RankFailure,
@@ -60,6 +61,7 @@ class BadVersions:
     _memory: set[VersionId] = field(default_factory=set)
     _durable: set[VersionId] = field(default_factory=set)  # (fence, step)
     _withdrawn: set[VersionId] = field(default_factory=set)
+    _marks: frozenset[Mark] = frozenset()
     _suspects: list[_Suspects] = field(default_factory=list)
     _in_row: int = 0  # of the newest suspects, each one older than the one before
     _places: set[int] = field(default_factory=set)  # boundaries with a loss that is not finite
@@ -79,6 +81,13 @@ class BadVersions:
         self._memory.update(versions)
         self._withdrawn.update(versions)
         return not known
+
+    def rule_out(self, marks: Iterable[Mark]) -> None:
+        """Never restore what ``marks`` cover, from memory, parity or a checkpoint.
+
+        Without anything older, training starts over.
+        """
+        self._marks = self._marks.union(marks)
 
     def suspect(self, formation: Formation, failures: Iterable[RankFailure]) -> bool:
         """Ranks of ``formation`` ended because of their loss: an older version is to be tried.
@@ -149,6 +158,7 @@ class BadVersions:
         refused = self._memory.union(
             filter(self._is_suspect, memory.versions) if self._suspects else ()
         )
+        refused.update(filter(self._mark_of, memory.versions) if self._marks else ())
         plan = plan_restore(memory, newest, frozenset(refused), (*unusable, *passed))
         plan = with_checkfree(plan, memory, frozenset(refused), recovery)
         return Choice(with_nearest(plan, memory), unusable)
@@ -167,11 +177,16 @@ class BadVersions:
                 unusable.append(f"{name} was found bad")
             elif captured in self._withdrawn:
                 unusable.append(f"{name} was withdrawn")
+            elif mark := self._mark_of(captured):
+                passed.append(f"{name} is {mark.kind}")
             elif self._is_suspect(captured):
                 passed.append(f"{name} is suspected")
             else:
                 return version, tuple(unusable), tuple(passed)
         return None, tuple(unusable), tuple(passed)
+
+    def _mark_of(self, captured: VersionId) -> Mark | None:
+        return next((mark for mark in self._marks if mark.covers(captured)), None)
 
     def _is_suspect(self, captured: VersionId) -> bool:
         return any(captured in suspects for suspects in self._suspects)

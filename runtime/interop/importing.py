@@ -65,7 +65,7 @@ def import_model(
         CorruptionError: one can't be read.
     """
     survey = store.survey()
-    if survey.versions or survey.hidden or survey.problems:
+    if survey.versions or survey.hidden or survey.marked or survey.problems:
         raise RunDirectoryError(
             f"{store.directory} holds checkpoints already: import into a new directory"
         )

@@ -25,7 +25,7 @@ class StoreSetup:
 
 @dataclass(frozen=True, slots=True)
 class StoreBeginFences:
-    """Say what epochs go on from, as it is recorded in ``directory``.
+    """Copy the generations' records and the marks from ``directory``.
 
     Answer: :class:`StoreDone`.
     """
@@ -71,6 +71,8 @@ class StorePublish:
 class StoreAskVersions:
     """Answer: :class:`StoreVersions`."""
 
+    directory: str = ""  # whose marks and the store's are merged first
+
 
 @dataclass(frozen=True, slots=True)
 class StoreFetch:
@@ -110,6 +112,7 @@ class StoreSweep:
     keep_every: int
     run_id: str
     active: tuple[tuple[int, int], ...]  # (fence, step) that are being uploaded
+    pins: tuple[int, ...] = ()  # as in Retention
 
 
 Request = (
