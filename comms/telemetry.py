@@ -103,6 +103,7 @@ class Word(IntEnum):
     FLIPPED_PARAMETER = 86  # where the fault bit_flip hit; -1: nowhere
     FLIPPED_ELEMENT = 87
     FLIPPED_BIT = 88
+    FAULTS_POSTED_NS = 89  # injector -> rank: the files of the numerical faults have changed
 
 
 _OUTLIVING = (

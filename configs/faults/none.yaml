@@ -7,7 +7,7 @@ kind: ""  # sigkill sigstop segfault exit exception gil_hang oom skip_collective
 #           slow_loader hung_loader bit_flip (in a rank), node snapshot_manager fork_server agent
 #           bad_node slow_link cut_link flapping_link slow_snapshot_manager slow_fork_server
 #           slow_agent (of a node), coordinator slow_coordinator fleet_coordinator slow_disk
-#           full_disk failing_disk
+#           full_disk failing_disk, nan_once nan_on_node nan_batch spike gradient_flip
 at_step: -1  # at most one of at_step, at_s and mtbf_s; with none of them: at step 20
 at_s: -1.0
 mtbf_s: -1.0
@@ -20,7 +20,7 @@ delay_s: 0.0
 resume_s: -1.0  # sigstop: SIGCONT after this long; < 0 never
 down_s: 0.0  # a coordinator or a node stays down this long
 duration_s: -1.0  # of a fault that lasts; < 0: until the job ends
-factor: 4.0  # slowdowns: the step, or the helper process, is this many times slower
+factor: 4.0  # slowdowns: the step, or the helper process, is this many times slower; spike
 peer: -1  # link faults: the node at the other end; -1: every other node
 direction: send  # link faults, seen from `node`: send | receive | both
 bytes_per_s: 1000000.0  # slow_link, slow_disk

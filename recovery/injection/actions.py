@@ -59,6 +59,7 @@ class Tools:
     job_view: JobView
     log: EventLog
     check_running: Callable[[], None]  # raises when the job is over
+    launch_pid: int = 0  # of the supervisor
     pages: dict[int, asyncio.Lock] = field(default_factory=dict)  # a page holds one fault
     links: LinkShaper = field(default_factory=LinkShaper)
     step_times: StepTimes = field(default_factory=StepTimes)

@@ -81,6 +81,11 @@ class FaultKind(IntEnum):
     SLOW_DISK = 27
     FULL_DISK = 28
     FAILING_DISK = 29
+    NAN_ONCE = 30
+    NAN_ON_NODE = 31
+    NAN_BATCH = 32
+    SPIKE = 33
+    GRADIENT_FLIP = 34
 
 
 # The telemetry words of each slowdown: the delay in each step, and the time at which it ends.
@@ -96,6 +101,13 @@ SLOW_PROCESSES = (
     FaultKind.SLOW_COORDINATOR,
 )
 DISK_FAULTS = (FaultKind.SLOW_DISK, FaultKind.FULL_DISK, FaultKind.FAILING_DISK)
+NUMERICAL_FAULTS = (
+    FaultKind.NAN_ONCE,
+    FaultKind.NAN_ON_NODE,
+    FaultKind.NAN_BATCH,
+    FaultKind.SPIKE,
+    FaultKind.GRADIENT_FLIP,
+)
 WITH_DURATION = (
     *SLOWDOWNS,
     FaultKind.HUNG_LOADER,
@@ -106,11 +118,11 @@ WITH_DURATION = (
 )
 _COORDINATOR_KILLS = (FaultKind.COORDINATOR, FaultKind.FLEET_COORDINATOR)
 # These occur at a fixed place in the step, whatever the phase.
-_FIXED_PLACE = (*SLOWDOWNS, FaultKind.HUNG_LOADER, FaultKind.BIT_FLIP)
+_FIXED_PLACE = (*SLOWDOWNS, FaultKind.HUNG_LOADER, FaultKind.BIT_FLIP, *NUMERICAL_FAULTS)
 NEED_SESSION = (FaultKind.GIL_HANG, FaultKind.SKIP_COLLECTIVE, *_FIXED_PLACE)
 _KINDS_BY_KEY = {
     "duration_s": WITH_DURATION,
-    "factor": (*SLOWDOWNS, *SLOW_PROCESSES),
+    "factor": (*SLOWDOWNS, *SLOW_PROCESSES, FaultKind.SPIKE),
     "peer": LINK_FAULTS,
     "direction": LINK_FAULTS,
     "bytes_per_s": (FaultKind.SLOW_LINK, FaultKind.SLOW_DISK),
@@ -177,6 +189,11 @@ _ROWS = (
     FaultSpec(FaultKind.SLOW_DISK, Target.JOB, False, "checkpoint reads and writes are slow"),
     FaultSpec(FaultKind.FULL_DISK, Target.JOB, False, "checkpoint writes fail with ENOSPC"),
     FaultSpec(FaultKind.FAILING_DISK, Target.JOB, False, "checkpoint reads and writes get EIO"),
+    FaultSpec(FaultKind.NAN_ONCE, Target.RANK, True, "a rank's gradients are NaN, once"),
+    FaultSpec(FaultKind.NAN_ON_NODE, Target.NODE, True, "a node's gradients are NaN from then on"),
+    FaultSpec(FaultKind.NAN_BATCH, Target.RANK, True, "one batch always gives NaN gradients"),
+    FaultSpec(FaultKind.SPIKE, Target.JOB, True, "one batch always gives a far too large update"),
+    FaultSpec(FaultKind.GRADIENT_FLIP, Target.RANK, True, "a gradient's sign flips, once"),
 )
 CATALOGUE: dict[str, FaultSpec] = {row.name: row for row in _ROWS}
 KINDS = tuple(map(public_name, CATALOGUE))
@@ -226,6 +243,7 @@ def check_fault(
         raise ConfigError(f"{where}: set rank or node, not both, for a fault of one rank")
     if spec.target is Target.JOB and max(fault.rank, fault.node) >= 0:
         why = "all nodes use the disk" if spec.kind in DISK_FAULTS else "there is one coordinator"
+        why = "it hits all ranks" if spec.kind is FaultKind.SPIKE else why
         raise ConfigError(f"{where}: {why}, leave out rank and node")
     if spec.kind is FaultKind.SKIP_COLLECTIVE and fault.phase not in ("any", "forward_backward"):
         raise ConfigError(f"{where}: it happens in forward_backward, leave out phase={fault.phase}")
@@ -249,6 +267,8 @@ def _check_settings(fault: FaultConfig, kind: FaultKind) -> None:
         if kind not in kinds and getattr(fault, key) != getattr(_DEFAULTS, key):
             names = ", ".join(each.name.lower() for each in kinds)
             raise ConfigError(f"{where}: {key} belongs to {names}, leave it out")
+    if kind in NUMERICAL_FAULTS and fault.at_step >= 0 and fault.delay_s:
+        raise ConfigError(f"{where}: it hits exactly at_step, leave out delay_s")
     ranges = {
         "duration_s": (
             fault.duration_s != 0 and fault.duration_s <= _DURATION_S_MAX,

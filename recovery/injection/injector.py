@@ -35,6 +35,7 @@ from ftrain.recovery.injection.fault_log import read_faults
 from ftrain.recovery.injection.faults import (
     CATALOGUE,
     LINK_FAULTS,
+    NUMERICAL_FAULTS,
     PHASES,
     FaultKind,
     Target,
@@ -43,6 +44,7 @@ from ftrain.recovery.injection.faults import (
 )
 from ftrain.recovery.injection.job_view import JobView, RankView
 from ftrain.recovery.injection.links import check_link_control
+from ftrain.recovery.injection.numerical import ONCE, NumericalFault
 from ftrain.recovery.injection.targets import check_memory_trap
 
 FAULTS_FILE = "faults.jsonl"
@@ -71,6 +73,7 @@ class Injector:
             self._job_view,
             self._log,
             self._check_running,
+            job.front_pid,
         )
 
     async def run(self) -> list[dict[str, Any]]:
@@ -97,7 +100,8 @@ class Injector:
             if fault.mtbf_s > 0:
                 await asyncio.sleep(chance.expovariate(1.0 / fault.mtbf_s))
             spec = CATALOGUE[fault.kind]
-            action = (Degradation if spec.kind in DEGRADATIONS else FaultAction)(
+            action_type = Degradation if spec.kind in DEGRADATIONS else FaultAction
+            action = (NumericalFault if spec.kind in NUMERICAL_FAULTS else action_type)(
                 f"{os.getpid()}-{index}-{number}",
                 self._drawn(fault, chance),
                 spec,
@@ -146,6 +150,8 @@ class Injector:
     async def _wait(self, action: FaultAction) -> None:
         """Until the fault is due; what a rank can time better itself is due at once."""
         fault = action.fault
+        if isinstance(action, NumericalFault) and fault.at_step >= 0:
+            return
         if fault.at_s >= 0:
             await asyncio.sleep(self._began_s + fault.at_s - time.monotonic())
         if action.timed_by_rank:
@@ -211,6 +217,11 @@ def check_host(faults: Sequence[FaultConfig], launch: LaunchConfig) -> None:
     kinds = {CATALOGUE[fault.kind].kind for fault in faults}
     if FaultKind.OOM in kinds:
         check_memory_trap()
+    if FaultKind.SPIKE in kinds and not launch.local_nodes and launch.nnodes != 1:
+        raise ConfigError(
+            "fault spike: it hits all ranks, so they must belong to this launch;"
+            " use --local-nodes, or leave the fault out"
+        )
     for kind in sorted(kinds.intersection(LINK_FAULTS)):
         if not launch.local_nodes:
             raise ConfigError(
@@ -243,7 +254,7 @@ def inject_now(
     lasts_s = max(fault.down_s, fault.resume_s, fault.duration_s)
     if spec.kind is FaultKind.HUNG_LOADER:
         note("this fault lasts until duration_s is over or the rank is restarted")
-    elif lasts_s > 0 or spec.kind in SUSTAINED:
+    elif lasts_s > 0 or spec.kind in {*SUSTAINED, *NUMERICAL_FAULTS}.difference(ONCE):
         how_long = f"{lasts_s:g} s" if lasts_s > 0 else "until the job ends"
         note(f"this fault lasts {how_long}; Ctrl-C ends it sooner")
     return asyncio.run(injector.run())[-1]
@@ -318,7 +329,8 @@ def _again(event: dict[str, Any]) -> FaultConfig:
         return replace(still, at_step=event["reached"], delay_s=fault.delay_s)
     if event["step"] < 0:
         return replace(still, at_s=event["elapsed_s"])
-    phase = _phase_name(event["phase"]) if spec.kind not in DEGRADATIONS else fault.phase
+    as_asked = spec.kind in (*DEGRADATIONS, *NUMERICAL_FAULTS)
+    phase = fault.phase if as_asked else _phase_name(event["phase"])
     return replace(still, at_step=event["step"], phase=phase)
 
 

@@ -115,7 +115,7 @@ class NonFiniteObserver(StepObserver):
         if step > run.step:
             self._verified = run.step
             return None
-        return self._error(min(step, self._updated), bad or f"rank {rank} has the tensors")
+        return self._error(min(step, self._updated), bad or f"the values are in rank {rank}'s part")
 
     def _is_sharded(self) -> bool:
         """Whether other ranks may have parameters that this one lacks."""

@@ -18,6 +18,7 @@ from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.monitor.step_counter import stop_counting
 from ftrain.runtime.monitor.step_trace import StepTrace
 from ftrain.runtime.monitor.uneven import JoinWatch
+from ftrain.runtime.numerics.faults import NumericalFaultObserver
 from ftrain.runtime.numerics.non_finite import NonFiniteObserver
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.pipeline.stage import StageState
@@ -34,6 +35,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
     """
     stage, plan = StageState.of(lifecycle.run.training), verify_plan()
     numerics = lifecycle.generation.environment.config.numerics
+    context = lifecycle.generation.environment.context
     return [
         *([_PipelineObserver(lifecycle, stage)] if stage is not None else []),
         _JoinObserver(lifecycle),
@@ -42,6 +44,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         *([NonFiniteObserver(lifecycle)] if numerics.enabled else []),
         *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),
         _FaultObserver(lifecycle),
+        *([NumericalFaultObserver(lifecycle, context)] if context is not None else []),
     ]
 
 

@@ -1,0 +1,124 @@
+"""Non-finite updates are found and attributed, and the numerical faults do what they say."""
+
+import math
+import subprocess
+import sys
+from pathlib import Path
+
+import non_finite_job as job
+import pytest
+import torch
+from launching import launched, rows
+
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.comms.events import read_events
+
+slow = pytest.mark.slow
+KINDS = ["ddp", pytest.param("fsdp2", marks=slow), pytest.param("zero", marks=slow)]
+
+
+def source(*arguments):
+    return Path(job.__file__).read_text().replace("*sys.argv[1:]", f"*{arguments!r}")
+
+
+def schedule(*faults):
+    return f"faults.schedule=[{','.join(f'{{kind:{fault}}}' for fault in faults)}]"
+
+
+def plain(spike_at=None, flip_at=None):
+    """The weights of two ranks' training, computed with PyTorch in one process."""
+    model = job.make_model()
+    parameters = list(model.parameters())
+    optimizer = torch.optim.SGD(parameters, job.LR, momentum=0.5)
+    for step in range(job.STEPS):
+        first, second = (
+            torch.autograd.grad(job.loss_of(model, step, r), parameters) for r in (0, 1)
+        )
+        if step == flip_at:
+            second[-1][second[-1].abs().argmax()] *= -1
+        for parameter, one, other in zip(parameters, first, second, strict=True):
+            parameter.grad = one / 2 + other / 2
+        optimizer.param_groups[0]["lr"] = job.LR * 100 * 1.5 if step == spike_at else job.LR
+        optimizer.step()
+    return job.weights(parameters)
+
+
+def seen_after_the_loop(folder):
+    return [row["weights"] for rank in (0, 1) for row in rows(folder / f"weights.{rank}.jsonl")]
+
+
+def failures(launch):
+    incidents = [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
+    return [f for incident in incidents for f in incident["failures"] if f["kind"] == "non_finite"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_nan_gradient_is_traced_to_its_step_and_rank_and_leaves_no_trace(tmp_path, kind):
+    last = job.STEPS - 1
+    faults = schedule("nan_once,at_step:4,rank:1", f"nan_once,at_step:{last},rank:0")
+    with launched(tmp_path, source(kind), "--nproc-per-node", "2", faults) as launch:
+        assert launch.wait() == 0, launch.shown
+        found = failures(launch)
+        assert {failure["step"] for failure in found} == {4, last}
+        for failure in found:
+            step, rank = failure["step"], failure["rank"]
+            assert failure["origin"] == ((step, rank) in {(4, 1), (last, 0)})
+            assert (
+                f"step {step} made the training state non-finite on rank {rank}" in failure["cause"]
+            )
+            assert f"batch {step} of epoch 0" in failure["cause"]
+        assert seen_after_the_loop(tmp_path) == [plain()] * 2
+
+
+@slow
+def test_no_rank_leaves_the_loop_while_another_has_a_nan_shard(tmp_path):
+    with launched(tmp_path, source("fsdp2", "last"), "--nproc-per-node", "2") as launch:
+        assert launch.wait() == 0, launch.shown
+        assert {(f["step"], f["origin"]) for f in failures(launch)} == {(job.STEPS - 1, False)}
+        assert seen_after_the_loop(tmp_path) == [plain()] * 2
+
+
+@slow
+@pytest.mark.parametrize("option", ["guard", "break"])
+def test_a_script_that_gives_up_on_nan_weights_is_rolled_back_too(tmp_path, option):
+    options = ("--nproc-per-node", "2", schedule("nan_once,at_step:4,rank:1"))
+    with launched(tmp_path, source("ddp", option), *options) as launch:
+        assert launch.wait() == 0, launch.shown
+        assert {failure["step"] for failure in failures(launch)} == {4}
+        assert rows(tmp_path / "weights.0.jsonl")[-1]["weights"] == plain()
+
+
+@slow
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2", "zero"])
+def test_a_flipped_gradient_and_a_spike_change_the_update_as_documented(tmp_path, kind):
+    faults = schedule("gradient_flip,at_step:3,rank:1", "spike,at_step:9,factor:1.5")
+    with launched(
+        tmp_path, source(kind), "--nproc-per-node", "2", "numerics=off", faults
+    ) as launch:
+        assert launch.wait() == 0, launch.shown
+        assert seen_after_the_loop(tmp_path) == [plain(spike_at=9, flip_at=3)] * 2
+        begun = [e for e in read_events(launch.run_dir / "faults.jsonl") if "config" in e]
+        assert {(e["fault"], e["step"]) for e in begun} == {("gradient_flip", 3), ("spike", 9)}
+
+
+@slow
+def test_numerics_off_saves_whatever_training_produces(tmp_path):
+    options = ("--nproc-per-node", "2", "numerics=off", schedule("nan_batch,at_step:4"))
+    with launched(tmp_path, source("ddp"), *options) as launch:
+        assert launch.wait() == 0, launch.shown
+        assert not failures(launch)
+    assert all(map(math.isnan, seen_after_the_loop(tmp_path)[0]))
+    assert DurableStore(launch.run_dir / "checkpoints").survey().versions[0].step == job.STEPS
+
+
+@slow
+def test_under_torchrun_all_ranks_raise_and_the_earlier_checkpoints_stay(tmp_path):
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command = [*torchrun, "--monitor-interval=2", job.__file__, "fsdp2", "standalone"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 1
+    assert "non-finite on rank 0: the values are in rank 1's part" in done.stderr
+    assert "non-finite on rank 1: model/0.weight has NaN values" in done.stderr
+    (directory,) = tmp_path.glob("**/checkpoints")
+    assert [version.step for version in DurableStore(directory).survey().versions] == [6, 4]
+    assert not seen_after_the_loop(tmp_path)
