@@ -139,6 +139,7 @@ class NumericsConfig:
     """``numerics``: what is done about non-finite updates, loss spikes and corruption."""
 
     enabled: bool = True
+    skips_max: int = 0  # bad batches that are left out within 1000 steps; the next ends the job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

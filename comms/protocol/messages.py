@@ -137,6 +137,23 @@ class HeldParity:
     nodes: tuple[ProtectedNode, ...]  # that protect each other, in order
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Skip:
+    """The batches of ``count`` steps, from ``step`` on, are drawn and not trained on."""
+
+    step: int
+    count: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class FailedUpdate:
+    """The optimizer update in which a rank failed: what skipping its batch would leave out."""
+
+    steps: Skip  # several with gradient accumulation
+    samples: int  # of all ranks
+    batch: str = ""  # which one the rank raised on, in words
+
+
 @dataclass(frozen=True, slots=True)
 class RankFailure:
     """A rank that ended, hung or broke."""
@@ -146,9 +163,10 @@ class RankFailure:
     cause: str  # plain words: "SIGKILL", "exit code 3", "ValueError: bad shape"
     noticed_ns: int  # CLOCK_MONOTONIC on that node
     traceback: str = ""  # of the user's script, for kind=exception
-    step: int = -1  # kind=loss: the boundary; a NumericsError: the step that failed, from 0
+    step: int = -1  # kind=loss: the boundary; else the step that failed, from 0, if it is known
     job_wide: bool = False  # `cause` is a verdict that names the ranks itself
     origin: bool = False  # a NumericsError: the bad values arose on this rank, and not on a peer
+    update: FailedUpdate | None = None  # if the batch of `step` may be the cause
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,14 +259,6 @@ class StageRebuild:
     stage: int
     sources: tuple[int, ...]  # stages
     weights: tuple[float, ...] = ()  # of the sources; only an incident's record has them
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class Skip:
-    """The batches of ``count`` steps, from ``step`` on, are drawn and not trained on."""
-
-    step: int
-    count: int = 1
 
 
 @dataclass(frozen=True, slots=True)

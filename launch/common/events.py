@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct, field
 
 from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.membership.protocol.replay import Decision
 from ftrain.comms.protocol.messages import Formation, Notice, RankFailure, RestorePlan, VersionId
 
 EVENTS_FILE = "events.jsonl"
@@ -218,6 +219,12 @@ class QuarantineEvent(TextEvent, frozen=True, kw_only=True, tag="quarantine"):
     """A node was taken out of the job, or may be used again."""
 
     data: QuarantineData
+
+
+class NumericsEvent(TextEvent, frozen=True, kw_only=True, tag="numerics"):
+    """A decision about a step that failed because of its numbers or its batch."""
+
+    data: Decision
 
 
 # ---- checkpoints

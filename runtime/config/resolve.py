@@ -262,6 +262,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "detection.user_stall_s": (lambda v: v > 0, "more than 0"),
     "detection.user_warn_s": (lambda v: v > 0, "more than 0"),
     "detection.suspect_steps": _at_least(0),
+    "numerics.skips_max": _at_least(0),
     "detection.slow_ratio": (lambda v: v > 1, "more than 1"),
     "detection.stragglers": (lambda v: v in ("report", "swap"), "report or swap"),
     "detection.digest_every_steps": _at_least(0),

@@ -504,6 +504,14 @@ class LoaderPosition(DataPosition):
         found["digest"] = self._sampler.digests.pop(self.index - 1, "")
         return found
 
+    def pass_failed_batch(self) -> bool:
+        """Count the batch whose loading has just raised; False if it was the sampler that did."""
+        if self._iterator is None or self.index not in self._sampler.digests:
+            return False
+        self._note_order()
+        self.index += 1
+        return True
+
     @property
     def dealt(self) -> bool:
         """See :meth:`DataPosition.dealt`."""
@@ -629,9 +637,12 @@ class LoaderPosition(DataPosition):
 
     def _draw(self) -> Any:
         batch = super()._draw()
+        self._note_order()
+        return batch
+
+    def _note_order(self) -> None:
         if not self.index and self._sampler.drawn_order is not None:
             self._stretch = replace(self._stretch, order=self._sampler.drawn_order)
-        return batch
 
     def _start_idle(self, workers: Workers) -> None:
         if workers.loader is self.loader:

@@ -210,6 +210,43 @@ class Quarantine:
             self._swap(fault, epoch, _REQUEST, cause)
         return refusal
 
+    def strike(self, node: int, epoch: int) -> None:
+        """Count a transient fault against a node."""
+        blame = self.state.blame.with_strikes(Strike(node, epoch, self._now))
+        self._change(replace(self.state, blame=blame))
+
+    def on_last_strike(self, node: int) -> bool:
+        """Whether one more fault is enough to replace the node."""
+        recent = self.state.blame.since(self._now - self.policy.quarantine_ticks, _NEVER)
+        return 0 < self.policy.failures_max <= recent.count(node) + 1
+
+    def set_aside(
+        self, node: int, cause: str, present: Sequence[NodeReport], members: Collection[int]
+    ) -> str:
+        """Quarantine a member, to replay a step on a spare; otherwise returns why not.
+
+        It is no :class:`Trial`: only that step can acquit the node, with :meth:`take_back`.
+        """
+        if not (spares := self.spares(present, members)):  # with fewer nodes it is another step
+            return "no spare is available"
+        if not self.policy.failures_max:
+            return "quarantine is turned off"
+        if refusal := self._refusal(spares, members):
+            return refusal
+        self._change(replace(self.state, swaps=(*self._recent_swaps(), self._now)))
+        self._quarantine(node, _FAILURES, cause)
+        return ""
+
+    def take_back(self, node: int, why: str) -> None:
+        """Undo :meth:`set_aside`.  Bad batches must not use up the budget for swaps."""
+        entry = self.entry(node)
+        if entry is not None and entry.kind == _FAILURES:
+            swaps = list(self.state.swaps)
+            if entry.since in swaps:
+                swaps.remove(entry.since)
+            self._change(replace(self.state, swaps=tuple(swaps)))
+            self._release(entry, why, probation=False)
+
     def watch_stops(self, stopping: Collection[int], ticks_max: int) -> None:
         """Once per tick: these nodes were told to stop their ranks and have not done so yet."""
         self._stopping_ticks = {n: self._stopping_ticks.get(n, 0) + 1 for n in stopping}

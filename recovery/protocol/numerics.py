@@ -1,0 +1,235 @@
+"""Finds the cause of a failed step by replaying it, and decides how the job goes on.
+
+======================================  ===================  ===================================
+The step                                Cause                Decision
+======================================  ===================  ===================================
+is clean on replay                      a transient fault    continue; a strike for the node
+fails again, and is clean on a spare    the node             continue; the node stays quarantined
+fails again, also on a spare if any     the batch or model   skip it if the budget allows, or stop
+======================================  ===================  ===================================
+
+Only the step's own result moves a replay on.  Any other failure leaves the state as it is, so the
+next generation replays the same step.  Every replay and every skip counts towards a limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ftrain.comms.membership.protocol.replay import (
+    Action,
+    Decision,
+    FailedStep,
+    Nodes,
+    Replay,
+    ReplayState,
+    Ruling,
+)
+from ftrain.comms.membership.protocol.roster import Trouble, is_consequence, ranks_to_nodes
+from ftrain.comms.protocol.messages import FailureKind, NodePlace, RankFailure, RestorePlan, Skip
+from ftrain.configs.schema import NumericsConfig
+
+SKIP_WINDOW_STEPS = 1000  # in which `numerics.skips_max` holds
+SKIPS_IN_ROW_MAX = 2
+REPLAY_WINDOW_STEPS = 100
+REPLAYS_MAX = 10  # in that window, apart from those that led to a skip
+_RAISED = (FailureKind.EXCEPTION, FailureKind.CUDA_OOM)
+_BY_HAND = "go back with `ftrain checkpoints rollback RUN --step N [--skip A:B]`"
+
+
+@dataclass(frozen=True, slots=True)
+class NumericsRules:
+    """The :class:`ReplayRules` of a job.
+
+    ``in_fleet``: it is one of several replica groups.  The others have moved on, so it can't
+    repeat a step as it was, and it can't skip one alone.
+    """
+
+    config: NumericsConfig
+    in_fleet: bool = False
+
+    def hear(
+        self,
+        state: ReplayState,
+        epoch: int,
+        failures: Sequence[RankFailure],
+        places: Sequence[NodePlace],
+    ) -> ReplayState:
+        """See :meth:`ReplayRules.hear`."""
+        # A bad loss soon after a restore has an older snapshot tried first (bad_versions.py).
+        if any(f.kind == FailureKind.LOSS for f in failures) or Trouble(tuple(failures)).mistakes():
+            return replace(state, heard=None)
+        heard = state.heard if state.heard and state.heard.epoch == epoch else None
+        node_of = ranks_to_nodes(places)
+        for failure in failures:
+            if self._replays(failure, state) and failure.rank in node_of:
+                node = node_of[failure.rank]
+                origins = (node,) if _is_origin(failure) else ()
+                brief = replace(failure, traceback="")
+                heard = _joined(heard, FailedStep(epoch, brief, node, len(places), origins))
+        return replace(state, heard=heard)
+
+    def progress(self, state: ReplayState, sound_step: int, nodes: Nodes) -> Ruling:
+        """See :meth:`ReplayRules.progress`."""
+        replay = state.replay
+        if replay is None or sound_step <= replay.failed.step:
+            return Ruling(state)
+        state, failed = replace(state, replay=None), replay.failed
+        if failed.nodes != len(nodes.members):  # the step had other samples: it proves nothing
+            return Ruling(state)
+        if replay.replaced >= 0 and replay.replaced not in nodes.members:
+            text = f"is clean on a spare: node {replay.replaced} is at fault and stays quarantined"
+            return _ruling(state, Action.NODE, failed, text, node=replay.replaced, confirmed=True)
+        text = "is clean on replay: the fault was transient"
+        if failed.origin >= 0:
+            nodes.quarantine.strike(failed.origin, failed.epoch)
+            text += f", and counts against node {failed.origin}"
+        return _ruling(state, Action.TRANSIENT, failed, text)
+
+    def judge(self, state: ReplayState, nodes: Nodes) -> Ruling:
+        """See :meth:`ReplayRules.judge`."""
+        failed = state.heard
+        if failed is None:
+            return Ruling(state)
+        earlier = self.progress(replace(state, heard=None), failed.step, nodes)
+        ruling = self._judge(earlier.state, failed, nodes)
+        return Ruling(ruling.state, earlier.decisions + ruling.decisions)
+
+    def _replays(self, failure: RankFailure, state: ReplayState) -> bool:
+        if not self.config.enabled or failure.step < 0:
+            return False
+        if failure.kind == FailureKind.NON_FINITE:
+            return True
+        skippable = self.config.skips_max > 0 and not self.in_fleet and failure.update is not None
+        return skippable and failure.kind in _RAISED and not is_consequence(failure)
+
+    def _judge(self, state: ReplayState, failed: FailedStep, nodes: Nodes) -> Ruling:
+        if self.in_fleet:
+            why = "failed, and a replica group can't replay or skip a step"
+            return _stop(state, failed, why, "Run again: if the step fails again, fix its batch")
+        replay, origin = state.replay, failed.origin
+        again = replay is not None and _is_same(replay.failed, failed)
+        on_spare = replay is not None and replay.replaced not in (-1, *nodes.members)
+        if replay is not None and on_spare:
+            nodes.quarantine.take_back(replay.replaced, f"step {failed.step} fails without it too")
+        if again and on_spare:
+            return self._blame_batch(state, failed, "")
+        if replay is not None and again and not failed.origins and replay.failed.origins:
+            failed = replace(replay.failed, epoch=failed.epoch)  # its rank was not heard this time
+            origin = failed.origin
+        recent = tuple(s for s in state.replayed if s > failed.step - REPLAY_WINDOW_STEPS)
+        if len(recent) >= REPLAYS_MAX:
+            why = f"failed after {len(recent)} replays within {REPLAY_WINDOW_STEPS} steps"
+            ways = "The model is unstable or the hardware is faulty: check the nodes, or "
+            return _stop(state, failed, why, ways + _BY_HAND)
+        following = replace(state, replayed=(*recent, failed.step), check_until=failed.step)
+        refusal = "the fault has no single node as its origin"
+        if origin in nodes.members and (again or nodes.quarantine.on_last_strike(origin)):
+            refusal = nodes.set_aside(origin, f"step {failed.step} failed on it")
+        if not refusal:
+            text = f"failed{' again' * again}: replaying it with a spare for node {origin}"
+            return _ruling(
+                replace(following, replay=Replay(failed, origin)), Action.SPARE, failed, text
+            )
+        if again:
+            return self._blame_batch(state, failed, refusal)
+        text = "failed: replaying it to find the cause"
+        return _ruling(replace(following, replay=Replay(failed)), Action.REPLAY, failed, text)
+
+    def _blame_batch(self, state: ReplayState, failed: FailedStep, no_spare: str) -> Ruling:
+        """The step fails every time; ``no_spare``: why it was not tried on a spare."""
+        update, confirmed = failed.failure.update, not no_spare
+        skip = update.steps if update is not None else Skip(failed.step)
+        why = "fails on a spare too, so the cause is its batch or the model"
+        if no_spare:
+            why = (
+                "fails again on replay, so the cause is its batch or the model (no spare could "
+                f"rule out the hardware: {no_spare})"
+            )
+        row = state.row if state.row and skip.step <= _end(state.row[-1]) else ()
+        recent = sum(0 <= skip.step - one.step < SKIP_WINDOW_STEPS for one in state.skips)
+        if len(row) >= SKIPS_IN_ROW_MAX:  # these batches were not at fault
+            state = replace(state, skips=tuple(one for one in state.skips if one not in row))
+            why = (
+                f"is the last of {len(row) + 1} batches in a row that fail, so the script or the "
+                "state is at fault, and none of them is skipped"
+            )
+            return _stop(state, failed, why, f"Fix the script, or {_BY_HAND}", withdrawn=row)
+        if any(one.step <= failed.step < _end(one) for one in state.skips):
+            return _stop(state, failed, "fails although it is skipped", "Fix the script")
+        if recent >= self.config.skips_max:
+            ways = "launch with numerics=skip to leave the batch out"
+            if limit := self.config.skips_max:
+                why += f"; numerics.skips_max={limit} in {SKIP_WINDOW_STEPS} steps is used up"
+                ways = "raise numerics.skips_max"
+            ways = f"Fix the data or the model, {ways}, or {_BY_HAND}"
+            return _stop(state, failed, why, ways, confirmed=confirmed)
+        state = replace(
+            state,
+            skips=tuple(sorted((*state.skips, skip))),
+            replay=None,
+            replayed=tuple(step for step in state.replayed if not skip.step <= step < _end(skip)),
+            row=(*row, skip),
+            check_until=_end(skip),
+        )
+        samples = update.samples if update is not None else 0
+        what = "it" if skip.count == 1 else f"steps {skip.step} to {_end(skip) - 1}"
+        text = f"{why}: skipping {what} on all ranks"
+        return _ruling(
+            state, Action.SKIP, failed, text, confirmed=confirmed, skip=skip, samples_lost=samples
+        )
+
+
+def with_replay(plan: RestorePlan, state: ReplayState) -> RestorePlan:
+    """The plan, with the steps that its ranks skip and those that they check one by one."""
+    restored = plan.version.step if plan.version is not None else 0
+    until = state.check_until if state.check_until >= restored else -1
+    return replace(plan, skips=tuple(sorted({*plan.skips, *state.skips})), replay_until=until)
+
+
+def _end(skip: Skip) -> int:
+    return skip.step + skip.count
+
+
+def _is_origin(failure: RankFailure) -> bool:
+    return failure.origin or failure.kind in _RAISED
+
+
+def _is_same(first: FailedStep, second: FailedStep) -> bool:
+    return (first.step, first.nodes) == (second.step, second.nodes)
+
+
+def _joined(known: FailedStep | None, new: FailedStep) -> FailedStep:
+    """A later step fails only in consequence.  Of one step, an origin's failure tells most."""
+    if known is None or new.step < known.step:
+        return new
+    if new.step > known.step:
+        return known
+    origins = tuple(sorted({*known.origins, *new.origins}))[:2]  # none, one or several
+    return replace(new if origins and not known.origins else known, origins=origins)
+
+
+def _stop(state: ReplayState, failed: FailedStep, why: str, ways: str, **more: Any) -> Ruling:
+    failure = failed.failure
+    verb = "raised" if failure.kind in _RAISED else "reports:"
+    batch = f" on {failure.update.batch}" if failure.update and failure.kind in _RAISED else ""
+    text = f"{why}. Rank {failure.rank} (node {failed.node}) {verb} {failure.cause}{batch}. {ways}"
+    return _ruling(replace(state, replay=None), Action.STOP, failed, text, **more)
+
+
+def _ruling(
+    state: ReplayState, action: Action, failed: FailedStep, text: str, **more: Any
+) -> Ruling:
+    failure = failed.failure
+    decision = Decision(
+        action=action,
+        failure=failure.kind,
+        step=failed.step,
+        epoch=failed.epoch,
+        rank=failure.rank,
+        cause=failure.cause,
+        **{"node": failed.origin, **more},
+    )
+    return Ruling(state, ((decision, f"step {failed.step} {text}"),))

@@ -1,0 +1,87 @@
+"""The steps that a run leaves out, and which steps belong to the update of one that failed."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ftrain.comms.protocol.messages import FailedUpdate, Skip
+from ftrain.runtime.data.position import DataPosition, LoaderPosition
+
+_UPDATES_KEPT = 16  # a non-finite update is found a few updates later at most
+
+
+class Skips:
+    """Follows a run's optimizer updates.  With gradient accumulation each has several steps."""
+
+    def __init__(self, data: DataPosition) -> None:
+        self._data = data
+        self.update_steps = 0  # of a typical update, which snapshots keep; 0: none is known
+        self.begin((), 0, 1)
+
+    def begin(self, planned: Sequence[Skip], step: int, accumulate: int) -> None:
+        """A generation starts at ``step``; ``accumulate``: the declared steps of an update."""
+        self._planned = [one for one in planned if one.step + one.count > step]
+        self._accumulate = accumulate
+        self._start = step  # of the current update
+        self._updates: deque[Skip] = deque(maxlen=_UPDATES_KEPT)
+        self._open = False  # a failure now may be due to the batch
+        self._drawn = False  # ... which the data has counted
+
+    def due(self, step: int) -> bool:
+        """Whether ``step`` is left out."""
+        return any(one.step <= step < one.step + one.count for one in self._planned)
+
+    def between_updates(self, step: int) -> bool:
+        """Whether no gradients have accumulated at boundary ``step``."""
+        return self._start == step
+
+    def draw(self, draw: Callable[[], Any], *, discard: bool) -> Any:
+        """Draw a step's batch.  One to ``discard`` need not be loadable, if the data can go on."""
+        loader = self._data if isinstance(self._data, LoaderPosition) else None
+        self._open = loader is not None  # other data ends at its first exception
+        self._drawn = False
+        try:
+            batch = draw()
+        except StopIteration:
+            self._open = False
+            raise
+        except Exception:  # whatever the script's dataset raises
+            if not (discard and loader is not None and loader.pass_failed_batch()):
+                raise
+            batch = None
+        self._open, self._drawn = not discard, True
+        return batch
+
+    def close_step(self) -> None:
+        """The optimizer has written, or the step's body is over: the batch has done no harm."""
+        self._open = False
+
+    def counted(self, step: int, *, stepped: bool, skipped: bool) -> None:
+        """Boundary ``step`` is reached."""
+        if skipped and self._start == step - 1:
+            self._start = step
+        elif stepped:
+            count = step - self._start
+            # One update may be shorter, at an epoch's end, or longer, after a `continue`.
+            if not self.update_steps or (self._updates and self._updates[-1].count == count):
+                self.update_steps = count
+            self._updates.append(Skip(self._start, count))
+            self._start = step
+
+    def update_of(self, step: int) -> FailedUpdate:
+        """The update that ``step`` belongs to; of an unfinished one, the length is a guess."""
+        steps = next((u for u in self._updates if u.step <= step < u.step + u.count), None)
+        if steps is None:
+            start = min(step, self._start)
+            steps = Skip(start, max(step + 1 - start, self.update_steps or self._accumulate))
+        return FailedUpdate(steps, steps.count * self._data.group_batch())
+
+    def raised_in(self, step: int) -> FailedUpdate | None:
+        """The current update, if an exception now may be due to the batch of ``step``."""
+        if not self._open:
+            return None
+        update, data = self.update_of(step), self._data
+        batch = f"batch {data.index - self._drawn} of epoch {data.epoch}"
+        return FailedUpdate(update.steps, update.samples, batch)
