@@ -1,18 +1,32 @@
 """Runs a script on two ranks: without ftrain, or under ``ftrain launch`` with kills."""
 
 import json
-import multiprocessing
+import os
 import shutil
 import socket
+import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
+from unittest import mock
 
-from forked_script import FORKED, run
+from ftrain.launch.agent.rank_environment import server_environment
 
 HERE = Path(__file__).parent
 sys.path.append(str(HERE.parent / "launch"))
 
 from launching import launched, rows  # noqa: E402
+
+# For ``warm_imports``. Accelerate and Trainer import DeepSpeed whenever it is installed.
+FRAMEWORKS = (
+    *("accelerate", "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft"),
+    *("lightning", "pytorch_lightning", "deepspeed"),
+)
+_RUN_SCRIPT = """
+import torch, runpy, sys
+sys.path.insert(0, ".")
+runpy.run_path("train.py", run_name="__main__")
+"""
 
 
 def _prepare(folder, script, options):
@@ -26,36 +40,30 @@ def _results(folder, ranks=2):
     return [json.loads((folder / f"result{rank}.json").read_text()) for rank in range(ranks)]
 
 
-def _rank(command, environment, log):
-    sys.path.insert(0, str(log.parent))
-    multiprocessing.set_start_method("fork", force=True)  # for DataLoader workers, as in python
-    run(command, environment, log)
+def start_python(folder, *arguments, variables=(), **options):
+    """Starts ``train.py`` with a fork server's options and variables, to share its warm image."""
+    (folder / "run_script.py").write_text(_RUN_SCRIPT)
+    environment = server_environment(dict(os.environ), 1) | dict(variables)
+    command = [sys.executable, "-P", "run_script.py", *arguments]
+    return subprocess.Popen(command, cwd=folder, env=environment, **options)
 
 
 def plain(folder, script, **options):
-    """The ranks' results without ftrain, in torchrun's environment.  Use it inside ``imported``."""
+    """The ranks' results without ftrain, in torchrun's environment."""
     _prepare(folder, script, options)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "TORCHELASTIC_RUN_ID": "plain"}
     shared |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "0"}
-    ranks = [
-        FORKED.Process(
-            target=_rank,
-            args=(["train.py", "plain"], shared | {"RANK": r, "LOCAL_RANK": r}, folder / "log"),
-        )
-        for r in "01"
-    ]
-    try:
+    with ExitStack() as stack:
+        log, ranks = stack.enter_context((folder / "log").open("w")), []
+        for number in "01":
+            variables = shared | {"RANK": number, "LOCAL_RANK": number}
+            rank = start_python(folder, "plain", variables=variables, stdout=log, stderr=log)
+            ranks.append(stack.enter_context(rank))
+            stack.callback(rank.kill)
         for rank in ranks:
-            rank.start()
-        for rank in ranks:
-            rank.join(200)
-            assert rank.exitcode == 0, (folder / "log").read_text()
-    finally:
-        for rank in ranks:
-            rank.kill()
-            rank.join()
+            assert rank.wait(200) == 0, (folder / "log").read_text()
     return _results(folder)
 
 
@@ -66,7 +74,7 @@ def killed(folder, script, kills, *tokens, ranks=2, **options):
     for marker in folder.glob("reached-*"):
         marker.unlink()
     before = len(rows(folder / "run" / "events.jsonl"))
-    tokens = (f"--nproc-per-node={ranks}", "--max-restarts=9", *tokens)
+    tokens = (f"--nproc-per-node={ranks}", "--max-restarts=9", "launch.threads_per_rank=1", *tokens)
     with launched(folder, (HERE / script).read_text(), *tokens) as launch:
         assert launch.wait(280) == 0
         events = rows(launch.run_dir / "events.jsonl")[before:]
@@ -78,6 +86,15 @@ def killed(folder, script, kills, *tokens, ranks=2, **options):
         for complaint in ("could not reproduce", "may differ", "is not saved", "outside a step"):
             assert complaint not in launch.shown
         return _results(folder, ranks)
+
+
+def preloaded(folder, script, kills, *tokens, **options):
+    """As :func:`killed`, but the fork server imports the framework itself."""
+    only_torch = os.environ.get("WARM_START_LIBRARIES", "").partition(";")[0]
+    with mock.patch.dict(os.environ, WARM_START_LIBRARIES=only_torch):
+        results = killed(folder, script, kills, *tokens, **options)
+    assert "is not preloaded" not in (folder / "run" / "events.jsonl").read_text()
+    return results
 
 
 def samples(folder):

@@ -108,8 +108,9 @@ if OPTIONS.get("zero"):
     import deepspeed
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it compiles for minutes
+    buckets = {"reduce_bucket_size": 1000, "allgather_bucket_size": 1000}  # the default is 2 GB
     arguments["deepspeed"] = {
-        "zero_optimization": {"stage": OPTIONS["zero"]},
+        "zero_optimization": {"stage": OPTIONS["zero"], **buckets},
         "train_micro_batch_size_per_gpu": "auto",
         "gradient_accumulation_steps": "auto",
     }
@@ -130,6 +131,8 @@ if resume == "newest":  # as scripts for torchrun do
     resume = transformers.trainer_utils.get_last_checkpoint("output")
 result = trainer.train(resume_from_checkpoint=resume)
 at("trained", 0)
+if OPTIONS.get("zero"):
+    assert trainer.model_wrapped.zero_optimization_stage() == OPTIONS["zero"]
 if OPTIONS.get("zero") == 3:  # it counts the parameters that happen to be gathered
     del trainer.state.log_history[-1]["total_flos"]
 report(

@@ -1,8 +1,7 @@
 """A Session on what ``accelerator.prepare()`` returns, compared with the loop without ftrain."""
 
 import pytest
-from forked_script import imported
-from framework_runs import killed, plain
+from framework_runs import FRAMEWORKS, killed, plain, preloaded
 
 JOB = "accelerate_job.py"
 # An epoch has 13 batches, and a step two: mid-epoch, mid-accumulation, and both sides of an edge.
@@ -10,8 +9,8 @@ KILLS = [["batch", 6], ["epoch_end", 0], ["batch", 22], ["batch", 27]]
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _warm():
-    with imported("accelerate", "torch._dynamo"):
+def _warm(warm_imports):
+    with warm_imports(*FRAMEWORKS):
         yield
 
 
@@ -19,13 +18,16 @@ def _warm():
 def test_kills_change_nothing(tmp_path):
     expected = plain(tmp_path / "plain", JOB)
     assert expected[0]["steps"] == 21
-    assert killed(tmp_path / "killed", JOB, KILLS) == expected
+    assert preloaded(tmp_path / "killed", JOB, KILLS, "launch.preload=[deepspeed]") == expected
 
 
 VARIANTS = {
     "stateful loader": {"config": {"use_stateful_dataloader": True, "use_seedable_sampler": True}},
-    "loss scaling": {"scaler": True, "config": {"use_seedable_sampler": True}},
-    "workers": {"loader": {"num_workers": 1}},
+    "loss scaling and workers": {
+        "scaler": True,
+        "config": {"use_seedable_sampler": True},
+        "loader": {"num_workers": 1},
+    },
     "dispatched stream": {"stream": True},
     "sharded stream": {"stream": True, "config": {"dispatch_batches": False}},
     "stream in a stateful loader": {
@@ -36,7 +38,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant(tmp_path, variant):
     expected = plain(tmp_path / "plain", JOB, **VARIANTS[variant])

@@ -1,8 +1,7 @@
 """``ftrain.attach`` on Hugging Face's Trainer, compared with the same script without ftrain."""
 
 import pytest
-from forked_script import imported
-from framework_runs import killed, most_loads, plain, samples
+from framework_runs import FRAMEWORKS, killed, most_loads, plain, preloaded, samples
 
 JOB = "huggingface_job.py"
 # An epoch has 7 steps.  Steps 5, 10, 15 and 20 evaluate and save.
@@ -11,8 +10,8 @@ EPOCH_EDGE = [["epoch_end", 1], ["accumulation", 14]]
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _warm():
-    with imported("transformers.trainer", "transformers.models.gpt2.modeling_gpt2"):
+def _warm(warm_imports):
+    with warm_imports(*FRAMEWORKS):
         yield
 
 
@@ -26,37 +25,40 @@ def test_kills_change_nothing(tmp_path):
 
 WORKERS = {"dataloader_num_workers": 1, "dataloader_persistent_workers": True}
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
+NO_SAVES = {"save_strategy": "no"}
+# Options that don't affect each other share a run.
 VARIANTS = {
-    "while it evaluates and saves": (
-        {"resume": "newest", "arguments": {"eval_on_start": True, "load_best_model_at_end": True}},
+    "while it evaluates and saves, grouped by length": (
+        {
+            "resume": "newest",
+            "arguments": {
+                "eval_on_start": True,
+                "load_best_model_at_end": True,
+                "train_sampling_strategy": "group_by_length",
+            },
+        },
         [["accumulation", 0], ["evaluate", 5], ["save", 10], ["epoch_begin", 2], ["save", 21]],
     ),
-    "plateau scheduler and bf16": (
-        {"arguments": {**BY_EPOCH, "lr_scheduler_type": "reduce_lr_on_plateau", "bf16": True}},
-        [["evaluate", 7], MID_ACCUMULATION, ["trained", 0]],
+    "plateau scheduler, bf16 and a loader of its own": (
+        {
+            "own_loader": True,
+            "arguments": {**BY_EPOCH, "lr_scheduler_type": "reduce_lr_on_plateau", "bf16": True},
+        },
+        [["evaluate", 7], MID_ACCUMULATION, ["accumulation", 14], ["trained", 0]],
     ),
-    "stopped by a callback": ({"stop_at": 9, "lora": True}, [MID_EPOCH, ["trained", 0]]),
-    "stream": (
-        {"stream": True, "arguments": {"max_steps": 18}},
-        [MID_EPOCH, ["accumulation", 7], MID_ACCUMULATION],
+    "LoRA on a stream, stopped by a callback": (
+        {"stream": True, "lora": True, "stop_at": 16, "arguments": {"max_steps": 18}},
+        [MID_EPOCH, ["accumulation", 7], MID_ACCUMULATION, ["trained", 0]],
     ),
-    "persistent workers": ({"arguments": WORKERS}, [MID_EPOCH, MID_ACCUMULATION, *EPOCH_EDGE]),
-    "a loader of its own": ({"own_loader": True}, [MID_EPOCH, MID_ACCUMULATION, *EPOCH_EDGE]),
-    "grouped by length": (
-        {"arguments": {"train_sampling_strategy": "group_by_length"}},
+    "ZeRO-2 and persistent workers": (
+        {"zero": 2, "arguments": NO_SAVES | WORKERS},
         [MID_ACCUMULATION, *EPOCH_EDGE],
     ),
-    **{
-        f"ZeRO-{stage}": (
-            {"zero": stage, "arguments": {"save_strategy": "no"}},
-            [MID_ACCUMULATION, *EPOCH_EDGE],
-        )
-        for stage in (2, 3)
-    },
+    "ZeRO-3": ({"zero": 3, "arguments": NO_SAVES}, [MID_ACCUMULATION, *EPOCH_EDGE]),
 }
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant(tmp_path, variant):
     options, kills = VARIANTS[variant]
@@ -64,17 +66,17 @@ def test_variant(tmp_path, variant):
     assert killed(tmp_path / "killed", JOB, kills, **options) == expected
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_new_run_starts_from_the_trainers_checkpoint(tmp_path):
     keep = {"save_total_limit": None}
-    killed(tmp_path / "first", JOB, [MID_EPOCH], arguments=keep)
+    preloaded(tmp_path / "first", JOB, [MID_EPOCH], "launch.preload=[deepspeed]", arguments=keep)
     options = {"resume": str(tmp_path / "first/output/checkpoint-10"), "arguments": keep}
     expected = plain(tmp_path / "plain", JOB, **options)
     kills = [["accumulation", 10], ["step_end", 13], ["accumulation", 16]]
     assert killed(tmp_path / "killed", JOB, kills, **options) == expected
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_finished_run_continues_with_a_higher_limit(tmp_path):
     fixed = {"lr_scheduler_type": "constant", "eval_strategy": "no", "metric_for_best_model": None}
     expected = plain(tmp_path / "plain", JOB, arguments=fixed)
@@ -84,7 +86,7 @@ def test_a_finished_run_continues_with_a_higher_limit(tmp_path):
         assert found[0][key] == expected[0][key]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_fewer_ranks_finish_the_epoch(tmp_path):
     killed(tmp_path, JOB, [], arguments={"max_steps": 3})
     killed(tmp_path, JOB, [], ranks=1, arguments={"num_train_epochs": 1})

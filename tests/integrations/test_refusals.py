@@ -3,10 +3,11 @@
 import sys
 import tomllib
 from pathlib import Path
+from subprocess import PIPE, CompletedProcess
 from types import SimpleNamespace
 
 import pytest
-from forked_script import imported, python
+from framework_runs import FRAMEWORKS, start_python
 
 import ftrain
 from ftrain.runtime.integrations.unsaved import UnsavedAttributes
@@ -90,12 +91,18 @@ else:
 """
 
 
-@pytest.mark.soak
-def test_with_the_real_frameworks_under_plain_python(tmp_path):
+def python(folder, mode):
+    with start_python(folder, mode, stdout=PIPE, stderr=PIPE, text=True) as process:
+        output = process.communicate()
+    return CompletedProcess(mode, process.returncode, *output)
+
+
+@pytest.mark.slow
+def test_with_the_real_frameworks_under_plain_python(tmp_path, warm_imports):
     (tmp_path / "train.py").write_text(SCRIPT)
-    with imported("transformers.trainer", "pytorch_lightning", "ftrain.runtime.session"):
+    with warm_imports(*FRAMEWORKS):
         modes = ("refusals", "plain", "stop", "resume")
-        refusals, plain, stopped, resumed = (python(tmp_path, "train.py", one) for one in modes)
+        refusals, plain, stopped, resumed = (python(tmp_path, one) for one in modes)
     assert refusals.returncode == 0, refusals.stderr
     assert (stopped.returncode, "WEIGHTS" in stopped.stdout) == (75, False), stopped.stderr
     assert "resumes at step" in resumed.stderr
