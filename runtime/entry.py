@@ -7,6 +7,7 @@ does nothing until :mod:`ftrain.runtime.session` is loaded, by the fork server o
 from __future__ import annotations
 
 from ftrain.comms.environment import RankContext, rank_environment
+from ftrain.comms.errors import NumericsError
 
 _loaded = False
 
@@ -43,6 +44,15 @@ def after_error(error: BaseException) -> None:
         from ftrain.runtime.session import linger
 
         linger(error)
+
+
+def numerics_error() -> NumericsError | None:
+    """After the script has ended, in any way: a non-finite update that it has not been told of."""
+    if not _loaded:
+        return None
+    from ftrain.runtime.numerics.non_finite import unreported
+
+    return unreported()
 
 
 def unsaved() -> str:

@@ -105,11 +105,14 @@ def _cause(error: BaseException) -> BaseException:
         decides = isinstance(one, (*_MISTAKES, SuspectError, NumericsError))
         if decides or classify_exception(one) is not ErrorClass.OTHER:
             return one
-    return error
+    return entry.numerics_error() or error
 
 
 def _saved(error_file: str) -> int:
     """The exit code of a script that ended well: not 0 if its end is lost."""
+    if (error := entry.numerics_error()) is not None:
+        describe(error, error_file)
+        return 1
     why = entry.unsaved()
     if why:
         _write_record(error_file, why, "unsaved", "")

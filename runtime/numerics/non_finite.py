@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,6 +23,7 @@ from ftrain.runtime.state.sharding import key_of
 
 _UPDATES_KEPT = 8  # an alarm is at most two updates late
 _BUFFERS_EVERY_STEPS = 100
+_unreported: NumericsError | None = None  # outlives the Session
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +43,8 @@ class NonFiniteObserver(StepObserver):
     _check: FiniteCheck | None = None  # once the loop has started
 
     def loop_started(self) -> None:
+        global _unreported
+        _unreported = None
         run, plan = self._run, self._generation.plan
         self._replay_until = plan.replay_until if plan is not None else -1
         self._updates: deque[_Update] = deque(maxlen=_UPDATES_KEPT)
@@ -81,9 +85,15 @@ class NonFiniteObserver(StepObserver):
         if last or self._run.step <= self._replay_until + 1:
             together = self._lifecycle.in_lockstep and not stopping and self._is_sharded()
             return self._verify(together=together)
-        return self.known_error()
+        return self._known_error()
 
-    def known_error(self) -> NumericsError | None:
+    def phase_changed(self, phase: Phase) -> None:
+        global _unreported
+        if phase is Phase.FINISHED:  # also by a break or an exception, after the snapshot
+            with suppress(RuntimeError):  # the GPU has failed
+                _unreported = self._known_error()
+
+    def _known_error(self) -> NumericsError | None:
         """The error for a snapshot that was refused."""
         if self._check is None or self._check.alarm is None:
             return None
@@ -102,7 +112,7 @@ class NonFiniteObserver(StepObserver):
         assert self._check is not None
         run = self._run
         if self._verified == run.step:
-            return self.known_error()
+            return self._known_error()
         with self._lifecycle.in_phase(Phase.UNTRACKED):
             bad = self._check.first_bad(run.training.layout().tensors)
             if bad is not None:  # an earlier snapshot may have had it already
@@ -139,6 +149,11 @@ class NonFiniteObserver(StepObserver):
     def _warn(self, text: str) -> None:
         if self._run.training.rank == 0 or self._is_sharded():
             note(text)
+
+
+def unreported() -> NumericsError | None:
+    """The error of a script that left its loop before the next boundary, as on a NaN loss."""
+    return _unreported
 
 
 def _samples(update: _Update) -> str:

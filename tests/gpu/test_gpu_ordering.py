@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 NOT_CAPTURE = (
     "runtime/diagnosis/",
     "runtime/monitor/step_counter.py",
+    "runtime/numerics/buffers.py",
     "runtime/pipeline/batch_check.py",
 )
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}

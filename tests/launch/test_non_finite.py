@@ -3,6 +3,7 @@
 import math
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import non_finite_job as job
@@ -14,7 +15,15 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.events import read_events
 
 slow = pytest.mark.slow
-KINDS = ["ddp", pytest.param("fsdp2", marks=slow), pytest.param("zero", marks=slow)]
+needs_deepspeed = pytest.mark.skipif(find_spec("deepspeed") is None, reason="no deepspeed")
+ZERO = pytest.param("zero", marks=[slow, needs_deepspeed])
+KINDS = ["ddp", pytest.param("fsdp2", marks=slow), ZERO]
+
+
+@pytest.fixture(autouse=True)
+def deepspeed_on_the_cpu(request, monkeypatch):
+    if "zero" in request.node.name:
+        monkeypatch.setenv("DS_ACCELERATOR", "cpu")
 
 
 def source(*arguments):
@@ -89,7 +98,7 @@ def test_a_script_that_gives_up_on_nan_weights_is_rolled_back_too(tmp_path, opti
 
 
 @slow
-@pytest.mark.parametrize("kind", ["ddp", "fsdp2", "zero"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_flipped_gradient_and_a_spike_change_the_update_as_documented(tmp_path, kind):
     faults = schedule("gradient_flip,at_step:3,rank:1", "spike,at_step:9,factor:1.5")
     with launched(

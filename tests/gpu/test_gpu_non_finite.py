@@ -1,0 +1,40 @@
+"""Finding a non-finite update on a GPU costs no synchronisation in an ordinary step."""
+
+import pytest
+from launching import rows
+from resume_runs import TIMEOUT_S, events, launching
+
+SCRIPT = """
+import json, math, sys, torch, ftrain
+sys.path.insert(0, {tests!r})
+import gpu_controls
+
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)).to("cuda", torch.bfloat16)
+model.register_buffer("forwards", torch.zeros((), device="cuda"))
+model.mask = torch.nn.Parameter(torch.tensor([0, -math.inf], device="cuda"))
+optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.5)
+inputs = torch.ones(2, 4, device="cuda", dtype=torch.bfloat16)
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=108)
+for step, _ in session.steps():
+    with open("counts.jsonl", "a") as file:
+        print(json.dumps({{"step": step, "count": gpu_controls.synchronizations()}}), file=file)
+    model(inputs).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print("finite:", bool(model[0].weight.isfinite().all()))
+"""
+
+
+@pytest.mark.emulated_only
+def test_detection_adds_no_synchronisation_and_finds_the_step(tmp_path, request):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT.format(tests=str(request.path.parent)))
+    with launching(tmp_path, script, "faults.kind=nan_once", "faults.at_step=103") as launch:
+        assert launch.wait(TIMEOUT_S) == 0
+        assert "finite: True" in launch.shown
+    (incident,) = events(launch, "incident")
+    (failure,) = incident["failures"]
+    assert (failure["kind"], failure["step"], failure["origin"]) == ("non_finite", 103, True)
+    counts = [row["count"] for row in rows(tmp_path / "counts.jsonl")]
+    assert len(set(counts[5:104])) == 1  # across the check of the buffers at step 100
