@@ -67,6 +67,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.protocol.orders": ("comms.fleet.protocol.notices",),
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
     "comms.fleet.steps": ("comms.fleet.fleet",),
+    "comms.membership.protocol.saving": ("comms.membership._compat",),
     "comms.protocol.directives": ("comms.membership.protocol.directives",),
     "comms.protocol.effects": ("comms.membership.protocol.effects",),
     "comms.protocol.flush": ("comms.membership.protocol.flush",),
@@ -77,6 +78,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.protocol.saving": (
         "comms.membership.protocol.saving",
         "comms.membership.protocol.flush",
+        "comms.membership._compat",
     ),
     "comms.protocol.seats": ("comms.membership.protocol.node_ranks",),
     "comms.protocol.transitions": ("comms.membership.protocol.transitions",),

@@ -424,7 +424,10 @@ class Coordinator:
 
     async def _plan_handover(self, effect: PlanHandover) -> None:
         machine = self._machine
-        assert isinstance(machine, ElasticMembership)
+        if not self._job.config.checkpoint.enabled:
+            off = Obstacle("checkpoint=off saves nothing", lasting=True)
+            self._input(machine.planned, effect.epoch, off)
+            return
         await self._fence_recorded.wait()  # of a formation that was overtaken
         try:
             durable, _ = await asyncio.to_thread(self._checkpoints.versions)

@@ -21,7 +21,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.recovery.protocol.bad_versions import BadVersions, Choice
 from ftrain.recovery.protocol.plan import DurableVersion
-from ftrain.recovery.protocol.planner import Memory
+from ftrain.recovery.protocol.planner import Memory, plan_restore
 
 _STEP_S = 1e6  # as the planner's price of a step, so that it takes the newest snapshot
 
@@ -34,17 +34,29 @@ def plan_handover(
     places = [NodePlace(n, 0, at * ranks, ranks, "", "") for at, n in enumerate(request.seats)]
     held, parity = {r.node: r.held for r in reports}, {r.node: r.parity for r in reports}
     reached = max((h.version.step for report in reports for h in report.held), default=0)
-    choice = bad.choose(Memory(tuple(places), held, parity, reached, _STEP_S), durable)
+    memory = Memory(tuple(places), held, parity, reached, _STEP_S)
+    choice = bad.choose(memory, durable)
     plan, version = choice.plan, choice.plan.version
     if version is None or not plan.in_memory:
-        return Handover(checkpoint=version), choice
+        return Handover(checkpoint=version, missing=_missing(memory, plan)), choice
     if not choice.remarks and any(VersionId(d.epoch, d.step) == version for d in durable):
         return Handover(checkpoint=version), choice
     if version.step == 0:  # the script makes the initial state again
         return Handover(), choice
     how = ", with lost nodes' parts rebuilt from parity" if plan.rebuilds else ""
     tasks = _tasks(plan, places, reports)
-    return Handover(version, tasks, reason=f"step {version.step}{how}"), choice
+    before = (VersionId(d.epoch, d.step) for d in durable)
+    checkpoint = next((one for one in before if one not in bad.withdrawn), None)
+    return Handover(version, tasks, checkpoint, f"step {version.step}{how}"), choice
+
+
+def _missing(memory: Memory, plan: RestorePlan) -> str:
+    """What the newest snapshot lacks; "" if one is complete, and only no newer than the disk."""
+    alone = plan_restore(memory, None)
+    if alone.in_memory:
+        return ""
+    lacks = alone.reason.split("; ")[1:2]
+    return plan.lost or "".join(lacks) or "no node has a snapshot"
 
 
 def _tasks(

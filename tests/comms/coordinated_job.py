@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ftrain.comms.membership.protocol.effects import Announce, Form
+from ftrain.comms.membership.protocol.effects import Announce, Form, PlanHandover
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.transitions import Phase
@@ -21,6 +21,8 @@ from ftrain.comms.protocol.messages import (
     RestorePlan,
     VersionId,
 )
+from ftrain.recovery.protocol.bad_versions import BadVersions
+from ftrain.recovery.protocol.handover import plan_handover
 
 LEASE = 10
 IDLE, STARTING, RUNNING = NodeState.IDLE, NodeState.STARTING, NodeState.RUNNING
@@ -59,7 +61,10 @@ class Job:
             self.disk = msgspec.json.decode(stored, type=MembershipHard)
             assert self.disk == ready.hard_state
         self.directives.update(ready.messages)  # type: ignore[arg-type]
-        self.effects += [e for e in ready.effects if not isinstance(e, Announce)]
+        self.effects += [e for e in ready.effects if not isinstance(e, Announce | PlanHandover)]
+        for request in (e for e in ready.effects if isinstance(e, PlanHandover)):
+            self.machine.planned(request.epoch, plan_handover(request, (), BadVersions())[0])
+            self.take()
 
     def say(self, *nodes: int, **changes: Any) -> None:
         """These nodes report; all members if none is named."""

@@ -35,7 +35,7 @@ def test_a_job_that_is_given_up_saves_first_and_hurries_only_after_a_stop_reques
     assert job.effects == []
     job.start()  # a new coordinator goes on with it
     for node in range(2):
-        job.say(node, state=STOPPED, held=held[node])
+        job.say(node, state=STOPPED, epoch=epoch + 1, held=held[node])
     assert (job.machine.phase, job.order) == (Phase.SAVING, Order.FLUSH)
     for _ in range(100):
         job.say()

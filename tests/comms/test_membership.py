@@ -384,13 +384,15 @@ def test_a_death_while_stopping_saves_what_all_hold() -> None:
 
     job.say(1, failures=(RankFailure(1, "signal", "SIGKILL", 5),))
     job.say(0, state=STOPPED, held=(held(0, 4), held(0, 5), held(0, 6)))
-    job.say(1, state=STOPPED, held=(held(1, 4), held(1, 5), replace(held(1, 6), whole=False)))
+    job.say(1, state=STOPPED, held=(held(1, 4), held(1, 5)))
     assert job.machine.phase is Phase.SAVING
     assert job.directives[0].flush == VersionId(epoch, 5)
-    job.say(flush=VersionId(epoch, 5), fence=epoch, refused="disk full")
-    job.say(state=STOPPED)
-    job.say(flush=VersionId(epoch, 5), fence=epoch, refused="disk full")
-    job.say(flush=VersionId(epoch, 5), fence=epoch, refused="disk full")
+    for fence in range(epoch + 1, epoch + 4):  # each try has its own
+        assert (job.order, job.directives[0].fence) == (Order.FLUSH, fence)
+        job.say(flush=VersionId(epoch, 5), fence=fence, refused="disk full")
+        while job.machine.phase not in (Phase.SAVING, Phase.FINISHED):
+            job.say(epoch=fence)
+            job.tick()
     (end,) = job.effects
     assert end.exit_code == 1
     assert "node 0: disk full" in end.reason
@@ -410,7 +412,10 @@ def test_what_a_node_that_a_new_coordinator_never_hears_of_may_hold_is_not_calle
     job.give(StopRequest("SIGTERM"))
     (end,) = job.effects
     assert end == EndJob(
-        1, "stopped (SIGTERM), but no node's memory has a complete snapshot to save"
+        1,
+        "stopped (SIGTERM), but the nodes don't hold a complete snapshot to save (node 0 has not "
+        "reported yet; node 1 has not reported yet); the next launch uses the checkpoint of step "
+        f"{target.step}",
     )
 
 

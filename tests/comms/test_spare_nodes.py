@@ -223,8 +223,8 @@ def test_with_no_rank_alive_the_members_of_the_last_formation_save() -> None:
         job.say(node, state=STOPPED, held=(Held(version, rank, "", (), True, -1),))
     assert (job.order, job.directives[0].flush) == (Order.FLUSH, version)
     assert job.directives[1].order is Order.STOP
-    job.say(flush=version, fence=epoch, prepared=(version,))
-    assert job.effects[-1] == Publish(epoch, version, (0, 2))
+    job.say(flush=version, fence=epoch + 1, prepared=(version,))
+    assert job.effects[-1] == Publish(epoch + 1, version, (0, 2))
 
 
 def test_a_formation_that_came_to_nothing_leaves_the_seats_as_they_were() -> None:

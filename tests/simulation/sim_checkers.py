@@ -8,9 +8,7 @@ from dataclasses import dataclass, field
 
 from ftrain.comms.protocol.messages import Formation, VersionId
 
-# What a job that is given up may say of a version that is not durable ...
-EXCUSES = ("could not be saved", "is lost: node", "no node's memory has a complete")
-# ... if something of this happened. What may keep the end of a run from being durable.
+# What may keep a job from saving its last checkpoint.
 TROUBLES = (
     "disk full",
     "torn write",
@@ -20,6 +18,7 @@ TROUBLES = (
     "clock jump",
     "write found",
     "node dies",
+    "form fails",
 )
 
 
@@ -59,6 +58,7 @@ class Checkers:
         """The job says that a step is saved."""
         named = re.search(r"step (\d+) (was |is )?saved", reason)
         steps = {version.step for version in self.saved}
+        named = named or re.search(r"the checkpoint of step (\d+)", reason)
         demand(named is None or int(named[1]) in steps, f"{reason}: only {steps} are")
 
     def epoch_granted(self, epoch: int, members: set[int]) -> None:

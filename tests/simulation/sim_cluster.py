@@ -6,13 +6,14 @@ The machines and the driver are the real ones.  Every random decision comes from
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass
 from typing import Any
 
-from sim_checkers import EXCUSES, TROUBLES, Checkers, Violation, demand
+from sim_checkers import TROUBLES, Checkers, Violation, demand
 from sim_goal import goal_of, why_not
 from sim_hardware import Hardware
 from sim_memory import restorable
@@ -29,6 +30,7 @@ from ftrain.comms.membership.protocol.effects import (
     Form,
     Incident,
     Obstacle,
+    PlanHandover,
     Publish,
 )
 from ftrain.comms.membership.protocol.membership import Membership
@@ -47,7 +49,9 @@ from ftrain.comms.protocol.messages import (
     StopRequest,
     VersionId,
 )
+from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.donors import needed_donors
+from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.recovery.protocol.plan import DurableVersion, choose_restore
 
 SETTLE_TICKS_MAX = 900
@@ -62,6 +66,7 @@ class Machines:
     commit: Callable[..., VersionCommit] = VersionCommit
     driver: Callable[..., Driver[Any]] = Driver
     choose_restore: Callable[..., Any] = choose_restore
+    plan_handover: Callable[..., Any] = plan_handover
     same_incarnation: bool = False  # an agent that starts again calls itself what it was called
 
 
@@ -86,6 +91,8 @@ class Cluster:
         self.sealed: dict[VersionId, set[int]] = {}  # god's: ranks that sealed it, ever
         self.copied: dict[VersionId, set[tuple[int, int]]] = {}  # small states: from, to node
         self.files: dict[tuple[int, VersionId], set[int]] = {}  # durable: ranks in it
+        self.tensors: dict[tuple[int, VersionId], set[int]] = {}  # of a handover: whole files
+        self.survivors: set[int] = set()  # the nodes that the last handover was planned with
         self.fences: list[Fence] = []  # the records beside them
         self.disk: MembershipHard | None = None
         self.slow_disk_until = -1
@@ -256,6 +263,9 @@ class Cluster:
                 self.later(
                     self._coordinator_life, lambda: self._form(membership, effect), pump, slow
                 )
+            case PlanHandover():
+                self.survivors = {report.node for report in effect.reports}
+                self.later(self._coordinator_life, lambda: self._plan(membership, effect), pump)
             case Publish():
                 slow = self.rng.randint(5, 60) if self.now < self.slow_disk_until else -1
                 self.delivered["slow disk"] += slow > 0
@@ -319,7 +329,33 @@ class Cluster:
             best = max(best or durable_id, durable_id)
         self.checkers.plan_chosen(plan.version, best)
 
+    def _checkpoints(self) -> list[DurableVersion]:
+        published = self.checkers.published
+        record = settling(self.fences, self._filed()) or Fence(0)
+        good = [(f, v) for f, v in published if record.shows(v)]
+        found = [DurableVersion(fence, v.step, "p", 0, v.epoch) for fence, v in good]
+        return sorted(found, key=lambda one: (one.fence, one.step), reverse=True)
+
+    def _filed(self) -> set[VersionId]:
+        return set().union(*(filed(fence, version) for fence, version in self.checkers.published))
+
+    def _plan(self, membership: Membership, request: PlanHandover) -> None:
+        if self.take("form_fails"):
+            membership.planned(request.epoch, Obstacle("input/output error"))
+            return
+        bad = BadVersions()
+        bad.withdraw(self.checkers.withdrawn)
+        handover, _ = self.machines.plan_handover(request, self._checkpoints(), bad)
+        if handover.version is not None:
+            record = next_fence(request.epoch, handover.version, self.fences, self._filed())
+            self.fences.append(record)
+        membership.planned(request.epoch, handover)
+
     def _publish(self, membership: Membership, publish: Publish) -> None:
+        ranks, options = self.tensors.get((publish.fence, publish.version)), self.options
+        if ranks is not None:
+            needed = options.world_size if options.sharded else options.local_world
+            demand(len(ranks) >= needed, f"only the tensors of ranks {ranks} are in a handover")
         if self.take("torn_write"):
             membership.publish_failed("input/output error")
             return
@@ -347,7 +383,8 @@ class Cluster:
         failed = "failures in a row" in end.reason or "no new generation" in end.reason
         few = failed and self.options.max_restarts < Options().max_restarts
         no_spare = "no spare came" in end.reason and self.hardware.unusable_seen
-        asked = self._stop_asked or given_up or unsaved or few or no_spare
+        timed_out = "replace_timeout_s" in end.reason and self.options.quarantine.replace_ticks > 0
+        asked = self._stop_asked or timed_out or given_up or unsaved or few or no_spare
         demand(asked, f"exit {end.exit_code} unasked: {end.reason}")
         trouble = any(self.delivered[kind] for kind in TROUBLES)
         if unsaved:
@@ -355,22 +392,43 @@ class Cluster:
             sealed = [v for v, ranks in self.sealed.items() if len(ranks) == world]
             captured = any(v.step >= total for v in sealed)  # there was a slot for it
             demand(trouble or not captured, f"no need: {end.reason}")
-        elif end.exit_code == 75 or (given_up and end.exit_code != 130):  # 130: by force
-            # A disk that refuses, a lost node and the like excuse nobody who says all is saved.
-            excused = given_up and trouble and any(why in end.reason for why in EXCUSES)
+        elif end.exit_code != 130 and (given_up or (not failed and not no_spare)):  # 130: by force
             self.checkers.ended_saved(end.reason)
-            held, saved = self._held_everywhere(), self.checkers.newest_saved
-            worth = held is not None and (held.step > 0 or not given_up)
-            demand(
-                excused or not worth or (saved is not None and held is not None and saved >= held),
-                f"exit {end.exit_code} with {saved} saved, but all nodes hold {held}: {end.reason}",
-            )
+            self._check_saved(end, excused=trouble and "could not be saved" in end.reason)
 
-    def _held_everywhere(self) -> VersionId | None:
-        held = [n.memory for n in self.nodes if n.life.alive and n.number in self.seats]
-        versions = {i.version for m in held for i in m.images.values() if i.sealed}
-        everywhere = [v for v in versions if all(m.sealed(v) == set(m.ranks) for m in held)]
-        return max(everywhere, default=None) if len(held) == self.options.nodes else None
+    def _check_saved(self, end: EndJob, *, excused: bool) -> None:
+        """A stop has saved the newest snapshot that the nodes in reach can complete."""
+        if excused or self.membership is None:
+            return
+        roster, options = self.membership._roster, self.options
+        there = {r.node for r in roster.present() if self._is_as_reported(r)}
+        if self.membership._handover.done:  # a node may have come back since the plan
+            there &= self.survivors
+        found = restorable(self._held(there), options.world_size, sharded=options.sharded)
+        fence = self.membership.hard.epoch
+        good = (v for v in found - self.checkers.withdrawn if v.step and self._is_history(v, fence))
+        held, saved = max(good, default=None), self.checkers.newest_saved
+        demand(
+            held is None or (saved is not None and saved >= held),
+            f"exit {end.exit_code} with {saved} saved, but the survivors hold {held}: {end.reason}",
+        )
+
+    def _is_as_reported(self, report) -> bool:
+        node = self.nodes[report.node]
+        return node.incarnation == report.incarnation and node.dying_epoch < 0
+
+    def _held(self, nodes: Collection[int]) -> list:
+        return [
+            (n.number, n.memory.held()) for n in self.nodes if n.life.alive and n.number in nodes
+        ]
+
+    def _is_history(self, version: VersionId, before: float = math.inf) -> bool:
+        """A snapshot that an earlier handover had to do without stays behind."""
+        return not any(
+            VersionId(d.fence, d.step) > version > VersionId(d.epoch, d.step)
+            for d in self._checkpoints()
+            if d.fence < before
+        )
 
     # ------------------------------------------------------------------ ranks
 
@@ -385,9 +443,8 @@ class Cluster:
 
     def restorable(self, version: VersionId | None, seats: Collection[int]) -> bool:
         """Whether ``version`` can still be read from the memory of those nodes that are alive."""
-        there = [n for n in self.nodes if n.life.alive and n.number in seats]
-        held = [(n.number, n.memory.held()) for n in there]
-        return version in restorable(held, self.options.world_size, sharded=self.options.sharded)
+        options = self.options
+        return version in restorable(self._held(seats), options.world_size, sharded=options.sharded)
 
     def _step_ranks(self) -> None:
         everyone: dict[int, list[SimRank]] = {}

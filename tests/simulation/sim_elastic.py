@@ -15,45 +15,17 @@ from sim_memory import restorable
 from sim_node import SimNode
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw, draw_steering
 
-from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settling
-from ftrain.comms.membership.protocol.effects import (
-    Announce,
-    EndJob,
-    Form,
-    Obstacle,
-    PlanHandover,
-)
+from ftrain.comms.membership.protocol.effects import Announce, EndJob, Form
 from ftrain.comms.membership.protocol.elastic import ElasticMembership, ElasticPolicy
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.recovery.protocol.bad_versions import BadVersions
-from ftrain.recovery.protocol.handover import plan_handover
-from ftrain.recovery.protocol.plan import DurableVersion
 
 # Faults after which a snapshot may rightly be given up, or the coordinator may not know of it.
 _EXCUSES = ("disk full", "torn write", "write found", "stuck")
 
 
 class ElasticNode(SimNode):
-    """A node that also writes its part of a handover."""
-
-    def _watch_flush(self) -> None:
-        if self.flush is None or (task := self.flush[0].task) is None:
-            super()._watch_flush()
-            return
-        order, self.flush = self.flush[0], None
-        version, cluster = order.version, self.cluster
-        whole, known = self.memory.sealed(version), self.memory.known(version)
-        if not (whole.issuperset(task.images) and known.issuperset(task.small)):
-            self.member.flush_refused("no longer here", write_failed=True)
-        elif cluster.now < self.disk_full_until:
-            cluster.delivered["disk full"] += 1
-            self.member.flush_refused("disk full", write_failed=True)
-        elif cluster.take("torn_write", self.number):
-            self._work(lambda: self.member.flush_refused("torn", write_failed=True))
-        else:
-            cluster.tensors.setdefault((order.fence, version), set()).update(task.images)
-            self._work(lambda: self._written(order.fence, version, {*task.images, *task.small}))
+    """A node whose job may have another size than its snapshots."""
 
     def _fork(self, formation) -> None:
         if formation.world_size != self.memory.world_size or self.cluster.is_stale(self):
@@ -69,7 +41,6 @@ class ElasticCluster(Cluster):
     def __init__(self, schedule: Schedule, policy: ElasticPolicy, machine: Callable) -> None:
         self.policy, self.limits = policy, schedule.options
         self.resizes: list[tuple[int, int]] = []
-        self.tensors: dict[tuple[int, VersionId], set[int]] = {}  # ranks whose files have them
         self.first_epoch = 0  # of the present size
 
         def membership(**settings):
@@ -95,14 +66,6 @@ class ElasticCluster(Cluster):
             (n.number, [h for h in n.memory.held() if h.version.epoch >= self.first_epoch])
             for n in there
         ]
-
-    def restorable(self, version, seats) -> bool:
-        options = self.options
-        return version in restorable(self._held(seats), options.world_size, sharded=options.sharded)
-
-    def _held_everywhere(self) -> VersionId | None:
-        held = super()._held_everywhere()
-        return held if held and held.step and held.epoch >= self.first_epoch else None
 
     def _persist(self, hard) -> None:
         self._crash_point("before_persist")
@@ -135,56 +98,14 @@ class ElasticCluster(Cluster):
             f"resized to {size} nodes with {kept} on disk, and memory had {newest}",
         )
 
-    def _is_history(self, version: VersionId) -> bool:
-        """A snapshot that an earlier handover had to do without stays behind."""
-        return not any(
-            VersionId(d.fence, d.step) > version > VersionId(d.epoch, d.step)
-            for d in self._checkpoints()
-        )
-
-    def _checkpoints(self) -> list[DurableVersion]:
-        published = self.checkers.published
-        record = settling(self.fences, self._filed()) or Fence(0)
-        good = [(f, v) for f, v in published if record.shows(v)]
-        found = [DurableVersion(fence, v.step, "p", 0, v.epoch) for fence, v in good]
-        return sorted(found, key=lambda one: (one.fence, one.step), reverse=True)
-
-    def _filed(self) -> set[VersionId]:
-        return set().union(*(filed(fence, version) for fence, version in self.checkers.published))
-
     def _perform(self, effect: object) -> None:
-        membership = self.membership
         if isinstance(effect, Form):
             stale = {h.version for held in effect.held.values() for h in held}
             stale = {version for version in stale if version.epoch < self.first_epoch}
             demand(not stale, f"snapshots {sorted(stale)} of another size may be restored")
         elif isinstance(effect, Announce) and effect.notice.kind == "resize":
             self.resizes.append((effect.notice.data["nodes_before"], effect.notice.data["nodes"]))
-        elif isinstance(effect, PlanHandover):
-            pump = self.coordinator.pump
-            self.later(self._coordinator_life, lambda: self._plan(membership, effect), pump)
         super()._perform(effect)
-
-    def _plan(self, membership: ElasticMembership, request: PlanHandover) -> None:
-        if self.take("form_fails"):
-            membership.planned(request.epoch, Obstacle("input/output error"))
-            return
-        bad = BadVersions()
-        bad.withdraw(self.checkers.withdrawn)
-        handover, _ = plan_handover(request, self._checkpoints(), bad)
-        if handover.version is not None:
-            self.delivered["handover"] += 1
-            record = next_fence(request.epoch, handover.version, self.fences, self._filed())
-            self.fences.append(record)
-        membership.planned(request.epoch, handover)
-
-    def _publish(self, membership, publish) -> None:
-        ranks = self.tensors.get((publish.fence, publish.version))
-        options = self.options
-        if ranks is not None:
-            needed = options.world_size if options.sharded else options.local_world
-            demand(len(ranks) >= needed, f"only the tensors of ranks {ranks} are in a handover")
-        super()._publish(membership, publish)
 
     def _check_end(self, end: EndJob) -> None:
         if "join_timeout_s" in end.reason or "can't be resized" in end.reason:

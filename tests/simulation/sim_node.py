@@ -386,6 +386,9 @@ class SimNode:
         if self.flush is None:
             return
         order, since = self.flush
+        if order.task is not None:
+            self._hand_over(order)
+            return
         newest = self.commit.newest
         # A version that the coordinator knows to be whole everywhere may be of an older group,
         # which can't commit here any more.
@@ -399,6 +402,16 @@ class SimNode:
             self._write(order, newest)
         elif self.cluster.now - since > _FLUSH_PATIENCE_TICKS:
             self._refuse("not committed in time")
+
+    def _hand_over(self, order: FlushVersion) -> None:
+        version, task = order.version, order.task
+        whole, known = self.memory.sealed(version), self.memory.known(version)
+        if whole.issuperset(task.images) and known.issuperset(task.small):
+            self.cluster.tensors.setdefault((order.fence, version), set()).update(task.images)
+            self._write(order, version)
+        else:
+            self.flush = None
+            self.member.flush_refused("no longer here", write_failed=True)
 
     def _whole(self, version: VersionId) -> bool:
         return self.memory.sealed(version) == set(self.memory.ranks)
@@ -415,7 +428,8 @@ class SimNode:
         elif self.cluster.take("torn_write", self.number):
             self._work(lambda: self.member.flush_refused("torn", write_failed=True))
         else:
-            ranks = set(self.memory.ranks)
+            task = order.task
+            ranks = {*task.images, *task.small} if task else set(self.memory.ranks)
             self._work(lambda: self._written(order.fence, version, ranks))
 
     def _written(self, fence: int, version: VersionId, ranks: set[int]) -> None:

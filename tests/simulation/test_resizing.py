@@ -71,7 +71,7 @@ class NeverGrows(ElasticMembership):
 @pytest.mark.parametrize(
     ("mutant", "caught"),
     [
-        (SkipsTheHandover, "memory had|all nodes hold"),
+        (SkipsTheHandover, "memory had|the survivors hold"),
         (KeepsSnapshotsOfOtherSizes, "of another size"),
         (IgnoresTheMinimum, "are not within"),
         (NeverGrows, "the job stays at"),

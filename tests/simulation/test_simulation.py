@@ -60,7 +60,8 @@ class Rows:
             for module in (transitions, node_module)
             for phase, row in module.TRANSITIONS.items()
             for event in row
-            if not self.taken[phase, event] and event.name not in ("RESIZE", "SAVED")  # elastic
+            if not self.taken[phase, event] and event.name != "RESIZE"  # elastic
+            if (phase.name, event.name) != ("GATHERING", "ALL_ENDED")  # test_stop_during_outage.py
         ]
 
 
@@ -242,7 +243,7 @@ def test_stop_survives_the_coordinator() -> None:
 def test_rank_death_while_stopping_saves_what_all_hold() -> None:
     cluster = simulate(quiet(Fault(70, "stop"), Fault(71, "rank_dies")))
     assert cluster.exit_code == 75
-    assert cluster.checkers.granted == 1
+    assert cluster.checkers.formed == 1
     assert cluster.checkers.published[-1][1].step >= cluster.furthest - 2
 
 

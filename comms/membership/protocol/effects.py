@@ -69,12 +69,13 @@ class Obstacle:
 class PlanHandover:
     """Plan a checkpoint of what the present nodes hold, and record ``epoch`` as its fence.
 
-    Answer: ``ElasticMembership.planned``.
+    Answer: ``Membership.planned``.
     """
 
     epoch: int
     seats: tuple[int, ...]  # the nodes that took the snapshots, in rank order
     reports: tuple[NodeReport, ...]
+    last: bool = False  # the job stops, so a checkpoint that CheckFree completes will do
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +84,9 @@ class Handover:
 
     version: VersionId | None = None  # None: memory has nothing newer than `checkpoint`
     tasks: tuple[tuple[int, WriteTask], ...] = ()  # by node
-    checkpoint: VersionId | None = None
+    checkpoint: VersionId | None = None  # the newest one so far
     reason: str = ""
+    missing: str = ""  # why the nodes can complete no snapshot at all
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,25 +3,22 @@
 The size changes only between generations, and only through a checkpoint:
 
 1. No rank is alive.  To grow, the ranks were first paused at a step boundary, as for a stop.
-2. **Handover.**  The nodes that are present write the newest snapshot that they can complete,
-   lost nodes' parts included.  It has an epoch of its own as its fence, so a write that a lost node
-   still finishes cannot mix with it.
+2. The nodes that are present write the newest snapshot that they can complete, lost nodes' parts
+   included (``handover.py``).
 3. The next epoch is granted with the new node ranks.  The same persisted state says that all older
    snapshots are of another size.  They are ignored from then on, so the ranks restore the
    checkpoint, which reshards.
-
-A handover changes nothing in memory, and nothing about it is persisted but its epoch.  It may
-therefore be interrupted or repeated at any point.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from ftrain.comms.membership.protocol.drain import DRAIN_SIGNAL
-from ftrain.comms.membership.protocol.effects import Handover, Obstacle, PlanHandover
+from ftrain.comms.membership.protocol.effects import Obstacle
+from ftrain.comms.membership.protocol.handover import RETRY_TICKS_MAX, TRIES, keeping
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.records import (
     EXIT_FAILED,
@@ -32,18 +29,12 @@ from ftrain.comms.membership.protocol.records import (
 from ftrain.comms.membership.protocol.roster import Trouble, is_at_rest, name_some
 from ftrain.comms.membership.protocol.transitions import Event, Phase
 from ftrain.comms.protocol.messages import (
-    Directive,
     FailureKind,
     Formation,
     NodeReport,
     NodeState,
-    Order,
     VersionId,
-    WriteTask,
 )
-
-_TRIES = 3  # to write one snapshot, before an older one is tried
-_RETRY_TICKS, _RETRY_TICKS_MAX = 10, 600
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,10 +47,9 @@ class ElasticPolicy:
 
 
 class ElasticMembership(Membership):
-    """A :class:`Membership` that runs on ``policy.nodes_min`` to ``nodes`` nodes.
+    """A :class:`Membership` that runs on ``policy.nodes_min`` to ``nodes`` nodes."""
 
-    Its additional effect is :class:`PlanHandover`.
-    """
+    _exit_with_older_checkpoint = EXIT_SAVED
 
     def __init__(self, *, policy: ElasticPolicy, **settings: Any) -> None:
         super().__init__(**settings)
@@ -70,10 +60,6 @@ class ElasticMembership(Membership):
         self._now = 0
         self._since: dict[str, int] = {}  # when each wait began
         self._grows_from = 0  # no growth before this time
-        self._tasks: dict[int, WriteTask] | None = None  # by node, during a handover
-        self._handed_over = False  # the disk has the newest state that the nodes can complete
-        self._holders: set[int] = set()  # the nodes that had something then
-        self._failed: list[VersionId | None] = []  # one for each failed handover
 
     # ------------------------------------------------------------------ inputs
 
@@ -91,36 +77,13 @@ class ElasticMembership(Membership):
             self._change_size(formed=self._nodes)
         super().formed(epoch, formation)
 
-    def planned(self, epoch: int, handover: Handover | Obstacle) -> None:
-        """Answer to :class:`PlanHandover`."""
-        if self._phase is not Phase.SAVING or epoch != self._hard.epoch:
-            return
-        if isinstance(handover, Obstacle):
-            self._handover_failed(None, handover.why)
-        elif handover.version is None:
-            self._hard = replace(self._hard, durable=handover.checkpoint)
-            self._handover_done()
-        else:
-            self._tasks = dict(handover.tasks)
-            self._savers = tuple(self._tasks)
-            self._explain(f"saving {handover.reason}")
-            self._aim_at(handover.version)
-        self._advance()
-
-    def published(self, fence: int, version: VersionId) -> None:
-        """Answer to :class:`Publish`."""
-        asked = self._checkpoint.publishing
-        if self._tasks and asked is not None and (asked.fence, asked.version) == (fence, version):
-            self._handed_over = version not in self._committed.withdrawn
-        super().published(fence, version)
-
     def _hear(self, report: NodeReport) -> None:
         super()._hear(self._of_this_size(report))
 
     def _of_this_size(self, report: NodeReport) -> NodeReport:
         """The report without the snapshots and parity of other sizes."""
         first = self._hard.size.first_epoch
-        return _keeping(report, {v for v in _versions([report]) if v.epoch >= first})
+        return keeping(report, lambda version: version.epoch >= first)
 
     # ------------------------------------------------------------------ choosing the size
 
@@ -137,15 +100,12 @@ class ElasticMembership(Membership):
         """Ticks since this was first asked in the present generation."""
         return self._now - self._since.setdefault(what, self._now)
 
-    @property
-    def _ending(self) -> bool:
-        return bool(self._hard.stop_cause or self._hard.giving_up)
-
     def _gathering(self) -> None:
         """No rank is alive: go on with as many nodes as there are."""
         if self._ending:
             super()._gathering()
             return
+        self._final_step = 0  # a smaller job saves the end of the run
         present, seats = self._staying(), self._hard.seats
         self._quarantine.review(present, self._hard.epoch)
         admitted = self._quarantine.admitted(present)
@@ -155,7 +115,7 @@ class ElasticMembership(Membership):
         size = min(high, len(admitted))
         checking = self._quarantine.checking(present)
         if size == len(seats) >= low and not (checking and size < high):
-            self._wait_ticks = 0 if self._failed else self._wait_ticks  # no handover is retried
+            self._wait_ticks = 0 if self._handover.failed else self._wait_ticks  # no retry
             super()._gathering()
             return
         # A new coordinator has not heard of all nodes yet.
@@ -209,8 +169,6 @@ class ElasticMembership(Membership):
 
     def _grant(self) -> None:
         self._since.clear()
-        self._failed.clear()
-        self._handed_over = False
         self._change_size(growing=False)
         super()._grant()
 
@@ -233,104 +191,33 @@ class ElasticMembership(Membership):
 
     # ------------------------------------------------------------------ the handover
 
-    def _hand_over(self) -> bool:
-        """Begin a handover when that is possible; True once none is needed."""
-        busy = self._checkpoint.publishing is not None or self._wait_ticks
-        if busy or not self._roster.at_rest(self._hard.epoch):
-            return False
-        present = self._roster.present()
-        holders = {report.node for report in present if report.held or report.parity}
-        if self._handed_over and holders <= self._holders:  # else a silent node has returned
-            return True
-        if not (self._save_at_end and self._hard.formations and present):
-            return True
-        versions = _versions(present) - self._committed.withdrawn
-        untried = {version for version in versions if self._failed.count(version) < _TRIES}
-        epoch = max(self._hard.epoch, *(report.epoch for report in present)) + 1
-        self._hard = replace(self._hard, epoch=epoch, judged_epoch=epoch, formation=None)
-        self._places, self._tasks, self._handed_over, self._holders = (), {}, False, holders
-        self._enter(Event.RESIZE, "saving the newest snapshot that the nodes can complete")
-        reports = tuple(_keeping(report, untried) for report in present)
-        self._emit(PlanHandover(epoch, self._hard.seats, reports))
-        return False
-
-    def _saving(self) -> None:
-        """A handover is written, or the boundary at which the ranks have paused."""
-        flush, durable = self._checkpoint.round, self._hard.durable
-        if flush is None or self._checkpoint.publishing is not None:
-            return
-        if self._tasks is not None and self._handed_over:
-            self._failed.clear()
-            self._handover_done()
-        elif self._tasks is None and durable is not None and durable >= flush.target:
-            if self._ending:
-                self._end_saved(durable.step)
-            else:
-                self._enter(Event.SAVED, f"step {durable.step} is saved")
-        elif lost := [n for n in set(self._writers) - flush.answered if self._roster.absence(n)]:
-            self._retry_flush(f"node {lost[0]} {self._roster.absence(lost[0])}")
-        else:
-            self._watch_flush()
-
     def _handover_done(self) -> None:
-        """What could be written is on disk, unless every snapshot has failed."""
-        given_up = any(self._failed.count(one) >= _TRIES for one in self._failed if one)
-        if given_up and (waited := self._waited("handover")) < self._policy.timeout_ticks:
-            self._failed.clear()  # what is in the way may pass, or the lost node may return
-            self._wait_ticks = min(_RETRY_TICKS_MAX, self._policy.timeout_ticks - waited)
-        else:
-            self._handed_over = True
-        self._enter(Event.SAVED, "no newer snapshot can be saved")
-
-    def _retry_flush(self, why: str) -> None:
-        flush = self._checkpoint.round
-        if self._phase is not Phase.SAVING:
-            super()._retry_flush(why)
-        elif self._tasks is None:  # a handover follows
-            self._enter(Event.REFUSED, f"the checkpoint could not be saved yet: {why}")
-        else:
-            self._handover_failed(flush.target if flush else None, why)
+        """If every snapshot has failed, they are tried again until the timeout."""
+        failed, timeout_ticks = self._handover.failed, self._policy.timeout_ticks
+        given_up = any(failed.count(one) >= TRIES for one in failed if one)
+        super()._handover_done()
+        if given_up and not self._ending and (waited := self._waited("handover")) < timeout_ticks:
+            failed.clear()  # what is in the way may pass, or the lost node may return
+            self._handover.done = False
+            self._wait_ticks = min(RETRY_TICKS_MAX, timeout_ticks - waited)
 
     def _handover_failed(self, version: VersionId | None, why: str) -> None:
-        self._failed.append(version)
-        tries, waited = len(self._failed), self._waited("handover")
-        self._wait_ticks = min(_RETRY_TICKS << min(tries - 1, 6), _RETRY_TICKS_MAX)
-        why = f"the newest snapshot could not be saved: {why}"
-        if tries >= _TRIES and self._ending:
-            self._end_unsaved(why)
+        super()._handover_failed(version, why)
+        if self._ending:
             return
-        if tries >= _TRIES and self._can_keep_size():
+        tries, waited = len(self._handover.failed), self._waited("handover")
+        why = f"the newest snapshot could not be saved: {why}"
+        if tries >= TRIES and self._can_keep_size():
             self._grows_from, self._wait_ticks = self._now + self._policy.timeout_ticks, 0
             self._say("warning", f"the job does not grow for now, because {why}", {})
         elif version is None and waited >= self._policy.timeout_ticks:
             self._end(EXIT_FAILED, f"the job can't be resized, because {why}")
-            return
-        elif tries == _TRIES:
+        elif tries == TRIES:
             self._say("warning", f"the job can't be resized yet, because {why}", {})
-        self._enter(Event.REFUSED, why)
 
     def _can_keep_size(self) -> bool:
         low, high = self._limits()
         return low <= self._nodes <= min(high, len(self._quarantine.admitted(self._staying())))
-
-    def _save_from_memory(self) -> None:
-        """The job is to end: save through a handover, which does not need every member."""
-        if not (self._save_at_end and self._hard.formations):
-            super()._save_from_memory()
-        elif not self._waits_for_holders() and self._hand_over():
-            hard, newest = self._hard, self._committed.newest
-            if hard.durable is not None:
-                self._end_saved(hard.durable.step)
-            elif self._reached or (newest is not None and newest.step):
-                self._end_unsaved("no node's memory has a complete snapshot to save")
-            else:
-                stopped = f"stopped ({hard.stop_cause}) with nothing to save"
-                self._end(hard.exit_code(EXIT_SAVED), hard.giving_up or stopped)
-
-    def _for_writer(self, node: int, directive: Directive) -> Directive:
-        if not self._tasks or directive.order is not Order.FLUSH:
-            return directive
-        return replace(directive, task=self._tasks[node])
 
     def _enter(self, event: Event, reason: str) -> None:
         paused = self._phase is Phase.PAUSING and event in (Event.ENDED, Event.BROKEN)
@@ -339,8 +226,6 @@ class ElasticMembership(Membership):
             step = max(self._reached, self.counted_step)
             self._hard = begin_incident(hard, self._arrivals(), self._places, step)
             self._quarantine.check_all(self._roster.present())
-        elif self._phase is Phase.SAVING:
-            self._tasks = None
         super()._enter(event, reason)
         if self._phase is Phase.RUNNING and self._hard.size.proven != self._nodes:
             self._change_size(proven=self._nodes)
@@ -443,18 +328,3 @@ def _new_node_ranks(last: Sequence[int], admitted: Sequence[int], size: int) -> 
     """The nodes that stay, in their order, and then the new ones."""
     there = set(admitted)
     return tuple(dict.fromkeys((*(node for node in last if node in there), *admitted)))[:size]
-
-
-def _versions(reports: Sequence[NodeReport]) -> set[VersionId]:
-    held = {record.version for report in reports for record in report.held}
-    return held.union(parity.version for report in reports for parity in report.parity)
-
-
-def _keeping(report: NodeReport, versions: Collection[VersionId]) -> NodeReport:
-    if not (report.held or report.parity):
-        return report
-    return replace(
-        report,
-        held=tuple(record for record in report.held if record.version in versions),
-        parity=tuple(parity for parity in report.parity if parity.version in versions),
-    )

@@ -15,6 +15,7 @@ to a number that changes.
 * Failures are consecutive if they recur at one step or before a new snapshot is committed.  More
   than ``max_restarts`` of them end the job, as does an error that no restart can fix.  The newest
   snapshot is saved first; ``grace_ticks`` limit that only after a stop request.
+* A job that ends without all of its ranks saves through a **handover** (``handover.py``).
 * Once the ranks of an epoch are gone, :class:`Quarantine` decides whether a node is to blame.  A
   quarantined node loses its node rank to a spare, and may serve as a **donor** of its snapshots.
 * With ``drain_ticks`` >= 0, SIGTERM at a node asks for the same swap after that delay, and the node
@@ -40,8 +41,16 @@ from ftrain.comms.membership.protocol.directives import (
     with_health_check,
 )
 from ftrain.comms.membership.protocol.drain import DRAIN_SIGNAL, Drains, is_dispensable
-from ftrain.comms.membership.protocol.effects import Announce, EndJob, Form, Obstacle
+from ftrain.comms.membership.protocol.effects import (
+    Announce,
+    EndJob,
+    Form,
+    Handover,
+    Obstacle,
+    PlanHandover,
+)
 from ftrain.comms.membership.protocol.flush import CheckpointCommit, due
+from ftrain.comms.membership.protocol.handover import TRIES, HandoverState, holders_of
 from ftrain.comms.membership.protocol.node_ranks import (
     assign_node_ranks,
     describe_changes,
@@ -97,9 +106,11 @@ class Membership:
     ``now_ticks`` is the time of this process's start, on a clock that they all share.
 
     Receives :class:`NodeReport`, :class:`NodeGone` and :class:`StopRequest`; sends a
-    :class:`Directive` to node numbers; its effects are :class:`Form`, :class:`Publish`,
-    :class:`Incident`, :class:`Announce`, :class:`EndJob`.
+    :class:`Directive` to node numbers; its effects are :class:`Form`, :class:`PlanHandover`,
+    :class:`Publish`, :class:`Incident`, :class:`Announce`, :class:`EndJob`.
     """
+
+    _exit_with_older_checkpoint = EXIT_FAILED  # of a stop at which no snapshot is complete
 
     def __init__(
         self,
@@ -137,7 +148,9 @@ class Membership:
         self._kept = 0  # ... of which a rank set out to keep the version
         self._checkpoint = CheckpointCommit(flush_ticks, flush_margin, self._emit)
         self._checkpoint.full_copies = full_copies
-        self._save_tries = self._end_tries = 0
+        self._handover = HandoverState()
+        self._end_tries = 0
+        self._final_step = 0  # at which every rank was done before a node was lost
         self._wait_ticks = 0  # before forming again after a formation could not be made
         policy = quarantine or QuarantinePolicy()
         self._quarantine = Quarantine(
@@ -246,6 +259,26 @@ class Membership:
             self._enter(Event.FORMED, f"generation {epoch}: {formation.restore.reason}")
         self._advance()
 
+    def planned(self, epoch: int, handover: Handover | Obstacle) -> None:
+        """Answer to :class:`PlanHandover`."""
+        if self._phase is not Phase.SAVING or epoch != self._hard.epoch:
+            return
+        if isinstance(handover, Obstacle) and handover.lasting and self._ending:
+            self._end_unsaved(handover.why)
+        elif isinstance(handover, Obstacle):
+            self._handover_failed(None, handover.why)
+        elif handover.version is None:
+            self._hard = replace(self._hard, durable=handover.checkpoint)
+            self._handover.missing = handover.missing
+            self._handover_done()
+        else:
+            self._hard = replace(self._hard, durable=self._hard.durable or handover.checkpoint)
+            self._handover.tasks = dict(handover.tasks)
+            self._savers = tuple(self._handover.tasks)
+            self._explain(f"saving {handover.reason}")
+            self._aim_at(handover.version)
+        self._advance()
+
     def published(self, fence: int, version: VersionId) -> None:
         """Answer to :class:`Publish`: the manifest is there, for good."""
         asked = self._checkpoint.publishing
@@ -255,6 +288,7 @@ class Membership:
             self.publish_failed(f"step {version.step} was withdrawn")
             return
         self._checkpoint.published(version)
+        self._handover.done = bool(self._handover.tasks)
         self._hard = replace(self._hard, durable=version)
         self._say(
             "info", f"step {version.step} is checkpointed", {"step": version.step, "fence": fence}
@@ -345,6 +379,8 @@ class Membership:
     # ------------------------------------------------------------------ phases
 
     def _enter(self, event: Event, reason: str) -> None:
+        if self._phase is Phase.SAVING:
+            self._handover.tasks = None
         self._phase = after(self._phase, event)
         if self._phase in (Phase.STOPPING, Phase.GATHERING):
             self._checkpoint.abort()
@@ -411,7 +447,7 @@ class Membership:
     def _gathering(self) -> None:
         """No rank is alive; wait until each seat has a node, then grant the next epoch."""
         self._places = self._hard.formation.places if self._hard.formation else ()
-        if self._hard.stop_cause or self._hard.giving_up:
+        if self._ending:
             self._save_from_memory()
             return
         present = self._staying()
@@ -420,7 +456,9 @@ class Membership:
         expected = [*self._roster.unheard(), *self._quarantine.checking(present)]
         empty = vacant_node_ranks(self._hard.seats, self._nodes, admitted, expected)
         self._vacancies = 0 if expected else len(empty)
-        if empty:
+        if empty and self._final_step and not expected:
+            self._save_the_end()
+        elif empty:
             missing = name_some([self._why_missing(node) for node in empty], "; ")
             self._explain(f"waiting for {self._nodes} nodes: {missing}")
         elif not self._roster.at_rest(self._hard.epoch):
@@ -429,6 +467,7 @@ class Membership:
             self._grant()
 
     def _grant(self) -> None:
+        self._handover, self._final_step = HandoverState(), 0
         present, last = self._roster.present(), self._hard.seats
         epoch = max(self._hard.epoch, *(r.epoch for r in present)) + 1
         seats = assign_node_ranks(last, self._nodes, self._quarantine.admitted(self._staying()))
@@ -473,9 +512,11 @@ class Membership:
     def _running(self) -> None:
         trouble = self._trouble(started=True)
         self._close_incident()
+        done = self._all_done() and all(r.stopped_at < 0 for r in self.member_reports())
         if trouble:
+            self._final_step = self._kept if done and self._save_at_end else 0
             self._break(trouble)
-        elif self._all_done() and all(r.stopped_at < 0 for r in self.member_reports()):
+        elif done:
             self._finish()  # also when a stop was asked for: there is nothing left to stop
         elif self._hard.stop_cause:
             self._enter(Event.STOP_ASKED, f"stopping: {self._hard.stop_cause}")
@@ -490,7 +531,7 @@ class Membership:
 
         Without it, the same command would train the end of the run once more.
         """
-        durable = self._hard.durable
+        durable = self._hard.durable if self._hard.durable != self._hard.incomplete else None
         # What is committed may not have been heard of yet: ranks can end right behind a capture.
         target = VersionId(self._hard.epoch, self._kept)
         saves = self._save_at_end and self._hard.snapshots
@@ -562,19 +603,21 @@ class Membership:
             self._aim_at(VersionId(self._hard.epoch, ended_at))
 
     def _saving(self) -> None:
-        """The last version of the job goes to the durable level."""
-        flush = self._checkpoint.round
+        """A handover is written, or the boundary at which the ranks have paused."""
+        flush, durable, handover = self._checkpoint.round, self._hard.durable, self._handover
         if flush is None or self._checkpoint.publishing is not None:
             return
-        if self._hard.durable is not None and self._hard.durable >= flush.target:
-            self._end_saved(self._hard.durable.step)
-            return
-        waited_for = flush.answered.union(self._roster.may_return())
-        for node in sorted(set(self._writers) - waited_for):
-            if absence := self._roster.absence(node):
-                self._end_unsaved(f"step {flush.target.step} is lost: node {node} {absence}")
-                return
-        self._watch_flush()
+        paused = handover.tasks is None
+        saved = (durable is not None and durable >= flush.target) if paused else handover.done
+        if saved and durable is not None and self._ending:
+            self._end_saved(durable.step)
+        elif saved and durable is not None:
+            handover.failed.clear()
+            self._enter(Event.SAVED, f"step {durable.step} is saved")
+        elif lost := [n for n in set(self._writers) - flush.answered if self._roster.absence(n)]:
+            self._retry_flush(f"node {lost[0]} {self._roster.absence(lost[0])}")
+        else:
+            self._watch_flush()
 
     # ------------------------------------------------------------------ failures
 
@@ -738,65 +781,127 @@ class Membership:
         before = self._checkpoint.round
         if before is not None and before.write_failed:
             self._wait_ticks = _WRITE_PAUSE_TICKS  # what was in the way may go
+        if self._phase is Phase.SAVING and self._handover.tasks is None:  # a handover follows
+            self._enter(Event.REFUSED, f"the checkpoint could not be saved yet: {why}")
+            return
         if self._phase is Phase.SAVING:
-            self._save_tries += 1
-            if self._save_tries >= _SAVE_TRIES:
-                self._end_unsaved(f"the last checkpoint could not be saved: {why}")
-            else:
-                self._enter(Event.REFUSED, f"the last checkpoint could not be saved yet: {why}")
+            self._handover_failed(before.target if before else None, why)
             return
         training = self._phase is Phase.RUNNING and not self._all_done()
         if again := self._checkpoint.retry(training=training):
             self._aim_ahead(*again)
 
-    def _waits_for_holders(self) -> bool:
-        """Whether it is too early to choose the last snapshot of a job that ends."""
-        silent = self._roster.may_return()
-        if self._hard.formations:  # something ran: a node that has not reported may hold it
-            silent += self._roster.unheard()
-        silent = tuple(node for node in silent if node in self.members)
-        if self._hard.formations > 1:  # a replaced node may hold what its spare lacks
-            silent += tuple(node for node in self._roster.unheard() if node not in silent)
-        if waiting := bool(silent) or not self._roster.at_rest(self._hard.epoch):
-            self._explain(f"stopping: waiting for nodes {silent or 'to have no rank alive'}")
-        return self._checkpoint.publishing is not None or waiting or self._wait_ticks > 0
+    # ------------------------------------------------------------------ the handover
+
+    @property
+    def _ending(self) -> bool:
+        return bool(self._hard.stop_cause or self._hard.giving_up)
+
+    def _hand_over(self) -> bool:
+        """Begin a handover when that is possible; True once none is needed."""
+        hard, busy = self._hard, self._checkpoint.publishing is not None or self._wait_ticks
+        if busy or not self._roster.at_rest(hard.epoch):
+            return False
+        present, ending = self._roster.present(), self._ending
+        if self._handover.covers(present) or not (hard.formations and present):
+            return True
+        if not holders_of(present) and (ending or not self._save_at_end):
+            return True
+        epoch = max(hard.epoch, *(report.epoch for report in present)) + 1
+        self._hard = replace(hard, epoch=epoch, judged_epoch=epoch, formation=None)
+        self._places = ()
+        event = Event.ALL_ENDED if self._final_step else Event.RESIZE
+        if ending:
+            event = Event.GIVEN_UP if hard.giving_up else Event.STOP_ASKED
+        self._enter(event, "saving the newest snapshot that the nodes can complete")
+        step_min = self._final_step if event is Event.ALL_ENDED else 0
+        reports = self._handover.begin(present, self._committed.withdrawn, step_min)
+        self._emit(PlanHandover(epoch, hard.seats, reports, last=ending))
+        return False
+
+    def _handover_done(self) -> None:
+        """The nodes have nothing to write."""
+        self._handover.done = True
+        self._enter(Event.SAVED, "no newer snapshot can be saved")
+
+    def _handover_failed(self, version: VersionId | None, why: str) -> None:
+        self._wait_ticks = self._handover.fail(version)
+        if self._ending and len(self._handover.failed) >= TRIES:
+            self._end_unsaved(f"the last checkpoint could not be saved: {why}")
+        else:
+            self._enter(Event.REFUSED, f"the newest snapshot could not be saved yet: {why}")
+
+    def _save_the_end(self) -> None:
+        """Every rank was done when a node was lost.  If the others can complete the last
+        snapshot, the job does not wait for that node."""
+        tried = len(self._handover.failed) >= TRIES
+        if not (tried or self._hand_over()):
+            return
+        durable = self._hard.durable
+        if durable and durable != self._hard.incomplete and durable.step >= self._final_step:
+            self._end(0, "every rank is done")
+        else:
+            self._handover, self._final_step = HandoverState(), 0
 
     def _save_from_memory(self) -> None:
-        """The job is to end and no rank is alive: save the newest version all nodes hold."""
-        if self._waits_for_holders():
-            return
-        # Something of this launch can be on a node that this process has not heard of.
-        hidden = set(self._roster.unheard(for_ever=True)) & set(self.members)
-        all_heard = not self._hard.formations or len(self.member_reports()) == self._nodes
-        savers = saving.holders(self._roster.present(), self.members, self._committed.withdrawn)
-        reports = self._roster.present(savers)
-        last = saving.last_version(reports, self._nodes, self._hard, self._committed, self._reached)
-        if last.to_write is not None:
-            self._savers = savers
-            event = Event.GIVEN_UP if self._hard.giving_up else Event.STOP_ASKED
-            self._enter(event, f"saving step {last.to_write.step}, the newest all nodes hold")
-            self._aim_at(last.to_write)
-        elif last.durable is not None and not (hidden and self._hard.formations):
-            self._end_saved(last.durable.step, before=True)
-        elif last.nothing and all_heard:
-            stopped = f"stopped ({self._hard.stop_cause}) with nothing to save"
-            self._end(self._hard.exit_code(EXIT_SAVED), self._hard.giving_up or stopped)
+        """The job is to end and no rank is alive: save what the present nodes can complete."""
+        roster, formations = self._roster, self._hard.formations
+        if self._final_step:  # that handover looked for the last step only
+            self._handover, self._final_step = HandoverState(), 0
+        # A new coordinator has not heard of all nodes.  A replaced one may hold what a spare lacks.
+        awaited = [n for n in roster.unheard() if formations > (n not in self.members)]
+        if not awaited and self._hand_over():
+            # Only now: the wait may use up the grace period.
+            awaited = [] if self._is_settled else list({*roster.may_return()} & {*self.members})
+            if not awaited:
+                self._end_without_writing()
+        if self._phase is Phase.GATHERING:
+            self._explain(f"stopping: waiting for nodes {awaited or 'to have no rank alive'}")
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether the disk has all that a snapshot which the nodes can complete would save."""
+        return self._handover.done and not self._handover.missing
+
+    def _end_without_writing(self) -> None:
+        """The disk has the state already, nothing was trained, or the state is lost."""
+        hard, newest, reports = self._hard, self._committed.newest, self.member_reports()
+        durable, all_heard = hard.durable, not hard.formations or len(reports) == self._nodes
+        # Steps that other replica groups gave this one are theirs to save.
+        healed = hard.formations == 1 and all(map(saving.only_healed, reports))
+        reached = 0 if healed and all_heard else self._reached
+        if durable is None:
+            current = not reached and (newest is None or not newest.step)
         else:
-            self._end_unsaved("no node's memory has a complete snapshot to save")
+            current = durable >= newest if newest is not None else durable.step >= reached
+        if not (self._is_settled or (current and all_heard)):
+            absent = [n for n in self.members if self._roster.absence(n)]
+            why = [*map(self._why_missing, absent), *filter(None, [self._handover.missing])]
+            detail = f" ({name_some(why, '; ')})" if why else ""
+            code = EXIT_FAILED if durable is None else self._exit_with_older_checkpoint
+            self._end_unsaved(f"the nodes don't hold a complete snapshot to save{detail}", code)
+        elif durable is not None:
+            self._end_saved(durable.step, before=True)
+        else:
+            stopped = f"stopped ({hard.stop_cause}) with nothing to save"
+            self._end(hard.exit_code(EXIT_SAVED), hard.giving_up or stopped)
 
     def _end_saved(self, step: int, *, before: bool = False) -> None:
         hard = self._hard
         self._end(hard.exit_code(EXIT_SAVED), saving.saved_end(hard, step, before=before))
 
-    def _end_unsaved(self, why: str) -> None:
+    def _end_unsaved(self, why: str, exit_code: int = EXIT_FAILED) -> None:
         stopped = self._hard.giving_up or f"stopped ({self._hard.stop_cause})"
-        self._end(self._hard.exit_code(EXIT_FAILED), f"{stopped}, but {why}")
+        then = saving.next_launch(self._hard.durable)
+        self._end(self._hard.exit_code(exit_code), f"{stopped}, but {why}; {then}")
 
     # ------------------------------------------------------------------ directives
 
     def _for_writer(self, node: int, directive: Directive) -> Directive:
         """The members' directive as one of them gets it."""
-        return directive
+        if not self._handover.tasks or directive.order is not Order.FLUSH:
+            return directive
+        return replace(directive, task=self._handover.tasks[node])
 
     def _direct(self) -> None:
         """Send each node its directive when it is new, and again until it is followed."""

@@ -60,6 +60,7 @@ class MembershipHard:
     launch: str = ""  # the `ftrain launch` that everything but `epoch` and `durable` belongs to
     epoch: int = 0  # highest ever granted, over all launches of the run
     durable: VersionId | None = None  # newest published
+    incomplete: VersionId | None = None  # a restored checkpoint that lacks pipeline stages
     formation: Formation | None = None  # of `epoch`, once it is made
     seats: tuple[int, ...] = ()  # node numbers of the last formation that was made, in rank order
     size: SizeState = field(default_factory=SizeState)

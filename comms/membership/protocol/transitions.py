@@ -39,7 +39,7 @@ class Event(StrEnum):
     ENDED = "all ranks stopped at the agreed step"
     REFUSED = "the final checkpoint can't be written"
     RESIZE = "the number of nodes is to change"
-    SAVED = "the state is saved for another number of nodes"
+    SAVED = "what can be saved is saved, and the job goes on"
     OVER = "the job is over"
 
 
@@ -55,6 +55,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = MappingProxyType(
             Event.COMPLETE: Phase.FORMING,
             Event.STOP_ASKED: Phase.SAVING,
             Event.GIVEN_UP: Phase.SAVING,
+            Event.ALL_ENDED: Phase.SAVING,
             Event.RESIZE: Phase.SAVING,
             Event.OVER: Phase.FINISHED,
         },
