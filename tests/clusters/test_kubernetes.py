@@ -75,7 +75,7 @@ def stated(parsed, document):
     return parsed
 
 
-@pytest.mark.soak  # the import takes seconds
+@pytest.mark.slow
 def test_the_kubeflow_objects_fit_its_api():
     from kubeflow_trainer_api import models
 
@@ -156,8 +156,10 @@ class Pods(Run):
             print(f"---- {log.name}\n{log.read_text()}")
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("manifest", [indexed_job, kubeflow_job])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "manifest", [indexed_job, pytest.param(kubeflow_job, marks=pytest.mark.soak)]
+)
 def test_one_pod_is_evicted_and_then_all(manifest, tmp_path):
     with Pods(tmp_path, *manifest()) as pods:
         pods.trains(generations=1)

@@ -6,7 +6,6 @@ import pytest
 from cluster_run import PATIENT, RECIPES, Run, undisturbed_weights, wait_for, weights_in
 from slurm_cluster import SlurmCluster
 
-pytestmark = pytest.mark.soak
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
 REPLICA_GROUP = """
 import pathlib, socket, time, torch, ftrain
@@ -62,6 +61,7 @@ def run(tmp_path, tmp_path_factory):
         print(found.shown)
 
 
+@pytest.mark.soak
 def test_a_node_dies_and_the_time_limit_comes(run):
     run.submit(minutes=5)
     run.trains(generations=1)
@@ -78,6 +78,7 @@ def test_a_node_dies_and_the_time_limit_comes(run):
     assert weights_in(run.folder) == undisturbed_weights()
 
 
+@pytest.mark.soak
 def test_scancel_saves_and_does_not_requeue(run):
     run.submit()
     run.trains(generations=1)
@@ -88,17 +89,23 @@ def test_scancel_saves_and_does_not_requeue(run):
     assert "Traceback" not in run.shown
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("lost", ["n0", "n1"], ids=["batch host", "no spare"])
 def test_a_job_that_cannot_go_on_is_requeued(run, lost):
     run.submit("launch.replace_timeout_s=1", "launch.rejoin_timeout_s=5", spares=0)
     run.trains(generations=1)
     run.slurm.kill(lost)
     run.wait_for(lambda: run.job["Restarts"] == "1")
+    reached = max(run.steps())
     run.hurry()
     run.ends("COMPLETED", restarts=1)
+    restore = run.events("formation")[-1]["formation"]["restore"]
+    assert restore["level"] == "durable"  # the survivor wrote it: no periodic one was due
+    assert reached + 1 >= restore["version"]["step"] >= reached - 1 > 0
     assert weights_in(run.folder) == undisturbed_weights()
 
 
+@pytest.mark.soak
 def test_the_script_for_replica_groups_survives_a_node(run):
     text = (RECIPES.parents[1] / "docs/replica_groups.md").read_text()
     (script,) = re.findall(r"```\n(#!/bin/bash\n#SBATCH.*?)```", text, re.DOTALL)

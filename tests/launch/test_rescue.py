@@ -34,8 +34,8 @@ def resume(job, step):
     assert (restore["level"], restore["version"]["step"]) == ("durable", step)
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [pytest.param("ddp", marks=pytest.mark.soak), "fsdp"])
 def test_the_next_launch_resumes_from_the_survivors_snapshot(hosts, tmp_path, kind):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, kind=kind, step_s=0.5) as job:
         start(job, "launch.rejoin_timeout_s=1")
@@ -50,7 +50,7 @@ def test_the_next_launch_resumes_from_the_survivors_snapshot(hosts, tmp_path, ki
         resume(job, step)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_survivors_save_on_sigterm_while_node_0_is_only_cut_off(hosts, tmp_path):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, kind="ddp", step_s=0.5) as job:
         start(job, "launch.rejoin_timeout_s=900", "launch.stop_grace_s=45")
