@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 from coordinated_job import DONE, IDLE, LEASE, RUNNING, STARTING, STOPPED, Job, running
 
