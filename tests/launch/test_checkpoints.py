@@ -258,6 +258,7 @@ def test_nothing_is_exported_to_what_is_read_only(shown: Shown, run: Path, tmp_p
 
 LIMITED = """
 import resource, signal, sys
+import torch  # for a warm start
 from ftrain.launch.cli import main
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (30_000, 30_000))
@@ -266,15 +267,14 @@ sys.exit(main(sys.argv[1:]))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "kind", ["safetensors", *(pytest.param(k, marks=pytest.mark.soak) for k in ("torch", "dcp"))]
-)
+@pytest.mark.parametrize("kind", ["safetensors", "torch", "dcp"])
 def test_a_write_that_fails_in_the_middle_is_a_sentence(
     run: Path, tmp_path: Path, kind: str
 ) -> None:
     save(DurableStore(run / "checkpoints"), 1, 70, rows=4000)
     command = ["checkpoints", "export", "--to", kind, str(run), str(tmp_path / "out")]
-    program = [sys.executable, "-c", LIMITED, *command]
+    (run / "limited.py").write_text(LIMITED)
+    program = [sys.executable, str(run / "limited.py"), *command]
     done = subprocess.run(program, capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     assert done.stderr.startswith(f"ftrain: {tmp_path / 'out'} can't be written (")

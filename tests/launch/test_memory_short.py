@@ -101,7 +101,6 @@ def test_checkpoints_go_on_when_the_optimizer_state_does_not_fit(tmp_path: Path)
     assert_trained_exactly(tmp_path)
 
 
-@pytest.mark.soak
 def test_two_nodes_without_any_snapshot_stop_and_resume(tmp_path: Path) -> None:
     options = ("--local-nodes=2", *EVERY_5, NONE_FIT, "launch.threads_per_rank=1")
     options += ("detection.node_lease_s=60",)

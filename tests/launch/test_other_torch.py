@@ -6,7 +6,7 @@ from launching import launched
 
 from ftrain.launch.cli import doctor, main
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 TRAINS = """
 import os, signal, torch, torch.distributed as dist, ftrain

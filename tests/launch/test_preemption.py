@@ -59,10 +59,10 @@ def test_a_directory_that_takes_no_test_write_gives_no_estimate(tmp_path):
     assert warnings == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
     (tmp_path / "bug").touch()
-    slow = ("checkpoint.bytes_per_s_max=500000", "launch.stop_grace_s=2", "launch.max_restarts=0")
+    slow = ("checkpoint.bytes_per_s_max=1e6", "launch.stop_grace_s=2", "launch.max_restarts=0")
     with launched(tmp_path, TRAINS, *slow) as launch:
         assert launch.wait() == 1
     assert "step 3 is saved" in launch.shown
@@ -70,13 +70,8 @@ def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
     assert "writing a checkpoint may take" in launch.shown
 
 
-@pytest.mark.parametrize(
-    "number",
-    [
-        pytest.param(signal.SIGTERM, marks=pytest.mark.slow),
-        pytest.param(signal.SIGUSR1, marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_to_every_process_stops_the_job_quietly(tmp_path, number):
     with launched(tmp_path, TRAINS, "events.progress_every_s=0.1") as launch:
         wait_for(lambda: launch.steps)

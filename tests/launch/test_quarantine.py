@@ -84,7 +84,8 @@ def holding(parent: Path, step: int):
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory):
-    with launched(tmp_path_factory.mktemp("undisturbed"), source(), *LOCAL) as launch:
+    one_node = ("--nproc-per-node=2", "snapshot=off", "checkpoint=off", "launch.threads_per_rank=1")
+    with launched(tmp_path_factory.mktemp("undisturbed"), source(), *one_node) as launch:
         assert launch.wait() == 0
     assert len(weights(launch)) == 1
     return weights(launch)
@@ -111,8 +112,8 @@ def test_a_failing_node_hands_its_state_to_a_healthy_spare(tmp_path, undisturbed
     assert weights(launch) == undisturbed
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("parity", [0, 1])
+@pytest.mark.slow
+@pytest.mark.parametrize("parity", [pytest.param(0, marks=pytest.mark.soak), 1])
 def test_the_injected_bad_node_is_replaced(tmp_path, undisturbed, parity):
     fault = "faults.schedule=[{kind:bad_node,node:0,at_step:5}]"
     paced = source().replace("    optimizer.step()", "    time.sleep(0.1)\n    optimizer.step()")
@@ -124,7 +125,7 @@ def test_the_injected_bad_node_is_replaced(tmp_path, undisturbed, parity):
     assert weights(launch) == undisturbed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_failure_that_follows_the_rank_ends_the_job_with_its_state_saved(tmp_path, undisturbed):
     buggy = source("rank == 1 and step == 8 and not os.path.exists('fixed')")
     with launched(folder(tmp_path), buggy, *LOCAL, "--spares=2") as launch:
@@ -141,7 +142,7 @@ def test_a_failure_that_follows_the_rank_ends_the_job_with_its_state_saved(tmp_p
     assert weights(again) == undisturbed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_node_whose_rank_does_not_end_is_replaced(tmp_path, undisturbed):
     """The agent cannot reap a killed rank until its tracer does, as if it hung in a driver."""
     options = (*LOCAL, *HOLDING, "--spares=1", "detection.stop_timeout_s=4")
@@ -169,7 +170,7 @@ def test_a_node_whose_rank_does_not_end_is_replaced(tmp_path, undisturbed):
     assert weights(launch) == undisturbed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_an_unhealthy_node_without_a_spare_is_waited_for_but_not_for_ever(tmp_path):
     command = "detection.health_command='test -e healthy'"
     options = ("--nproc-per-node=1", "detection.node_lease_s=3", command)
@@ -248,8 +249,11 @@ def test_drained_hosts_leave_and_the_job_goes_on(hosts, undisturbed):
     assert weights(first) == weights(spare) == undisturbed
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("who", ["all", "all but the first", "the first after the swap"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "who",
+    ["all", "all but the first", pytest.param("the first after the swap", marks=pytest.mark.soak)],
+)
 def test_a_job_that_cannot_go_on_is_saved(hosts, who):
     launches = first, member, spare = hosts.start_all()
     member.popen.terminate()

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 import socket
 import subprocess
 import sys
@@ -8,6 +7,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
+from s3_server import free_port
 from torch.distributed.elastic.rendezvous.api import (
     RendezvousConnectionError,
     RendezvousParameters,
@@ -58,10 +58,10 @@ def test_a_sigkilled_rank_comes_back_every_time(tmp_path: Path) -> None:
         run_once(tmp_path / f"run{number}")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_two_agents_meet_at_an_endpoint(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(textwrap.dedent(SCRIPT))
-    port = 20000 + os.getpid() % 10000
+    port = free_port()
     options = ["--nnodes=2", "--nproc-per-node=1", "--max-restarts=3", "--rdzv-id=x"]
     command = torchrun(*options, f"--rdzv-endpoint=127.0.0.1:{port}", "train.py")
     agents = [subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE) for _ in range(2)]

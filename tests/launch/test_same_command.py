@@ -96,7 +96,7 @@ def test_kubeflows_variables_are_enough(host):
     ]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tmp_path):
     (tmp_path / "hold").touch()
     line = ["--nnodes=2", f"--rdzv-endpoint={free_endpoint()}", "--run-id=pair"]
@@ -115,7 +115,7 @@ def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tm
     assert [lines[-1] for lines in finish([first, host(*line)])] == ["weight -10.0"] * 2
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_stop_while_waiting_exits_with_75(host):
     waiting = host("--nnodes=2", f"--rdzv-endpoint={free_endpoint()}", SLURM_NODEID=1)
     wait_for(lambda: "waiting for the coordinator" in waiting.shown)
@@ -123,7 +123,7 @@ def test_a_stop_while_waiting_exits_with_75(host):
     assert waiting.wait() == 75
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_hosts_with_their_own_addresses_disks_and_a_late_name(hosts, tmp_path):  # noqa: F811
     """The endpoint is not Slurm's first host, and the second job has another node 0."""
     names = tmp_path / "names"

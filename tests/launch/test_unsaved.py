@@ -49,7 +49,6 @@ def warnings(launch: Launch) -> list[str]:
     return [event["text"] for event in map(json.loads, lines) if event["kind"] == "warning"]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("snapshot", ["snapshot.slots=3", "snapshot=off"])
 def test_an_end_that_no_disk_takes_is_no_success(tmp_path: Path, snapshot: str) -> None:
     with small_disk(tmp_path / "disk", "1m"):
@@ -67,7 +66,6 @@ def test_an_end_that_no_disk_takes_is_no_success(tmp_path: Path, snapshot: str) 
     assert saved(launch) == []
 
 
-@pytest.mark.soak
 def test_an_end_that_found_no_memory_is_no_success(tmp_path: Path) -> None:
     body = """
     if step == 18:
@@ -98,7 +96,6 @@ def test_a_version_that_fails_on_the_way_is_told_once(tmp_path: Path) -> None:
     assert "bytes were needed" in told[0]
 
 
-@pytest.mark.soak
 def test_a_manager_that_hangs_at_the_end_is_replaced_and_the_end_saved(tmp_path: Path) -> None:
     late = (
         script()
@@ -114,7 +111,6 @@ os.kill(node["smp_pid"], signal.SIGSTOP)
     assert saved(launch) == [20]
 
 
-@pytest.mark.soak
 def test_a_manager_that_hangs_before_the_end_does_not_cost_the_end(tmp_path: Path) -> None:
     """The steps meanwhile are not captured; the last boundary waits for the next manager."""
     body = """
@@ -131,7 +127,7 @@ def test_a_manager_that_hangs_before_the_end_does_not_cost_the_end(tmp_path: Pat
     [
         "raise ValueError('boom')",
         pytest.param("sys.exit(3)", marks=pytest.mark.soak),
-        pytest.param("os.kill(os.getpid(), 9)", marks=pytest.mark.soak),
+        "os.kill(os.getpid(), 9)",
     ],
 )
 def test_what_memory_holds_of_a_job_that_is_given_up_is_saved(tmp_path: Path, failure: str) -> None:
@@ -150,7 +146,6 @@ def test_what_memory_holds_of_a_job_that_is_given_up_is_saved(tmp_path: Path, fa
     assert "steps             20 (8 in this launch)" in again.shown
 
 
-@pytest.mark.soak
 def test_giving_up_on_a_full_disk_says_both(tmp_path: Path) -> None:
     body = """
     if step == 12:
@@ -194,7 +189,6 @@ def test_a_mistake_with_session_is_one_sentence_and_no_restart(
     assert events.count('"kind":"formation"') == 1
 
 
-@pytest.mark.soak
 def test_another_model_in_the_run_directory_is_a_mistake(tmp_path: Path) -> None:
     with launched(tmp_path, script()) as launch:
         assert launch.wait() == 0, launch.shown

@@ -56,7 +56,7 @@ def test_a_prefetched_batch_in_a_local_variable_is_caught():
     assert "run 3 of 3" in done.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_it_passes_in_session_state_and_the_real_run_is_untouched(tmp_path, tmp_path_factory):
     config = tmp_path_factory.mktemp("conf") / "real.yaml"
     config.write_text("launch: {nproc_per_node: 2, log_dir: real}\ncheckpoint: {dir: real}")

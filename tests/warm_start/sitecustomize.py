@@ -5,12 +5,15 @@ import sys
 from importlib.machinery import PathFinder
 
 _FORK_SERVER = "ftrain.launch.worker.fork_server"
+_FLEET_COORDINATOR = "ftrain.launch.coordinator.fleet_coordinator"
 # What each of ftrain's processes imports before it does anything.
 _PROCESSES = {
     _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session",
-    "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job",
+    "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job"
+    " ftrain.launch.supervisor.fleet ftrain.runtime.config.compose",
     "ftrain.launch.agent": "ftrain.launch.agent.node_agent",
     "ftrain.launch.coordinator": "ftrain.launch.coordinator.job_coordinator",
+    _FLEET_COORDINATOR: _FLEET_COORDINATOR,
     "ftrain.snapshot.manager": "ftrain.snapshot.manager",
 }
 
