@@ -103,6 +103,7 @@ def test_kills_in_every_phase_end_with_the_weights_of_torchrun(tmp_path, layout)
     assert said("WEIGHTS", launch.shown) == said("WEIGHTS", plain.stdout) != [], plain.stderr
 
 
+@pytest.mark.slow
 def test_replica_groups_end_equal_and_hear_of_membership_changes(tmp_path):
     source = script("groups", 100, kills_in_every_phase(1, 18, (1,)))
     with launched(tmp_path, source, "--replica-groups=2") as launch:

@@ -35,7 +35,8 @@ print(json.dumps({"weight": model.weight.item(), "epochs": scheduler.last_epoch}
 """
 
 
-@pytest.mark.parametrize("shard", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("shard", [True, False])
 def test_groups_share_epochs_but_not_batches(tmp_path, shard):
     with launched(tmp_path, SCRIPT.replace("SHARD", str(shard)), "--replica-groups", "2") as launch:
         assert launch.wait() == 0, launch.shown
