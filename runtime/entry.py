@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.errors import NumericsError
+from ftrain.comms.protocol.messages import FailedUpdate
 
 _loaded = False
 
@@ -53,6 +54,15 @@ def numerics_error() -> NumericsError | None:
     from ftrain.runtime.numerics.non_finite import unreported
 
     return unreported()
+
+
+def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:
+    """The step that failed, or -1, and its update; ``step``: if the error names it."""
+    if not _loaded:
+        return -1 if step is None else step, None
+    from ftrain.runtime import session
+
+    return session.failed_update(step)
 
 
 def unsaved() -> str:

@@ -25,6 +25,7 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.backends.snapshots import Backend
+from ftrain.runtime.data.skips import Skips
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.generation import Generation, note
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
@@ -32,7 +33,7 @@ from ftrain.runtime.monitor.records import StepRecords
 from ftrain.runtime.monitor.step_clock import StepClock
 from ftrain.runtime.observers.base import Events
 from ftrain.runtime.observers.standard import standard_observers
-from ftrain.runtime.replicas.batch import Batch
+from ftrain.runtime.replicas.batch import Batch, BatchPolicy
 from ftrain.runtime.replicas.diloco.strategy import DilocoStrategy
 from ftrain.runtime.replicas.place import fleet_place
 from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
@@ -73,6 +74,8 @@ class StepLifecycle:
         self.closed = False
         self.on_stop: Callable[[], None] | None = None  # may raise, also inside optimizer.step()
         self.on_membership_change: list[Callable[[], None]] = []
+        self.before_skip: Callable[[], None] | None = None  # for a loop that counts steps itself
+        self.skips = Skips(run.data)
         self.overlap_closures = False  # the loop runs forward and backward in step(closure=…)
         self.flush_records = False  # each step waits until its record is written
         self._graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
@@ -113,7 +116,20 @@ class StepLifecycle:
         self._generation_open = True
         self._restore(first)
         self._groups = self.strategy.groups
+        self._plan_skips()
         self.stage = Stage.NEW
+
+    def _plan_skips(self) -> None:
+        plan, batch = self.generation.plan, self._batch_settings
+        accumulate = 1 if batch.policy is BatchPolicy.CONSTANT else batch.accumulate
+        self.skips.begin(plan.skips if plan is not None else (), self.run.step, accumulate)
+        self._skipping = False  # the current step is left out
+        numerics = self.generation.environment.config.numerics
+        if self.strategy.connected and (self.skips.planned or numerics.skips_max):
+            raise SessionError(
+                "replica groups can't skip batches, because each would decide alone: launch "
+                "without numerics=skip and --skip, and leave the batch out in the script"
+            )
 
     def _restore(self, first: bool) -> None:
         run = self.run
@@ -233,10 +249,22 @@ class StepLifecycle:
         self.generation.report_start(step, saved=True)
 
     def begin_step(self, draw: Callable[[], Any]) -> bool:
-        """Begin a step with the batch that ``draw`` returns.
+        """Begin the next step that is not skipped, with the batch that ``draw`` returns.
 
         Returns False if all steps are done, ``draw`` raised StopIteration, or the run has stopped.
         """
+        while self._begin_step(draw):
+            if not self._skipping:
+                return True
+            if self.before_skip is not None:
+                self.before_skip()
+            self.warn(self.skips.notice(self.run.step))
+            self.end_step()
+            if self.stage is not Stage.BETWEEN_STEPS:
+                break
+        return False
+
+    def _begin_step(self, draw: Callable[[], Any]) -> bool:
         self.start()
         if not self.may_continue():
             return False
@@ -257,7 +285,7 @@ class StepLifecycle:
         except RunEndedError as error:
             self._leave_ended_run(error)
             return False
-        self.stage, self.stepped = Stage.IN_STEP, self._graphed
+        self.stage, self.stepped = Stage.IN_STEP, self._graphed and not self._skipping
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
             call(now_ns)
@@ -268,7 +296,8 @@ class StepLifecycle:
         try:
             for call in self._on.before_batch:
                 call()
-            batch = draw()
+            self._skipping = self.skips.due(self.run.step)
+            batch = self.skips.draw(draw, discard=self._skipping)
         finally:
             for call in self._on.after_batch:
                 call()
@@ -280,6 +309,7 @@ class StepLifecycle:
         """Count and record the step, and start its snapshot if an optimizer has stepped."""
         if self.stage in (Stage.STOPPED, Stage.NEW):  # in the step, or by a new generation
             return
+        self.skips.close_step()
         self.generation.records.await_values()  # of the previous step: the GPU has work queued
         self._check_loss()
         run, on, now = self.run, self._on, time.monotonic_ns()
@@ -289,7 +319,8 @@ class StepLifecycle:
         if not self.strategy.end_step():
             return
         run.step += 1
-        self._steps_done += 1
+        self._steps_done += not self._skipping
+        self.skips.counted(run.step, stepped=self.stepped, skipped=self._skipping)
         for call in on.step_counted:
             call()
         if self.stepped and self.in_lockstep:
@@ -306,6 +337,9 @@ class StepLifecycle:
         collectives = collectives_enqueued() if self.in_lockstep else -1
         if self.stepped and self.in_lockstep:
             self._capture(collectives)  # before the agent can see that the boundary was reached
+        elif self._skipping and self.in_lockstep and self.skips.between_updates(run.step):
+            # No snapshot yet: the skip is taken back if the next batches fail too.
+            self._describe(collectives)
         if self._rolled_back(last=run.finished):
             return
         if self._steps_done == _UNSTEPPED_WARNING:
@@ -322,7 +356,7 @@ class StepLifecycle:
     def _record(self, now_ns: int) -> None:
         run, logged, self.logged = self.run, self.logged, {}
         host_s, on_gpu = self._clock.end(now_ns)
-        self.ledger = run.data.ledger()
+        self.ledger = run.data.ledger() | ({"skipped": True} if self._skipping else {})
         self.generation.records.step(run.step - 1, now_ns, host_s, self.ledger, logged, on_gpu)
         if run.finished or self.flush_records:
             self.generation.records.flush()
@@ -365,13 +399,17 @@ class StepLifecycle:
         if pending is not None and pending.stands(self.run.step, self.stage is Stage.IN_STEP):
             self.generation.snapshot(pending, last=True)
 
-    def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
+    def _describe(self, collectives: int) -> Boundary:
         run, strategy = self.run, self.strategy
         described = run.describe(strategy.state())
         self._pending = Boundary.now(run.step, *described, collectives, strategy.connected)
+        return self._pending
+
+    def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
+        run, strategy, boundary = self.run, self.strategy, self._describe(collectives)
         copied = strategy.has_live_copy and self._steps_done > 1
         step_s = self.generation.records.median_s if copied else 0.0
-        if self.generation.snapshot(self._pending, last=run.finished or force, step_s=step_s):
+        if self.generation.snapshot(boundary, last=run.finished or force, step_s=step_s):
             self._pending = None
 
     # ---- ending
@@ -526,6 +564,7 @@ class StepLifecycle:
     def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         self.stepped = True
         self.optimizer_steps += 1
+        self.skips.close_step()
         for call in self._on.after_optimizer:
             call(optimizer, self.stage is Stage.IN_STEP)
 

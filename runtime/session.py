@@ -17,6 +17,7 @@ from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
+from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.data.epochs import EpochLoop
@@ -500,6 +501,17 @@ def _in_hydra_sweep() -> bool:
     if module is None or not module.HydraConfig.initialized():
         return False
     return getattr(module.HydraConfig.get().mode, "name", "") == "MULTIRUN"
+
+
+def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:
+    """The update of ``step``; for None, the step and update whose batch may have just raised."""
+    lifecycle = _current() if _current is not None else None
+    if lifecycle is None:
+        return -1 if step is None else step, None
+    if step is not None:
+        return step, lifecycle.skips.update_of(step)
+    update = lifecycle.skips.raised_in(lifecycle.run.step)
+    return -1 if update is None else lifecycle.run.step, update
 
 
 def linger(error: BaseException | None, wait_s: float = 5.0) -> None:

@@ -283,7 +283,16 @@ class RankGroup:
         self.ooms = ooms
         rank.blamed = True
         trace = _shortened(error.traceback)
-        return RankFailure(rank.rank, kind, cause, now_ns, trace, error.step, origin=error.origin)
+        return RankFailure(
+            rank.rank,
+            kind,
+            cause,
+            now_ns,
+            trace,
+            error.step,
+            origin=error.origin,
+            update=error.update,
+        )
 
     def deserter(self, failure: RankFailure) -> LocalRank | None:
         """The rank that ended with code 0 and so made another one fail; None: there is none."""

@@ -111,6 +111,7 @@ from ftrain.launch.reporting.incidents import (
 from ftrain.launch.reporting.protection import write_sample
 from ftrain.launch.reporting.summary import SummarizingLog
 from ftrain.recovery.injection.coordinator_hold import write_pid
+from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.restore_policy import RestorePolicy
 
 TICK_S = 0.05
@@ -219,6 +220,8 @@ class Coordinator:
             quarantine=quarantine_policy(config.detection, TICK_S, config.launch.replace_timeout_s),
             now_ticks=round(time.time() / TICK_S),
             drain_ticks=drain_ticks(job, TICK_S),
+            replays=NumericsRules(config.numerics, in_fleet=bool(config.fleet.coordinator)),
+            skips=self._recovery.state.skips,
         )
 
     def _make_diagnosis(self) -> JobDiagnosis:
@@ -338,6 +341,7 @@ class Coordinator:
 
     def _persist(self, hard: MembershipHard) -> None:
         """Called in the driver's thread."""
+        self._recovery.record(skips=hard.replay.skips)
         if self._term is not None:
             self._term.save(hard, self._recovery.state)
         problem = self._store.save(hard) or self._recovery.problem

@@ -67,7 +67,8 @@ class JobTerm:
         """Combine etcd's state with the run directory's, which may know of other launches."""
         hard, known = self.stored.hard, (self.stored.published, recovery.state.published)
         published = max(filter(None, known), default=None)
-        recovery.record(withdrawn=self.stored.withdrawn, published=published)
+        skips = recovery.state.skips.union(hard.replay.skips if hard is not None else ())
+        recovery.record(withdrawn=self.stored.withdrawn, published=published, skips=skips)
         if self.stored.has_begun or local is None:
             return hard
         return hard if hard is not None and hard.epoch >= local.epoch else local

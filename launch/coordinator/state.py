@@ -149,13 +149,16 @@ class RecoveryStore:
         *,
         withdrawn: Collection[VersionId] = (),
         published: VersionKey | None = None,
-        skips: Collection[Skip] = (),
+        skips: Collection[Skip] | None = None,
     ) -> None:
-        """Add to the state and sync it; after a failure :meth:`retry` tries again."""
+        """Add to the state, or replace its ``skips``, and sync it; after a failure :meth:`retry`
+        tries again."""
         with self._lock:
             old = self.state
             self.state = RecoveryState(
-                old.withdrawn.union(withdrawn), published or old.published, old.skips.union(skips)
+                old.withdrawn.union(withdrawn),
+                published or old.published,
+                old.skips if skips is None else frozenset(skips),
             )
             if self.state == old and not self.problem:
                 return

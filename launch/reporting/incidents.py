@@ -131,7 +131,7 @@ def make_record(
         new_epoch=incident.new_epoch,
         restore=_with_weights(incident, rebuilt),
         steps_recomputed=incident.steps_recomputed,
-        samples_lost=0,
+        samples_lost=incident.samples_lost,
         restart_s=end_s,
         noticed_ns=begin_ns,
         phases_s=phases_s,

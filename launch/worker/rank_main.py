@@ -23,6 +23,8 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import NoReturn
 
+import msgspec
+
 import ftrain
 from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.environment import launch_context
@@ -37,6 +39,7 @@ from ftrain.comms.errors import (
     UsageError,
 )
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
+from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.launch.common.devices import bind_to_numa_node
 from ftrain.launch.worker.shutdown import exit_process
 from ftrain.runtime import entry
@@ -201,7 +204,11 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head, step = "loss", str(error), error.step
     elif isinstance(error, NumericsError):
         kind, head, step, origin = error.kind, str(error), error.step, error.origin
-    if not _write_record(error_file, head, kind, text, step=step, origin=origin):
+    update = None
+    if kind == "exception" or isinstance(error, NumericsError):
+        step, update = entry.failed_update(None if kind == "exception" else step)
+    more = {"step": step, "origin": origin, "update": msgspec.to_builtins(update)}
+    if not _write_record(error_file, head, kind, text, **more):
         sys.stderr.write(text)  # better twice on the terminal than nowhere
 
 
@@ -252,6 +259,7 @@ class RankError:
     kind: str = "exception"  # of a RankFailure
     step: int = -1  # likewise
     origin: bool = False  # likewise
+    update: FailedUpdate | None = None  # likewise
 
 
 def read_error_file(path: str) -> RankError:
@@ -270,6 +278,7 @@ def read_error_file(path: str) -> RankError:
             str(extra.get("kind", "exception")),
             int(extra.get("step", -1)),
             bool(extra.get("origin")),
+            msgspec.convert(extra.get("update"), FailedUpdate | None),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()

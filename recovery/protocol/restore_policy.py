@@ -22,6 +22,7 @@ from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end, rebuild_warning
 from ftrain.recovery.protocol.donors import needed_donors
 from ftrain.recovery.protocol.handover import plan_handover
+from ftrain.recovery.protocol.numerics import with_replay
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory
 
@@ -56,7 +57,7 @@ class RestorePolicy:
         """``usable``: the checkpoints, newest first; ``problems``: one for each of the others."""
         memory = Memory(form.places, form.held, form.parity, form.reached, step_s)
         choice = self.bad_versions.choose(memory, usable, self._config)
-        plan, donors = needed_donors(form, choice.plan)
+        plan, donors = needed_donors(form, with_replay(choice.plan, form.replay))
         if error := dead_end(plan):
             return RestoreDecision(plan, error=error)
         self.rebuilds.add(form.epoch, plan)

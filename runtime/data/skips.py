@@ -22,7 +22,7 @@ class Skips:
 
     def begin(self, planned: Sequence[Skip], step: int, accumulate: int) -> None:
         """A generation starts at ``step``; ``accumulate``: the declared steps of an update."""
-        self._planned = [one for one in planned if one.step + one.count > step]
+        self.planned = [one for one in planned if one.step + one.count > step]
         self._accumulate = accumulate
         self._start = step  # of the current update
         self._updates: deque[Skip] = deque(maxlen=_UPDATES_KEPT)
@@ -31,7 +31,15 @@ class Skips:
 
     def due(self, step: int) -> bool:
         """Whether ``step`` is left out."""
-        return any(one.step <= step < one.step + one.count for one in self._planned)
+        return any(one.step <= step < one.step + one.count for one in self.planned)
+
+    def notice(self, step: int) -> str:
+        """What to tell the user about a step that is :meth:`due`; equal for a whole range."""
+        skip = next(one for one in self.planned if step < one.step + one.count)
+        last = skip.step + skip.count - 1
+        return (
+            f"skipping step {last}" if skip.count == 1 else f"skipping steps {skip.step} to {last}"
+        )
 
     def between_updates(self, step: int) -> bool:
         """Whether no gradients have accumulated at boundary ``step``."""

@@ -115,6 +115,7 @@ class StepDriver:
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)
+        lifecycle.before_skip = self._refuse_skip
         if lifecycle.run.random is None:  # a new run, or imported weights
             self.saved = None
             lifecycle.start_counting_at(step)
@@ -226,6 +227,12 @@ class StepDriver:
         if not lifecycle.begin_step(position.next_in_epoch):
             raise StopIteration
         return lifecycle.batch
+
+    def _refuse_skip(self) -> None:
+        raise SessionError(
+            f"step {self.lifecycle.run.step} is to be skipped, which ftrain.attach() can't do: "
+            "remove the batch from the data, or use ftrain.Session in your own loop"
+        )
 
     def before_batch(self) -> None:
         """The framework is about to train on a batch."""

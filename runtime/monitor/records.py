@@ -103,6 +103,8 @@ class StepRecords:
             self._take_loss(record["step"], plain(value))
         record = {name: plain(value) for name, value in record.items()}
         self._append("step", **record)
+        if record["batch"].get("skipped"):  # it says nothing about how long a step takes
+            return
         self._durations_s = [*self._durations_s[-49:], record["step_s"]]
         self.on_timed(self.median_s)
         if isinstance(loss := record.get("loss"), int | float):

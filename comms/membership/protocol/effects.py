@@ -6,8 +6,9 @@ answer even on failure.  It may answer late: the machine drops answers for an ea
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from ftrain.comms.membership.protocol.replay import ReplayState
 from ftrain.comms.protocol.messages import (
     Formation,
     Held,
@@ -38,6 +39,7 @@ class Form:
     restarts: int
     reached: int = 0  # highest boundary of any rank so far
     donors: tuple[NodePlace, ...] = ()  # nodes without ranks whose snapshots ranks may read
+    replay: ReplayState = field(default_factory=ReplayState)  # steps to skip and to check
 
     @property
     def members(self) -> frozenset[int]:
@@ -116,6 +118,7 @@ class Incident:
     steps_recomputed: int
     healed_step: int = 0  # of a newer state that other replica groups gave it; 0: none did
     progress_known: bool = True  # False: no Session loop, so `steps_recomputed` means nothing
+    samples_lost: int = 0  # in skipped batches
 
     @property
     def restore(self) -> RestorePlan:

@@ -18,6 +18,7 @@ to a number that changes.
 * A job that ends without all of its ranks saves through a **handover** (``handover.py``).
 * Once the ranks of an epoch are gone, :class:`Quarantine` decides whether a node is to blame.  A
   quarantined node loses its node rank to a spare, and may serve as a **donor** of its snapshots.
+* A step that failed because of its numbers or its batch is judged by :class:`ReplayRules` instead.
 * With ``drain_ticks`` >= 0, SIGTERM at a node asks for the same swap after that delay, and the node
   is dismissed once its snapshots are superseded.  Without a spare, the job is saved and stops.
 * If a rank has no memory for its snapshot, all later epochs run without snapshots.  The ranks then
@@ -28,8 +29,9 @@ Only :meth:`Membership._enter` changes the phase, along ``transitions.TRANSITION
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import replace
+import sys
+from collections.abc import Collection, Iterable
+from dataclasses import asdict, replace
 
 from ftrain.comms.membership.protocol import saving
 from ftrain.comms.membership.protocol.blame import faults_of, lost_a_peer
@@ -67,8 +69,11 @@ from ftrain.comms.membership.protocol.records import (
     count_failure,
     count_trouble,
     describe_failures,
+    end_for_replay,
     end_on_purpose,
+    follow_ruling,
 )
+from ftrain.comms.membership.protocol.replay import Action, Nodes, ReplayRules, ReplayState, Ruling
 from ftrain.comms.membership.protocol.roster import (
     AT_REST,
     Roster,
@@ -87,6 +92,7 @@ from ftrain.comms.protocol.messages import (
     NodeState,
     Notice,
     Order,
+    Skip,
     StopRequest,
     VersionId,
 )
@@ -104,6 +110,7 @@ class Membership:
     every other (the modification time of job.json serves).  What ``hard`` says besides the epoch
     and the newest durable version is forgotten when it belongs to another launch.
     ``now_ticks`` is the time of this process's start, on a clock that they all share.
+    ``skips`` are those of earlier launches.
 
     Receives :class:`NodeReport`, :class:`NodeGone` and :class:`StopRequest`; sends a
     :class:`Directive` to node numbers; its effects are :class:`Form`, :class:`PlanHandover`,
@@ -130,6 +137,8 @@ class Membership:
         quarantine: QuarantinePolicy | None = None,
         now_ticks: int = 0,
         drain_ticks: int = -1,
+        replays: ReplayRules | None = None,
+        skips: Collection[Skip] = (),
     ) -> None:
         self._nodes = nodes
         self._max_restarts = max_restarts
@@ -138,7 +147,9 @@ class Membership:
         self._save_at_end = save_at_end
         self._roster = Roster(nodes + spares, lease_ticks)
         self._hard = MembershipHard.of_launch(hard, launch)
-        self._stored = hard
+        if self._hard is not hard:
+            self._hard = replace(self._hard, replay=ReplayState(skips=tuple(sorted(skips))))
+        self._replays, self._stored = replays, hard
         self._messages: list[tuple[Address, object]] = []
         self._effects: list[object] = []
         self._outbox = Outbox(resend_ticks)
@@ -482,7 +493,8 @@ class Membership:
         )
         seated = set(seats)
         donors = places_of(r for r in present if r.node not in seated and self._may_donate(r))
-        self._emit(Form(epoch, self._places, present, self._hard.restarts, self._reached, donors))
+        restarts, replay = self._hard.restarts, self._hard.replay
+        self._emit(Form(epoch, self._places, present, restarts, self._reached, donors, replay))
 
     def _may_donate(self, report: NodeReport) -> bool:
         reachable = report.smp_address not in ("", *self._hard.unreachable)
@@ -513,6 +525,7 @@ class Membership:
         trouble = self._trouble(started=True)
         self._close_incident()
         done = self._all_done() and all(r.stopped_at < 0 for r in self.member_reports())
+        self._watch_replay(finished=done and not trouble)
         if trouble:
             self._final_step = self._kept if done and self._save_at_end else 0
             self._break(trouble)
@@ -563,11 +576,14 @@ class Membership:
             trouble = self._trouble(started=False)
             if losses := trouble.losses():
                 self._hard = begin_incident(self._hard, losses, self._places, self._reached)
+            self._hear_failed_step(trouble)
             mistakes = trouble.mistakes()
             if mistakes and not (self._hard.stop_cause or self._hard.giving_up):
                 self._give_up(None, mistakes.exit_code, mistakes.words(self._places))
                 return
-        if self._roster.at_rest(self._hard.epoch):
+        # A new coordinator must know its spares before it judges a replay.
+        unheard = self._hard.replay.heard is not None and self._roster.unheard()
+        if self._roster.at_rest(self._hard.epoch) and not unheard:
             self._judge()
             if self._phase is Phase.STOPPING:
                 self._enter(Event.ALL_STOPPED, "no rank is alive")
@@ -627,7 +643,9 @@ class Membership:
     def _break(self, trouble: Trouble) -> None:
         words = trouble.words(self._places)
         counted = self.counted_step
-        hard = count_trouble(self._hard, self._committed.newest, self._reached, trouble, counted)
+        replayed, hard = self._hear_failed_step(trouble), self._hard
+        if not replayed:
+            hard = count_trouble(hard, self._committed.newest, self._reached, trouble, counted)
         self._hard = begin_incident(hard, trouble, self._places, max(self._reached, counted))
         mistakes = trouble.mistakes()
         if hard.stop_cause or hard.giving_up:
@@ -655,6 +673,43 @@ class Membership:
             self._emit(closed)
             self._hard = replace(hard, incident=None)
 
+    # ------------------------------------------------------------------ replays
+
+    def _hear_failed_step(self, trouble: Trouble) -> bool:
+        """Whether the epoch ends with a step that the replay rules will judge."""
+        hard = self._hard
+        if self._replays is None or hard.judged_epoch == hard.epoch:
+            return False
+        state = self._replays.hear(hard.replay, hard.epoch, trouble.failures, self._places)
+        self._hard = replace(hard, replay=state)
+        return state.heard is not None
+
+    def _watch_replay(self, *, finished: bool = False) -> None:
+        """A snapshot commits only if it is sound, so one after the replayed step ends a replay."""
+        hard, newest = self._hard, self._committed.newest
+        if self._replays is not None and hard.replay.replay is not None:
+            step = newest.step if newest is not None and newest.epoch == hard.epoch else 0
+            sound = sys.maxsize if finished else step
+            self._follow(self._replays.progress(hard.replay, sound, self._replay_nodes()))
+
+    def _judge_failed_step(self) -> None:
+        assert self._replays is not None
+        self._hard = end_for_replay(self._hard, self._committed.newest)
+        self._quarantine.check_all(self._staying())
+        self._follow(self._replays.judge(self._hard.replay, self._replay_nodes()))
+
+    def _replay_nodes(self) -> Nodes:
+        return Nodes(self._quarantine, self._staying(), self.members)
+
+    def _follow(self, ruling: Ruling) -> None:
+        self._hard = follow_ruling(self._hard, ruling)
+        for decision, text in ruling.decisions:
+            if decision.action is Action.STOP:  # the job's last message has the text
+                self._say("numerics", f"step {decision.step} ends the job", asdict(decision))
+                self._give_up(None, EXIT_FAILED, text)
+            else:
+                self._say("numerics", text, asdict(decision))
+
     # ------------------------------------------------------------------ quarantine
 
     def _judge(self) -> None:
@@ -663,6 +718,11 @@ class Membership:
         if hard.judged_epoch == hard.epoch or hard.stop_cause or hard.giving_up:
             return
         trouble, present = self._trouble(started=False), self._staying()
+        if self._hear_failed_step(trouble):
+            self._judge_failed_step()
+            return
+        self._watch_replay()
+        hard = self._hard
         unreachable = hard.unreachable if hard.row_epoch < hard.epoch else ()
         if hard.formation is not None and any(map(lost_a_peer, trouble.failures)):
             unreachable += tuple(donor.smp_address for donor in hard.formation.donors)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from ftrain.comms.membership.protocol.effects import Incident
 from ftrain.comms.membership.protocol.quarantine import QuarantineState
+from ftrain.comms.membership.protocol.replay import ReplayState, Ruling
 from ftrain.comms.membership.protocol.roster import Trouble
 from ftrain.comms.protocol.messages import (
     FailureKind,
@@ -31,6 +32,7 @@ class OpenIncident:
     failures: tuple[RankFailure, ...] = ()
     nodes: tuple[tuple[int, str], ...] = ()
     recomputed: int = 0
+    samples_lost: int = 0
 
     def joined(self, trouble: Trouble, places: tuple[NodePlace, ...]) -> OpenIncident:
         """With what became known since: the first word is seldom the most telling one."""
@@ -74,6 +76,7 @@ class MembershipHard:
     row_epoch: int = 0  # the first of the failures in a row ended this epoch
     judged_epoch: int = 0  # this epoch is over, and quarantine has dealt with the reason
     quarantine: QuarantineState = field(default_factory=QuarantineState)
+    replay: ReplayState = field(default_factory=ReplayState)
     unreachable: tuple[str, ...] = ()  # addresses of donors that ranks could not read from
     snapshots: bool = True  # False: they did not fit in memory, so the ranks write checkpoints
     stop_cause: str = ""  # a graceful stop was asked for
@@ -135,6 +138,20 @@ def end_on_purpose(hard: MembershipHard, committed: VersionId | None) -> Members
     return replace(hard, judged_epoch=hard.epoch, failures_in_row=row, unreachable=())
 
 
+def follow_ruling(hard: MembershipHard, ruling: Ruling) -> MembershipHard:
+    """With the ruling's state; the open incident gets the samples that it skips."""
+    incident, lost = hard.incident, sum(one.samples_lost for one, _ in ruling.decisions)
+    if incident is not None and lost:
+        incident = replace(incident, samples_lost=incident.samples_lost + lost)
+    return replace(hard, replay=ruling.state, incident=incident)
+
+
+def end_for_replay(hard: MembershipHard, committed: VersionId | None) -> MembershipHard:
+    """As :func:`end_on_purpose`, even if a peer's lost connection was heard and counted first."""
+    counted = hard.counted_epoch == hard.epoch
+    return end_on_purpose(replace(hard, failures_in_row=hard.failures_in_row - counted), committed)
+
+
 def _committed_since_grant(hard: MembershipHard, committed: VersionId | None) -> bool:
     return committed is not None and (hard.base is None or committed > hard.base)
 
@@ -193,6 +210,7 @@ def close_incident(
         phases=tuple((r.node, r.phases) for r in reports),
         formation=formation,
         steps_recomputed=max(0, incident.step - began) if healed else incident.recomputed,
+        samples_lost=incident.samples_lost,
         healed_step=began if healed and trained else 0,
         progress_known=all(report.counted_step < 0 for report in reports),
     )

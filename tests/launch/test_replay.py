@@ -1,0 +1,126 @@
+"""A failed step is replayed to find its cause, and then repeated, skipped, or the job's end."""
+
+import contextlib
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import replay_job as job
+from launching import launched, rows, wait_for
+
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.comms.events import read_events
+from ftrain.launch.coordinator.state import RecoveryStore
+
+slow = pytest.mark.slow
+ONE_NODE = ("--nproc-per-node=2",)
+WITH_SPARE = ("--local-nodes=2", "--nproc-per-node=1", "--spares=1", "detection.node_lease_s=15")
+NO_RESTARTS = "launch.max_restarts=0"
+
+
+@contextlib.contextmanager
+def running(folder, kind, *tokens, **options):
+    (folder / "options.json").write_text(json.dumps(options))
+    source = Path(job.__file__).read_text().replace("*sys.argv[1:]", repr(kind))
+    with launched(folder, source, *tokens) as launch:
+        yield launch
+
+
+def schedule(*faults):
+    return f"faults.schedule=[{','.join(f'{{kind:{fault}}}' for fault in faults)}]"
+
+
+def events(launch, kind):
+    return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == kind]
+
+
+def decisions(launch):
+    return [(e["data"]["action"], e["data"]["step"]) for e in events(launch, "numerics")]
+
+
+def weights(folder):
+    return [rows(folder / f"weights.{rank}.jsonl")[-1]["weights"] for rank in (0, 1)]
+
+
+def saved_step(launch):
+    return DurableStore(launch.run_dir / "checkpoints").survey().versions[0].step
+
+
+def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path):
+    with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, nan=[7]) as launch:
+        assert launch.wait() == 1
+        assert decisions(launch) == [("replay", 7), ("stop", 7)]
+        assert saved_step(launch) == 7
+        (error,) = events(launch, "error")
+        for part in ("step 7 ", "Rank 1", "batch 7 of epoch 0", "weight", "numerics=skip"):
+            assert part in error["text"]
+        assert "no spare could rule out the hardware" in error["text"]
+    with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, "numerics=skip", nan=[7]) as launch:
+        assert launch.wait() == 0
+        assert weights(tmp_path) == [job.plain({7})] * 2
+        assert "6 samples lost" in events(launch, "incident")[-1]["text"]
+
+
+@slow
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_transient_node_and_batch_faults_are_told_apart(tmp_path, kind):
+    faults = schedule("nan_once,at_step:2,rank:0", "nan_on_node,at_step:9,node:1")
+    tokens = (*WITH_SPARE, NO_RESTARTS, "numerics=skip", faults)
+    with running(tmp_path, kind, *tokens, nan=[job.STEPS - 1]) as launch:
+        assert launch.wait() == 0
+        assert decisions(launch) == [
+            *[("replay", 2), ("transient", 2)],
+            *[("replay", 9), ("spare", 9), ("node", 9)],
+            *[("replay", 15), ("skip", 15)],
+        ]
+        quarantines = [e["data"] for e in events(launch, "quarantine")]
+        assert [(one["node"], one["released"]) for one in quarantines] == [(1, False)]
+        assert weights(tmp_path) == [job.plain({15})] * 2
+        assert saved_step(launch) == job.STEPS
+
+
+@slow
+def test_kills_during_the_replays_change_no_decision(tmp_path):
+    def held(generation):
+        path = tmp_path / f"held-{generation}"
+        return int(wait_for(lambda: path.exists() and path.read_text()))
+
+    (tmp_path / "hold").touch()
+    tokens = (*WITH_SPARE, "numerics=skip", "detection.hang_s=120")
+    with running(tmp_path, "fsdp2", *tokens, nan=[4]) as launch:
+        os.kill(held(2), signal.SIGKILL)
+        held(3)
+        launch.kill("ftrain.launch.coordinator")
+        (tmp_path / "hold").unlink()
+        assert launch.wait() == 0
+        assert decisions(launch) == [("replay", 4), ("spare", 4), ("skip", 4)]
+        assert events(launch, "numerics")[-1]["data"]["confirmed"]
+        quarantines = [e["data"] for e in events(launch, "quarantine")]
+        assert [(one["node"], one["released"]) for one in quarantines] == [(1, False), (1, True)]
+        assert weights(tmp_path) == [job.plain({4})] * 2
+
+
+@slow
+def test_a_batch_that_raises_or_cannot_be_loaded_is_skipped_with_its_whole_update(tmp_path):
+    tokens = (*ONE_NODE, NO_RESTARTS, "numerics=skip")
+    bad = {"raises": [2], "unloadable": [8], "nan": [12]}
+    with running(tmp_path, "ddp", *tokens, accumulate=2, **bad) as launch:
+        assert launch.wait() == 0
+        assert weights(tmp_path) == [job.plain({2, 3, 8, 9, 12, 13}, accumulate=2)] * 2
+        assert "ValueError: label out of range" in launch.shown
+        records = rows(launch.run_dir / "steps" / "rank0.jsonl")
+        skipped = {r["step"] for r in records if r.get("batch", {}).get("skipped")}
+        assert skipped == {2, 3, 8, 9, 12, 13}
+
+
+@slow
+def test_a_bug_that_fails_every_batch_ends_the_job_and_leaves_no_skip(tmp_path):
+    tokens = (*ONE_NODE, "numerics=skip")
+    with running(tmp_path, "ddp", *tokens, raises=list(range(3, job.STEPS))) as launch:
+        assert launch.wait() == 1
+        assert decisions(launch)[-1] == ("stop", 5)
+        assert 'raise ValueError("label out of range")' in launch.shown
+        assert saved_step(launch) == 3
+        assert not RecoveryStore(launch.run_dir / "state").state.skips
