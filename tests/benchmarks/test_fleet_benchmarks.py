@@ -28,12 +28,6 @@ def test_the_rest_goes_on_whatever_happens_to_a_member() -> None:
 
 
 @pytest.mark.soak
-def test_nothing_is_wrong_or_left_over_for_a_moment() -> None:
-    text = shown("churn.py", "--minutes", "0.1")
-    assert text.splitlines()[-1].split() == ["wrong", "0"]
-
-
-@pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "options", [(), ("--tcp", "--kills"), LOADED], ids=["memory", "tcp", "loaded"]

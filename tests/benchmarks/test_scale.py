@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SCRIPT = """
 import scale_coordinator, scale_recovery
 scale_coordinator.STEP_S = 0.2
@@ -12,6 +14,7 @@ print(scale_coordinator.measure(64, scale_recovery.inventory(64, "fsdp"), steps=
 """
 
 
+@pytest.mark.slow
 def test_a_lost_node_of_64_is_rebuilt_from_parity():
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT],

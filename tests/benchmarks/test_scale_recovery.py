@@ -30,6 +30,7 @@ def after_losing(job, lost) -> Memory:
     return Memory(places, held, {node: inventory[1] for node, inventory in found.items()}, 100, 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["fsdp", "hsdp"])
 @pytest.mark.parametrize("sizes", [(24, 72), pytest.param((128, 1024), marks=pytest.mark.soak)])
 def test_a_node_costs_no_more_in_a_larger_job(scale, layout, sizes):

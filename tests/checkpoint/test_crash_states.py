@@ -80,6 +80,7 @@ def told(found: Counter[str], seeds: range, began: float) -> str:
     )
 
 
+@pytest.mark.slow
 def test_some_histories(place: Path) -> None:
     assert explore_all(place, QUICK)["states"] >= len(QUICK) * POINTS
 

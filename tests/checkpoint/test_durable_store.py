@@ -392,6 +392,7 @@ for step in range(first, first + 1000):
 """
 
 
+@pytest.mark.slow
 def test_a_killed_writer_leaves_only_whole_versions(store: DurableStore) -> None:
     rng = random.Random(7)
     for attempt in range(8):

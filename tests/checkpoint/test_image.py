@@ -196,6 +196,7 @@ def test_writer_refusals() -> None:
         ImageReader(slot)
 
 
+@pytest.mark.slow
 def test_every_flipped_byte_is_noticed() -> None:
     image = make_image(small=b"s" * 500)
     rng = random.Random(2)

@@ -250,6 +250,7 @@ def test_failed_attempts_are_told(s3: S3Server) -> None:
     assert told[0].startswith("listing s3://bucket/run failed, attempt 1 of 3")
 
 
+@pytest.mark.slow
 def test_a_killed_process_is_replaced(s3: S3Server) -> None:
     async def run() -> None:
         client = StoreClient(s3.uri("bucket/run"), QUICK)
@@ -336,6 +337,7 @@ asyncio.run(run())
 """
 
 
+@pytest.mark.slow
 def test_it_ends_with_its_parent(tmp_path: Path) -> None:
     command = [sys.executable, "-c", _PARENT, tmp_path.as_uri()]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as parent:

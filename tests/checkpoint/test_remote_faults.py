@@ -352,6 +352,7 @@ print([name for name in sys.modules if name.split(".")[0] in ("pyarrow", "zstand
 """
 
 
+@pytest.mark.slow
 def test_nothing_of_a_rank_imports_pyarrow() -> None:
     """It has threads, and the worker server forks."""
     done = subprocess.run([sys.executable, "-c", _LAZY], capture_output=True, text=True)

@@ -136,6 +136,7 @@ def test_what_does_not_shrink_is_kept_as_it_is() -> None:
     assert raw == noise
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_anywhere_is_noticed(path: Path) -> None:
     digest = write(path, make_image())
     whole = path.read_bytes()

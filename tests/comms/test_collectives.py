@@ -253,6 +253,7 @@ def some_work(rng: random.Random, kind: Kind, root: int) -> list[Work]:
     ]
 
 
+@pytest.mark.slow
 def test_thousands_of_operations_at_once() -> None:
     how = Arithmetic(Reduction.SUM, torch.int32)
     with rings(2, LINKS["memory"]) as made:

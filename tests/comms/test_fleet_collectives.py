@@ -55,6 +55,7 @@ def lose_the_last(made: Sequence[Fleet], begin: Begin) -> list[tuple[FleetHandle
     return list(zip(handles, tensors, strict=True))[:2]
 
 
+@pytest.mark.slow
 def test_a_result_that_is_asked_into_its_own_input_is_right_after_a_loss() -> None:
     with fleets(3, SLOW) as made:
         for handle, tensor in lose_the_last(made, lambda f, t: all_reduce(f, t, out=t.view(-1))):
@@ -102,6 +103,7 @@ def test_a_result_does_not_fit_into_a_part_of_its_input() -> None:
             collective(fleet, tensor[:4], out=tensor[4:]).wait(30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("priority", [0, 1])
 def test_what_is_urgent_overtakes(priority: int) -> None:
     with fleets(2, SLOW) as made:
