@@ -56,6 +56,8 @@ def config(arguments: argparse.Namespace) -> dict[str, Any]:
         "zero_optimization": {
             "stage": arguments.stage,
             "stage3_param_persistence_threshold": 1000,
+            "reduce_bucket_size": 300_000,  # the defaults take 2 GB
+            "allgather_bucket_size": 300_000,
         },
         "scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 10}},
         "steps_per_print": 1_000_000,

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import importlib.util
 import json
-import os
 import re
 import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,7 +20,7 @@ from forked_script import FORKED, imported
 from forked_script import run as run_script
 
 from ftrain.comms.errors import CorruptionError, RestoreError
-from ftrain.runtime.deepspeed import complete_tags, verify
+from ftrain.runtime.deepspeed import complete_tags, export, verify
 
 JOB = Path(__file__).with_name("deepspeed_job.py")
 pytestmark = [
@@ -107,9 +105,12 @@ class Run:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def warm() -> Iterator[None]:
+def warm(warm_imports) -> Iterator[None]:
     """The process that the ranks are forked from: importing DeepSpeed takes seconds."""
-    with imported("deepspeed", "ftrain.runtime.deepspeed", DS_ACCELERATOR="cpu"):
+    with (
+        warm_imports("deepspeed"),
+        imported("deepspeed", "ftrain.runtime.deepspeed", DS_ACCELERATOR="cpu"),
+    ):
         yield
 
 
@@ -139,7 +140,6 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         run.stop()
 
 
-@pytest.mark.soak
 def test_killed_ranks_go_on_with_the_same_losses_past_a_damaged_file(
     tmp_path: Path, started: Callable[..., Run], undisturbed: Run
 ) -> None:
@@ -176,10 +176,8 @@ def test_killed_ranks_go_on_with_the_same_losses_past_a_damaged_file(
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param(
-            ("--stage", "2", "--accumulate", "2", "--precision", "bf16"), marks=pytest.mark.soak
-        ),
-        pytest.param(("--stage", "3"), marks=pytest.mark.soak),
+        ("--stage", "2", "--accumulate", "2", "--precision", "bf16"),
+        ("--stage", "3"),
     ],
     ids=lambda options: f"zero{options[1]}",
 )
@@ -199,7 +197,6 @@ def test_so_do_those_of_other_stages(
     assert verify(run.checkpoints, "step12") > 0
 
 
-@pytest.mark.soak
 def test_both_engines_read_what_the_other_one_wrote(
     tmp_path: Path, started: Callable[..., Run], undisturbed: Run
 ) -> None:
@@ -209,15 +206,7 @@ def test_both_engines_read_what_the_other_one_wrote(
     ours.end()
     assert ours.said().count("was written by DeepSpeed's own engine") == 2  # once on each rank
     target = tmp_path / "exported" / "checkpoints"
-    program = (
-        "import sys, ftrain.runtime.deepspeed as d; d.export(sys.argv[1], 'step8', sys.argv[2])"
-    )
-    subprocess.run(
-        [sys.executable, "-c", program, str(ours.checkpoints), str(target)],
-        env={**os.environ, "DS_ACCELERATOR": "cpu"},
-        check=True,
-        timeout=100,
-    )
+    export(ours.checkpoints, "step8", target)
     last = started(tmp_path / "exported", "--save-every", "4", "--engine", "deepspeed")
     last.end()
     assert (ours.of("start"), last.of("start")) == ([4], [8])
@@ -225,10 +214,9 @@ def test_both_engines_read_what_the_other_one_wrote(
     assert [a | b for a, b in zip(ours.losses(), last.losses(), strict=True)] == expected
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "tag",
-    ["", pytest.param("last", marks=pytest.mark.soak)],
+    ["", "last"],
     ids=["new-tag", "same-tag"],
 )
 def test_a_kill_while_files_are_written_leaves_the_checkpoint_before(
@@ -292,7 +280,6 @@ def test_a_full_disk_does_not_stop_training(tmp_path: Path, started: Callable[..
         assert not (run.checkpoints / "step4").exists(), "what failed gives its room back"
 
 
-@pytest.mark.soak
 def test_a_script_that_just_ends_leaves_its_last_checkpoint(
     tmp_path: Path, started: Callable[..., Run]
 ) -> None:
