@@ -65,6 +65,7 @@ class RankContext:
     telemetry_fd: int  # -1: none
     secret: str  # hex
     start_ns: int  # CLOCK_MONOTONIC: the rank was forked
+    agent_socket: str = ""  # for rolling back in place
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

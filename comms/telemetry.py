@@ -85,6 +85,7 @@ class Word(IntEnum):
     GPU_STALLED_NS = 49  # for how long it has had work and passed no event
     GPU_PHASE = 50  # the Phase whose work it runs, plus one; 0 = the host's
     GPU_OPAQUE = 51  # 1 = it may be waiting in a collective that is not recorded
+    PARK = 52  # agent -> rank: 1 = PAUSE and STOP_AT are for a rollback in place
     MANAGER_PROGRESS = 53  # reports that the snapshot manager's work for this rank advances
     COMMITTED_STEP = 54  # agent -> readers: the newest committed snapshot, plus one; 0 = none
     COMMITTED_NS = 55  # when the agent learned of it

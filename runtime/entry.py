@@ -6,11 +6,30 @@ does nothing until :mod:`ftrain.runtime.session` is loaded, by the fork server o
 
 from __future__ import annotations
 
-from ftrain.comms.environment import RankContext, rank_environment
+import os
+from typing import NoReturn, Protocol
+
+from ftrain.comms.environment import RankContext, RankEnvironment, rank_environment
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.protocol.messages import FailedUpdate
 
+
+class Launcher(Protocol):
+    """What the runtime asks of the launcher to roll back in place."""
+
+    def report(self, error: BaseException) -> bool: ...
+    def park(self, earliest_step: int) -> RankEnvironment: ...
+    def restart(self, why: str) -> NoReturn: ...
+    def fail(self, error: BaseException) -> NoReturn: ...
+
+
 _loaded = False
+_launcher: tuple[int, Launcher | None] = 0, None  # the rank's process, which its children are not
+
+
+def launcher() -> Launcher | None:
+    """The launcher, in the process of a rank that it has started."""
+    return _launcher[1] if _launcher[0] == os.getpid() else None
 
 
 def mark_loaded() -> None:
@@ -19,8 +38,10 @@ def mark_loaded() -> None:
     _loaded = True
 
 
-def before_script(context: RankContext | None) -> None:
+def before_script(context: RankContext | None, link: Launcher | None = None) -> None:
     """Count the steps of a script without a Session, and protect its DataLoader workers."""
+    global _launcher
+    _launcher = os.getpid(), link
     if _loaded:
         from ftrain.runtime.data.worker_signals import protect_forked_workers
         from ftrain.runtime.monitor.step_counter import start_counting

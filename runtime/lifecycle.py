@@ -39,6 +39,7 @@ from ftrain.runtime.replicas.place import fleet_place
 from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
 from ftrain.runtime.replicas.sync import SyncStrategy
 from ftrain.runtime.restore.imported import IMPORTED
+from ftrain.runtime.rollback import Rollback
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
 
@@ -78,9 +79,10 @@ class StepLifecycle:
         self.skips = Skips(run.data)
         self.overlap_closures = False  # the loop runs forward and backward in step(closure=…)
         self.flush_records = False  # each step waits until its record is written
-        self._graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
+        self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
         self._warned: set[str] = set()
         self._batch_settings, self._replicas = batch, replicas
+        self.rollback: Rollback = Rollback(self)
         self._open(environment, first=True)
         self._hooks = self._install_hooks(scaler)
         self._get_ready()
@@ -186,7 +188,7 @@ class StepLifecycle:
         training = self.run.training
         if (environment.rank, environment.world_size) != (training.rank, training.world_size):
             raise SessionError("a process can't change its rank or world size: restart it")
-        if self._graphed:
+        if self.graphed:
             raise SessionError(
                 "a restore replaces the optimizer state that the script's CUDA graph writes to: "
                 "restart the process"
@@ -196,8 +198,13 @@ class StepLifecycle:
         self._get_ready()
 
     def roll_back(self, error: NumericsError) -> None:
-        """Between steps: the state is bad, and the coordinator decides where training continues."""
-        raise error
+        """Between steps: the state is bad, and the coordinator decides where training continues.
+
+        Raises ``error`` unless the rank can roll back in place.  It then takes no more snapshots,
+        and its loop continues at the restored step once all ranks have reached one boundary.
+        """
+        if not self.rollback.request(error):
+            raise error
 
     def _rolled_back(self, *, last: bool, stopping: bool = False) -> bool:
         """Roll back if an observer finds the state bad; ``last``: no step follows."""
@@ -285,7 +292,7 @@ class StepLifecycle:
         except RunEndedError as error:
             self._leave_ended_run(error)
             return False
-        self.stage, self.stepped = Stage.IN_STEP, self._graphed and not self._skipping
+        self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
             call(now_ns)
@@ -325,6 +332,7 @@ class StepLifecycle:
             call()
         if self.stepped and self.in_lockstep:
             run.ddp.settle()
+        self.rollback.step_ended()
         self._record(now)
         before_snapshot()
         self.strategy.at_boundary()
@@ -395,7 +403,7 @@ class StepLifecycle:
         self.generation.backend.drain()
 
     def _keep_pending(self) -> None:
-        pending, self._pending = self._pending, None
+        pending, self._pending = None if self.rollback.requested else self._pending, None
         if pending is not None and pending.stands(self.run.step, self.stage is Stage.IN_STEP):
             self.generation.snapshot(pending, last=True)
 
@@ -406,6 +414,8 @@ class StepLifecycle:
         return self._pending
 
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
+        if self.rollback.requested:
+            return
         run, strategy, boundary = self.run, self.strategy, self._describe(collectives)
         copied = strategy.has_live_copy and self._steps_done > 1
         step_s = self.generation.records.median_s if copied else 0.0
@@ -417,10 +427,13 @@ class StepLifecycle:
     @property
     def stopping(self) -> bool:
         """Whether a graceful stop was requested."""
-        return self.generation.pause_requested or self.generation.backend.stop_asked
+        paused = self.generation.pause_requested and not self.rollback.pending
+        return paused or self.generation.backend.stop_asked
 
     def may_continue(self) -> bool:
         """Whether another step may follow.  Waits while the ranks agree on the step to stop at."""
+        if self.stage is Stage.BETWEEN_STEPS and self.rollback.pending:
+            self.rollback.at_boundary(last=self.run.finished)
         generation, step = self.generation, self.run.step
         if self.stage is not Stage.BETWEEN_STEPS or self.run.finished:
             return False
@@ -428,7 +441,7 @@ class StepLifecycle:
             self.exit_code, self._pending = generation.backend.stop(step), None
             self._stop()
             return False
-        if generation.pause_requested:
+        if generation.pause_requested and not self.rollback.pending:
             self.set_phase(Phase.HOLDING)
             if generation.wait_for_stop(step):
                 if self._rolled_back(last=True, stopping=True):
@@ -452,13 +465,15 @@ class StepLifecycle:
         if complete:
             self.generation.backend.drain()
             self.strategy.finish()
-        self.stage = Stage.FINISHED
-        self.leave()
+        if not (self.rollback.pending and self.rollback.in_loop):
+            self.stage = Stage.FINISHED
+            self.leave()
 
     def leave(self) -> None:
         """The loop was left: complete the snapshot in progress, and leave the fleet."""
         if not self._generation_open:
             return
+        self.rollback.leave()
         if self.stage is Stage.IN_STEP:  # the step may have changed anything
             self._pending = None
             self.abandon_step()
@@ -547,14 +562,14 @@ class StepLifecycle:
             optimizer.zero_grad(set_to_none=True)
             return
         self._pending = self.run.described = None
-        self._graphed = self._graphed or in_cuda_graph()
+        self.graphed = self.graphed or in_cuda_graph()
         (snapshot_wait,) = self._on.snapshot_wait
         with snapshot_wait():
             self.generation.backend.barrier()
         if self.stage is Stage.IN_STEP:
             for call in self._on.before_optimizer:
                 call()
-        elif not self._graphed:
+        elif not self.graphed:
             self.warn(
                 "optimizer.step() was called outside a step of the Session, so ftrain neither "
                 "counts nor saves it: train inside `for step, batch in session.steps()`, or "

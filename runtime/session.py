@@ -7,7 +7,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NoReturn, Self
 
 import torch
@@ -31,6 +31,7 @@ from ftrain.runtime.process_group import peer_failed
 from ftrain.runtime.replicas.batch import Batch
 from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
+from ftrain.runtime.rollback import reshard
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.training_state import TrainingState, named
@@ -128,7 +129,7 @@ class Session:
         )
         check(used, note if rank == 0 else lambda _: None)
         optimizers, scaler = _unwrapped(optimizer, scaler)
-        _reshard(models.values())
+        reshard(models.values())
         stage = find_stage(models, environment, scaler)
         others = {"scheduler": scheduler, "scaler": scaler, STAGE: stage, **objects}
         others = {name: o for name, o in others.items() if o is not None and name not in models}
@@ -169,10 +170,11 @@ class Session:
         self._check_loop_can_start("steps")
         self._iterating, lifecycle.on_stop = True, self._exit
         try:
-            while not lifecycle.closed and self._begin_step():
-                yield self.step, lifecycle.batch
-                if not lifecycle.closed:
-                    lifecycle.end_step()
+            with lifecycle.rollback.loop(in_epoch=self._epochs is not None):
+                while not lifecycle.closed and self._next_step():
+                    yield self.step, lifecycle.batch
+                    if not lifecycle.closed:
+                        lifecycle.end_step()
         except GeneratorExit:  # a break, or an exception in the body
             if self._epochs is None and not sys.is_finalizing():  # then threads no longer run
                 lifecycle.leave()
@@ -356,13 +358,21 @@ class Session:
 
     # ---- details
 
+    def _next_step(self) -> bool:
+        rollback = self._lifecycle.rollback
+        while not self._begin_step():
+            if not rollback.pending:
+                return False
+            rollback.at_boundary(last=True)
+        return True
+
     def _begin_step(self) -> bool:
         if self._epochs is not None:
             return self._epochs.begin_step()
         if self._lifecycle.begin_step(self._draw):
             return True
         self._lifecycle.finish()
-        return self._lifecycle.stage is Stage.NEW and self._begin_step()  # it has rolled back
+        return False
 
     def _draw(self) -> Any:
         if self._run.total_steps is not None:
@@ -439,14 +449,6 @@ def _unwrapped(optimizer: Any, scaler: Any) -> tuple[dict[str, Any], Any]:
             "pass the torch.amp.GradScaler inside it"
         )
     return optimizers, scaler
-
-
-def _reshard(models: Iterable[torch.nn.Module]) -> None:
-    """After an evaluation, FSDP2 modules may still show temporary copies of their parameters."""
-    if (fsdp := sys.modules.get("torch.distributed.fsdp")) is not None:
-        for module in (module for model in models for module in model.modules()):
-            if isinstance(module, fsdp.FSDPModule):
-                module.reshard()
 
 
 def driven(session: Session) -> StepLifecycle:

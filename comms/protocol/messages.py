@@ -19,6 +19,7 @@ class NodeState(StrEnum):
     RUNNING = "running"  # every local rank completed a step of `epoch`
     STOPPED = "stopped"  # no rank of `epoch` is alive, inventory `held` is final
     DONE = "done"  # every local rank of `epoch` ended by itself with code 0
+    PARKED = "parked"  # every local rank has closed `epoch` and waits; inventory `held` is final
 
 
 class Order(StrEnum):
@@ -226,6 +227,8 @@ class NodeReport:
     unhealthy: str = ""  # why that check failed
     flush_progress: int = 0  # grows while the node writes checkpoint files
     warming: bool = False  # ranks would have to wait for the fork server's imports
+    can_park: bool = False  # all local ranks are alive, also those in `failures`, and may park
+    earliest_step: int = 0  # PARKED: the oldest step that the ranks can restore in place
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,6 +313,7 @@ class Formation:
     restarts: int  # formations of this job before this one
     donors: tuple[NodePlace, ...] = ()  # nodes without ranks that hold a part of `restore`
     snapshots: bool = True  # False: they did not fit in memory, so the ranks write checkpoints
+    in_place: bool = False  # the parked ranks of the generation before continue, with its store
 
     @property
     def world_size(self) -> int:
@@ -346,6 +350,7 @@ class Directive:
     task: WriteTask | None = None  # FLUSH: write these files instead of the local ranks'
     full_copies: bool = False  # FLUSH: write all replicated state, not only this node's stripe
     term: int = 0  # of the elected coordinator that sends it; 0 without an election
+    park: bool = False  # PAUSE, STOP_AT: the ranks park at that boundary instead of ending
 
 
 @dataclass(frozen=True, slots=True)

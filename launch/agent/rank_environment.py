@@ -88,6 +88,7 @@ def shared_environment(
     *,
     smp_socket: str,
     threads: int,
+    agent_socket: str = "",
 ) -> dict[str, str]:
     """The variables that are equal in all ranks of a node."""
     nearest = tuple(entry for entry in formation.restore.nearest if entry[0] == place.node)
@@ -103,6 +104,7 @@ def shared_environment(
         telemetry_fd=TELEMETRY_FD,
         secret=job.secret,
         start_ns=time.monotonic_ns(),
+        agent_socket=agent_socket,
     )
     world_size = formation.world_size
     return {

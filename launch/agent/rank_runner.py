@@ -1,4 +1,4 @@
-"""Runs a node's ranks, one generation at a time: forks, monitors, pauses and kills them."""
+"""Runs a node's ranks, one generation at a time: forks, monitors, parks and kills them."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from ftrain.comms.background import FileQueue
 from ftrain.comms.driver import Driver
+from ftrain.comms.environment import CONTEXT_VARIABLE
 from ftrain.comms.job import JobSpec
 from ftrain.comms.local import close_all
 from ftrain.comms.membership.protocol.effects import (
@@ -37,6 +39,7 @@ from ftrain.launch.agent.rank_environment import (
     shared_environment,
     threads_per_rank,
 )
+from ftrain.launch.agent.rank_links import RankLinks
 from ftrain.launch.agent.rank_monitor import RankMonitor
 from ftrain.launch.agent.ranks import (
     LocalRank,
@@ -46,7 +49,8 @@ from ftrain.launch.agent.ranks import (
 )
 from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.snapshots import NodeSnapshots
-from ftrain.launch.worker.messages import Forked, ForkRequest, RankSpec
+from ftrain.launch.worker.agent_link import NextGeneration, RankCannotPark, RankParked, RankWaits
+from ftrain.launch.worker.messages import FDS_PER_RANK, Forked, ForkRequest, RankSpec
 from ftrain.launch.worker.rank_main import RankError
 
 _FIRST_STEP_POLL_S = 0.005
@@ -119,12 +123,13 @@ class RankRunner:
         self._stopped_ns = 0
         self._total_steps = self._save_step = 0
         self.monitor = RankMonitor(job, self._node, coordinator, self._report_hang)
+        self._links = RankLinks(self._from_rank)
         machine.warming(True)
 
     @property
     def running(self) -> bool:
-        """Whether there are ranks that the state machine has not ordered killed."""
-        return self.group is not None and not self._killing
+        """Whether there are ranks that are neither parked nor ordered killed."""
+        return self.group is not None and not (self._killing or self.group.parked)
 
     def close(self) -> None:
         """Drain the output and free the telemetry pages, once the ranks are dead."""
@@ -133,6 +138,7 @@ class RankRunner:
             self._freeing.cancel()
         self._pump.close(_DRAIN_S)
         self._pages.close()
+        self._links.close()
 
     def _notify(self, kind: str, text: str) -> None:
         self._coordinator.notify(kind, f"node {self._node}: {text}")
@@ -140,8 +146,8 @@ class RankRunner:
     # ------------------------------------------------------------------ forking
 
     def fork(self, effect: ForkRanks) -> None:
-        """Ask the fork server for this node's ranks of a new generation."""
-        formation = effect.formation
+        """Ask the fork server for this node's ranks of a new generation, or use parked ones."""
+        formation, before = effect.formation, self.group
         if self._manager is not None:
             self._manager.set_group(formation)
         place = place_of(formation, self._node)
@@ -149,6 +155,8 @@ class RankRunner:
         group.noticed_ns, group.stopped_ns = self._failed_ns, self._stopped_ns
         self.group, self._killing, self._failed_ns = group, False, 0
         self._reaper.forget_strays()
+        if formation.in_place and before is not None:
+            self._adopt(group, before)
         attempts = group.ranks[0].placement.directory.parent.parent
         fds: list[int] = []
         try:
@@ -164,8 +172,16 @@ class RankRunner:
         )
         smp_socket = self._manager.socket_path if self._manager is not None else ""
         environment = shared_environment(
-            self._job, formation, place, smp_socket=smp_socket, threads=self._threads
+            self._job,
+            formation,
+            place,
+            smp_socket=smp_socket,
+            threads=self._threads,
+            agent_socket=self._links.address,
         )
+        if formation.in_place:
+            self._resume(group, environment[CONTEXT_VARIABLE], fds)
+            return
         specs = tuple(
             RankSpec(rank.rank, own_environment(rank.placement), rank.placement.error_file)
             for rank in group.ranks
@@ -200,13 +216,16 @@ class RankRunner:
         if self._killing:
             self._reaper.kill(rank.pid)
         if group.all_forked:
-            group.forked_ns = message.forked_ns
-            self._machine.ranks_forked(group.epoch)
-            self._driver.pump()
-            self._on_change()
-            self._watch_first_step(group)
-            self.monitor.begin(group)
+            self._started(group, message.forked_ns)
         self._settle(group)
+
+    def _started(self, group: RankGroup, forked_ns: int) -> None:
+        group.forked_ns = forked_ns
+        self._machine.ranks_forked(group.epoch)
+        self._driver.pump()
+        self._on_change()
+        self._watch_first_step(group)
+        self.monitor.begin(group)
 
     def _forks_failed(self, cause: str) -> None:
         group = self.group
@@ -223,6 +242,64 @@ class RankRunner:
         """The ranks that met there need it no more; those on their way would seek it for long."""
         if self.group is not None and self._machine.report.state is NodeState.STARTING:
             self._forks_failed(f"the process with the group's store ended: {how}")
+
+    # ------------------------------------------------------------------ rolling back in place
+
+    def _from_rank(self, pid: int, message: object) -> None:
+        group = self.group
+        rank = next((r for r in group.ranks if r.alive and r.pid == pid), None) if group else None
+        if group is None or rank is None:
+            return
+        if isinstance(message, RankWaits):
+            waits = partial(self._rank_waits, group, rank, time.monotonic_ns())
+            self._error_files.call(rank.read_error, waits)
+        elif isinstance(message, RankParked):  # behind the errors that are being read
+            parked = partial(self._rank_parked, group, rank)
+            self._error_files.call(lambda: message.earliest_step, parked)
+        elif isinstance(message, RankCannotPark):
+            if self._machine.report.can_park:
+                self._notify("info", f"rank {rank.rank} can't roll back in place: {message.why}")
+            self._machine.cannot_park(group.epoch)
+            self._driver.pump()
+
+    def _rank_waits(self, group: RankGroup, rank: LocalRank, now_ns: int, error: RankError) -> None:
+        if group is not self.group:
+            return
+        failure = group.failure(replace(rank, status=None, pending_status=0), now_ns, error)
+        self._pump.files.submit(partial(append_traceback, rank.placement, failure))
+        self._failed_ns = self._failed_ns or now_ns
+        self.report_progress()
+        self._machine.rank_waits(group.epoch, failure)
+        self._driver.pump()
+
+    def _rank_parked(self, group: RankGroup, rank: LocalRank, earliest_step: int) -> None:
+        rank.earliest_step = earliest_step
+        if group is self.group and group.parked and not self._killing:
+            self.report_progress()
+            self.monitor.end()
+            self._stopped_ns = time.monotonic_ns()
+            self._machine.ranks_parked(group.epoch, max(r.earliest_step for r in group.ranks))
+            self._driver.pump()
+
+    def _adopt(self, group: RankGroup, parked: RankGroup) -> None:
+        for rank, before in zip(group.ranks, parked.ranks, strict=True):
+            if before.alive:
+                rank.pid = before.pid
+                self._reaper.watch(rank.pid, partial(self._rank_ended, group, rank))
+
+    def _resume(self, group: RankGroup, context: str, fds: list[int]) -> None:
+        """Give the parked ranks their new generation.  They keep their telemetry descriptors."""
+        sent = True
+        for rank, first in zip(group.ranks, range(0, len(fds), FDS_PER_RANK), strict=True):
+            error_file = rank.placement.error_file
+            variables = {CONTEXT_VARIABLE: context, "TORCHELASTIC_ERROR_FILE": error_file}
+            message = NextGeneration(variables, error_file)
+            sent = sent and self._links.send(rank.pid, message, fds[first : first + 2])
+        close_all(fds)
+        if sent:
+            self._started(group, time.monotonic_ns())
+        else:
+            self._forks_failed("a parked rank has ended")
 
     # ------------------------------------------------------------------ running
 
@@ -241,7 +318,9 @@ class RankRunner:
     def _stepped(self, group: RankGroup) -> None:
         group.stepped = True
         if self._gpu_memory is not None:
-            self._gpu_memory.follow(group.pids, lambda: self.running and group.intact)
+            self._gpu_memory.follow(
+                group.pids, lambda: group is self.group and self.running and group.intact
+            )
         self.report_progress()
         self._machine.ranks_stepped(group.epoch, group.phases())
         self._driver.pump()
@@ -309,6 +388,8 @@ class RankRunner:
         if self.group is not None and not self._killing:
             self._machine.counted(self.group.counted_step)
             self._machine.traffic(*self.group.fleet_bytes())
+            if self.group.parking and self.group.left_loop:
+                self._machine.cannot_park(self.group.epoch)
         progress = self.group.progress() if self.group is not None else None
         if progress is None or self._killing:
             return
@@ -330,7 +411,7 @@ class RankRunner:
     def hold(self, effect: HoldRanks) -> None:
         """Pause the ranks at their next step boundary."""
         if self.group is not None:
-            self.group.hold()
+            self.group.hold(effect.park)
             if self.group.counted_step >= 0 and not self.group.terminated:
                 self.group.terminated = True
                 for rank in self.group.ranks:

@@ -44,6 +44,7 @@ class LocalRank:
     blamed: bool = False  # a failure of it was reported
     pending_status: int = 0  # wait status, if the last poll found it exiting with an error
     diagnosed: bool = False  # its error was read
+    earliest_step: int = -1  # that it can restore in place, once it is parked
     stderr: OutputTail = field(default_factory=OutputTail)
 
     @property
@@ -123,6 +124,7 @@ class RankGroup:
     forked_ns: int = 0
     stepped: bool = False
     terminated: bool = False  # stopped by SIGTERM, because the script runs no Session loop
+    parking: bool = False  # the ranks were told to park
     ooms: OomKills = field(default_factory=oom_kills)
 
     @classmethod
@@ -161,6 +163,16 @@ class RankGroup:
     def intact(self) -> bool:
         """Whether no rank has ended or begun to."""
         return all(rank.alive and not rank.pending_status for rank in self.ranks)
+
+    @property
+    def parked(self) -> bool:
+        """Whether every rank has closed this generation, and waits for the next."""
+        return all(rank.earliest_step >= 0 for rank in self.ranks)
+
+    @property
+    def left_loop(self) -> bool:
+        """Whether a rank has ended well, or is past its training loop."""
+        return any(r.status == 0 or r.page[Word.PHASE] == Phase.FINISHED for r in self.ranks)
 
     @property
     def pids(self) -> tuple[int, ...]:
@@ -243,9 +255,11 @@ class RankGroup:
         ended_without = self.all_done and self.unprotected and not self._latest(Word.RESTORED_NS)
         return counted if counted or ended_without or self.terminated else -1
 
-    def hold(self) -> None:
-        """Tell every rank to hold at its next boundary."""
+    def hold(self, park: bool = False) -> None:
+        """Tell every rank to hold at its next boundary; ``park``: for a rollback in place."""
+        self.parking = park
         for rank in self.ranks:
+            rank.page[Word.PARK] = int(park)  # first: the rank reads PAUSE, and then this
             rank.page[Word.PAUSE] = 1
 
     def boundaries(self) -> tuple[int, ...]:

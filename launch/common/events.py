@@ -156,6 +156,7 @@ class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
     phases_s: dict[str, float] = field(default_factory=dict)
     healed_step: int = 0
     progress_known: bool = True
+    in_place: bool = False
     detection_s: float = 0.0
     step_s: float = 0.0
 

@@ -400,9 +400,10 @@ class Coordinator:
         restore = decision.plan
         await self._begin_fence(effect.epoch, restore.parent)
         recorded.set()
-        first = effect.places[0]
-        try:
-            port = await self._store_requests.opened(first.node, effect.epoch)
+        first, parked = effect.places[0], effect.continues(restore)
+        try:  # a process group keeps using its store
+            opened = self._store_requests.opened
+            port = parked.store_port if parked else await opened(first.node, effect.epoch)
         except RuntimeError as error:
             self._input(self._machine.formed, effect.epoch, Obstacle(str(error)))
             return
@@ -415,6 +416,7 @@ class Coordinator:
             restarts=effect.restarts,
             donors=decision.donors,
             snapshots=self._machine.hard.snapshots,
+            in_place=parked is not None,
         )
         self._log(FormationEvent(formation=formation))
         if effect.restarts == 0:
@@ -701,7 +703,7 @@ class Coordinator:
             lost_s = (time.monotonic_ns() - self._incident_reported_ns) / 1e9
             text = f"step {hard.incident.step}: {hard.incident.cause}. No step completed since."
             self._log(UnrecoveredEvent(launch=self._launch, text=text, restart_s=lost_s))
-        rows = self._account.rows(time.time(), max(0, hard.formations - 1))
+        rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
         failed = effect.exit_code not in (0, 75)
         saved = effect.exit_code == 75 and hard.durable is not None
         again = "; the same command resumes from there" if saved else ""

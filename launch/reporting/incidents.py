@@ -64,6 +64,7 @@ class IncidentRecord:
     healed_step: int = 0  # of a newer state that other replica groups gave it; 0: none did
     progress_known: bool = True  # False: the script runs no Session loop
     own_checkpoint_step: int = 0  # that such a script loaded, if its checkpoint engine said so
+    in_place: bool = False  # the ranks kept their processes
 
     @property
     def line(self) -> str:
@@ -83,8 +84,9 @@ class IncidentRecord:
             )
         healed = self.healed_step
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
+        how = "Rolled back in place" if self.in_place else "Restarted"
         return (
-            f"step {self.step}: {cause}. Restarted {source} in "
+            f"step {self.step}: {cause}. {how} {source} in "
             f"{self.restart_s:.2f} s; {count_text(self.steps_recomputed, 'step')} recomputed, "
             f"{count_text(self.samples_lost, 'sample')} lost."
             + "".join(map(_approximation, self.restore.stages))
@@ -138,6 +140,7 @@ def make_record(
         healed_step=incident.healed_step,
         progress_known=incident.progress_known,
         own_checkpoint_step=0 if incident.progress_known else began,
+        in_place=incident.formation.in_place,
     )
 
 

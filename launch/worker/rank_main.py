@@ -41,6 +41,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.launch.common.devices import bind_to_numa_node
+from ftrain.launch.worker.agent_link import AgentLink
 from ftrain.launch.worker.shutdown import exit_process
 from ftrain.runtime import entry
 from ftrain.runtime.failures import causes, cuda_error, record_errors
@@ -67,14 +68,15 @@ def run(program: Program, error_file: str) -> NoReturn:
     context = launch_context()
     if context is not None:
         obey_disk_faults(Path(context.run_dir, "state"))
-    entry.before_script(context)
-    code = _run_guarded(program, error_file)
+    link = AgentLink(context.agent_socket if context else "", error_file, describe)
+    entry.before_script(context, link if context and context.agent_socket else None)
+    code = _run_guarded(program, link)
     if context is not None and context.config.launch.preload:
         gc.unfreeze()  # so that the files which those modules opened are found
     exit_process(code)
 
 
-def _run_guarded(program: Program, error_file: str) -> int:
+def _run_guarded(program: Program, link: AgentLink) -> int:
     try:
         bind_to_numa_node()
         if program.module:
@@ -86,18 +88,18 @@ def _run_guarded(program: Program, error_file: str) -> int:
         if code:
             cause = _cause(ended)
             if cause is not ended:
-                describe(cause, error_file)
+                describe(cause, link.error_file)
             _linger(cause)
-        return code or _saved(error_file)
+        return code or _saved(link.error_file)
     except BaseException as error:  # the root of the process: nothing may get past it
         cause = _cause(error)
-        describe(error, error_file, cause)  # first: NCCL's watchdog may abort at any moment
+        describe(error, link.error_file, cause)  # first: NCCL's watchdog may abort at any moment
         _linger(cause)
         if sys.excepthook is not sys.__excepthook__ and not _is_torchs(sys.excepthook):
             with contextlib.suppress(Exception, SystemExit):  # the user's own hook
                 sys.excepthook(type(error), error, _without_bootstrap(error.__traceback__))
         return 1
-    return _saved(error_file)
+    return _saved(link.error_file)
 
 
 def _cause(error: BaseException) -> BaseException:

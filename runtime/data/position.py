@@ -75,6 +75,7 @@ class DataPosition:
         self._iterator: Iterator[Any] | None = None
         self._recorded: RecordedIterator | None = None
         self._announced = False  # set_epoch() was called for this epoch
+        self._epoch_set = False  # and must not be again: the script's own call may have followed
         self._exhausted = False  # the newest iterator ran to its end
         self._began: dict[str, Any] | None = None  # the parts when this epoch began
         self._saved: dict[str, Any] | None = None  # a loaded state, until its iterator is rebuilt
@@ -144,6 +145,19 @@ class DataPosition:
             self._stretch = self._fresh()
         else:
             self._stretch = self._resume(Stretch.of(dealt), dealt["consumed"])
+
+    @property
+    def rewindable(self) -> bool:
+        """Whether :meth:`load` is exact also after batches were drawn; a stream may not go back."""
+        plain = self.data is None or type(self.data) in (list, tuple, range)
+        return plain or type(self) is LoaderPosition
+
+    def discard(self, *, same_epoch: bool) -> None:
+        """Before a :meth:`load` that goes back: end the workers, which a new process has not."""
+        self._iterator = self._recorded = None
+        self._epoch_set = same_epoch
+        for workers in self._workers.values():
+            workers.drop()
 
     def _adopt(self, saved: dict[str, Any]) -> None:
         """The state may be another rank's: drop what would make both draw the same batches."""
@@ -275,6 +289,7 @@ class DataPosition:
     def _close(self) -> None:
         self._iterator = self._recorded = self._began = self._saved = None
         self._announced = self._exhausted = self._old_epoch = self._old_stateful = False
+        self._epoch_set = False
         self._stretch = replace(self._stretch, since=0, start=0, again=())
 
     def _announce(self) -> None:
@@ -284,7 +299,7 @@ class DataPosition:
             self._parts.find_generators()
 
     def _set_epoch(self) -> None:
-        if not self._old_epoch:
+        if not (self._old_epoch or self._epoch_set):
             self._parts.set_epoch(self.epoch)
 
     def _prepare(self) -> None:

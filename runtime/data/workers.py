@@ -96,10 +96,14 @@ class Workers:
         init = getattr(self.loader._iterator, "_worker_init_fn", None)
         if not self.running or isinstance(init, _WorkerSetup):
             return False
+        self.drop()
+        return True
+
+    def drop(self) -> None:
+        """End the persistent workers."""
         self.loader._iterator = None
         if has_state(self.loader):  # torchdata's would expect the iterator to be there
             vars(self.loader)["_initial_iter_for_state_dict"] = False
-        return True
 
 
 @dataclass

@@ -112,10 +112,15 @@ class Layouts:
         before, self.orders = self.orders or [None] * len(orders), orders
         self._unsettled = None
         fits = [
-            old is None if order is None else restore_buckets(module, order)
+            order == old or (order is not None and restore_buckets(module, order))
             for module, order, old in zip(self.modules, orders, before, strict=True)
         ]
         return all(fits)
+
+    @property
+    def joining(self) -> bool:
+        """Whether a module is used with ``join()``."""
+        return any(module._join_config.enable for module in self.modules)
 
     def skip_average(self) -> None:
         """A deliberate fault: this step leaves its all-reduce out."""

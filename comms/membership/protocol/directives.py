@@ -124,7 +124,7 @@ def followed(report: NodeReport, directive: Directive, *, flush_answered: bool) 
     if order is Order.PAUSE:
         return report.pausing
     if order is Order.STOP_AT:
-        return report.state is NodeState.DONE
+        return report.state in (NodeState.DONE, NodeState.PARKED)
     if order is Order.FLUSH:
         return flush_answered
     return order is Order.RUN

@@ -27,6 +27,14 @@ from ftrain.comms.protocol.messages import (
 
 
 @dataclass(frozen=True, slots=True)
+class ParkedRanks:
+    """All ranks of ``formation`` are parked, and can restore ``earliest_step`` or a later one."""
+
+    formation: Formation
+    earliest_step: int
+
+
+@dataclass(frozen=True, slots=True)
 class Form:
     """Make a formation: a fresh store and a restore plan. Answer: ``Membership.formed``.
 
@@ -40,6 +48,19 @@ class Form:
     reached: int = 0  # highest boundary of any rank so far
     donors: tuple[NodePlace, ...] = ()  # nodes without ranks whose snapshots ranks may read
     replay: ReplayState = field(default_factory=ReplayState)  # steps to skip and to check
+    parked: ParkedRanks | None = None
+
+    def continues(self, plan: RestorePlan) -> Formation | None:
+        """The formation whose parked ranks can restore ``plan`` in place; None: ranks restart."""
+        parked = self.parked
+        if parked is None or plan.version is None or plan.stages:
+            return None
+        before, now = (
+            [(p.node, p.incarnation) for p in places]
+            for places in (parked.formation.places, self.places)
+        )
+        exact = before == now and plan.version.step >= parked.earliest_step
+        return parked.formation if exact else None
 
     @property
     def members(self) -> frozenset[int]:
@@ -154,7 +175,7 @@ class EndJob:
 
 @dataclass(frozen=True, slots=True)
 class ForkRanks:
-    """Fork this node's ranks.
+    """Fork this node's ranks; with ``formation.in_place``, give it to the parked ones instead.
 
     Answers: ``ranks_forked``, then ``ranks_stepped``, then ``ranks_done``; or ``rank_failed``.
     """
@@ -192,6 +213,7 @@ class HoldRanks:
     """Tell the ranks to hold at their next boundary. Answer: ``holding``, after they were told."""
 
     epoch: int
+    park: bool = False  # once released they park, and the answer is ``ranks_parked``
 
 
 @dataclass(frozen=True, slots=True)

@@ -118,6 +118,7 @@ class ElasticMembership(Membership):
             self._wait_ticks = 0 if self._handover.failed else self._wait_ticks  # no retry
             super()._gathering()
             return
+        self._parking = None  # parked ranks can't change their number
         # A new coordinator has not heard of all nodes yet.
         unknown = [*checking, *(self._roster.unheard() if seats else ())]
         self._vacancies = 0 if unknown else max(0, low - size)

@@ -23,6 +23,8 @@ to a number that changes.
   is dismissed once its snapshots are superseded.  Without a spare, the job is saved and stops.
 * If a rank has no memory for its snapshot, all later epochs run without snapshots.  The ranks then
   publish checkpoints themselves, and :meth:`Membership.discovered` is told of them.
+* If every failed rank is still alive, stopping begins as :class:`Parking`.  Parked ranks count as
+  gone, and the next epoch runs in them if its plan allows.  Any obstacle leads to an ordinary stop.
 
 Only :meth:`Membership._enter` changes the phase, along ``transitions.TRANSITIONS``.
 """
@@ -58,6 +60,7 @@ from ftrain.comms.membership.protocol.node_ranks import (
     describe_changes,
     vacant_node_ranks,
 )
+from ftrain.comms.membership.protocol.parking import Parking
 from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
 from ftrain.comms.membership.protocol.records import (
     EXIT_FAILED,
@@ -171,6 +174,7 @@ class Membership:
         self._blames_nodes = spares > 0 and policy.failures_max > 0
         self._vacancies = self._vacant_ticks = 0  # node ranks for which no node is in sight
         self._savers: tuple[int, ...] = ()  # write the last checkpoint, if not the members
+        self._parking: Parking | None = None  # until the next epoch runs
         formation = self._hard.formation
         self._phase = Phase.RECOVERING if formation else Phase.GATHERING
         self._places: tuple[NodePlace, ...] = formation.places if formation else ()
@@ -224,6 +228,8 @@ class Membership:
         if self._checkpoint.request.waits is not None and self._can_save(kept=True):
             self.request_flush(kept=True)
         self._outbox.tick()
+        if self._parking is not None:
+            self._parking.ticks_left -= 1
         ending = self._phase is Phase.PAUSING or (self._hard.giving_up and self._hard.ended < 0)
         if ending and self._hard.stop_cause:
             self._grace_ticks -= 1
@@ -266,6 +272,8 @@ class Membership:
             step = formation.restore.version.step if formation.restore.version else 0
             self._hard = saving.formed(self._hard, formation, self._reached, step)
             self._reached = self._kept = step
+            if self._parking is not None:
+                self._parking.ticks_left = self._quarantine.policy.stop_ticks
             self._checkpoint.request.renew(VersionId(epoch, step))
             self._enter(Event.FORMED, f"generation {epoch}: {formation.restore.reason}")
         self._advance()
@@ -393,6 +401,8 @@ class Membership:
         if self._phase is Phase.SAVING:
             self._handover.tasks = None
         self._phase = after(self._phase, event)
+        if event not in (Event.ALL_STOPPED, Event.COMPLETE, Event.FORMED):
+            self._parking = None
         if self._phase in (Phase.STOPPING, Phase.GATHERING):
             self._checkpoint.abort()
             self._savers = ()
@@ -457,6 +467,7 @@ class Membership:
 
     def _gathering(self) -> None:
         """No rank is alive; wait until each seat has a node, then grant the next epoch."""
+        self._follow_parking()
         self._places = self._hard.formation.places if self._hard.formation else ()
         if self._ending:
             self._save_from_memory()
@@ -472,7 +483,7 @@ class Membership:
         elif empty:
             missing = name_some([self._why_missing(node) for node in empty], "; ")
             self._explain(f"waiting for {self._nodes} nodes: {missing}")
-        elif not self._roster.at_rest(self._hard.epoch):
+        elif not self._stopped():
             self._explain("waiting for the nodes to have no rank alive")
         elif self._checkpoint.publishing is None and self._wait_ticks == 0:
             self._grant()
@@ -494,7 +505,8 @@ class Membership:
         seated = set(seats)
         donors = places_of(r for r in present if r.node not in seated and self._may_donate(r))
         restarts, replay = self._hard.restarts, self._hard.replay
-        self._emit(Form(epoch, self._places, present, restarts, self._reached, donors, replay))
+        form = Form(epoch, self._places, present, restarts, self._reached, donors, replay)
+        self._emit(replace(form, parked=self._parking.parked(present) if self._parking else None))
 
     def _may_donate(self, report: NodeReport) -> bool:
         reachable = report.smp_address not in ("", *self._hard.unreachable)
@@ -520,6 +532,8 @@ class Membership:
             self._enter(Event.ALL_RUN, f"generation {self._hard.epoch} runs")
         elif self._hard.stop_cause:
             self._enter(Event.STOP_ASKED, f"stopping before a step: {self._hard.stop_cause}")
+        elif self._parked_too_long():
+            self._enter(Event.BROKEN, "parked ranks did not exit")
 
     def _running(self) -> None:
         trouble = self._trouble(started=True)
@@ -583,7 +597,8 @@ class Membership:
                 return
         # A new coordinator must know its spares before it judges a replay.
         unheard = self._hard.replay.heard is not None and self._roster.unheard()
-        if self._roster.at_rest(self._hard.epoch) and not unheard:
+        self._follow_parking()
+        if self._stopped() and not unheard:
             self._judge()
             if self._phase is Phase.STOPPING:
                 self._enter(Event.ALL_STOPPED, "no rank is alive")
@@ -635,6 +650,34 @@ class Membership:
         else:
             self._watch_flush()
 
+    # ------------------------------------------------------------------ parking
+
+    def _begin_parking(self) -> None:
+        policy = self._quarantine.policy
+        if self._hard.formation is not None and not policy.health_checks:  # those need idle GPUs
+            self._parking = Parking(self._hard.formation, policy.stop_ticks)
+
+    def _follow_parking(self) -> None:
+        if self._parking is None:
+            return
+        usable = [r for r in self._staying() if not self._quarantine.entry(r.node)]
+        if self._hard.stop_cause or self._hard.giving_up or not self._parking.advance(usable):
+            self._parking = None
+
+    def _stopped(self) -> bool:
+        """Whether every rank is gone, or parked."""
+        epoch, present = self._hard.epoch, self._roster.present()
+        if self._parking is None:
+            return self._roster.at_rest(epoch)
+        settled = {*self.members, *self._roster.stuck}
+        others = all(is_at_rest(r, epoch) or r.node in settled for r in present)
+        return others and self._parking.parked(present) is not None
+
+    def _parked_too_long(self) -> bool:
+        """A node kills its parked ranks before it forks new ones, and they may be stuck."""
+        late = self._parking is not None and self._parking.ticks_left < 0
+        return late and any(r.state is NodeState.PARKED for r in self.member_reports())
+
     # ------------------------------------------------------------------ failures
 
     def _trouble(self, *, started: bool) -> Trouble:
@@ -655,7 +698,10 @@ class Membership:
         elif hard.failures_in_row > self._max_restarts and not self._blames_nodes:
             self._give_up(Event.BROKEN, EXIT_FAILED, f"{words}: {describe_failures(hard)}")
         else:  # too many failures are then left to _judge, since a swap may help
+            training = self._phase in (Phase.STARTING, Phase.RUNNING)
             self._enter(Event.BROKEN, words)
+            if training:
+                self._begin_parking()
 
     def _give_up(self, event: Event | None, exit_code: int, reason: str) -> None:
         """No restart helps: the job ends with ``exit_code`` once what memory holds is durable."""
@@ -757,7 +803,8 @@ class Membership:
         if self._phase in (Phase.RECOVERING, Phase.FINISHED):
             return
         ending = bool(self._hard.stop_cause or self._hard.giving_up)
-        told = self._roster.present() if self._phase in (Phase.STOPPING, Phase.GATHERING) else ()
+        killing = self._phase in (Phase.STOPPING, Phase.GATHERING) and self._parking is None
+        told = self._roster.present() if killing else ()
         ticks_max = quarantine.policy.stop_ticks
         if ending:  # the save needs the rest of the grace period
             ticks_max = min(ticks_max, self._save_reserve_ticks // 2)
@@ -969,6 +1016,8 @@ class Membership:
         flush = self._checkpoint.round
         directive = directive_of(self._phase, self._hard, reports, flush, self._reason)
         aside = for_spares(directive, self._hard, reports)
+        if self._parking is not None and directive.order is Order.STOP:
+            directive = self._parking.directive(self._reason)
         answered = flush.answered if flush is not None else set()
         obeying = set(self._writers) if directive.order is Order.FLUSH else members
         told = [

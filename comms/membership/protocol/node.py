@@ -8,6 +8,8 @@
   state and must not follow orders meant for its predecessor.
 * When a rank fails, the survivors finish the running captures at once.  They are not killed until
   the coordinator orders a stop; meanwhile they wait in a collective.
+* A rank may report a failure and stay alive.  While no rank has a real one, the coordinator can
+  have them all park.  Parked ranks run an ``in_place`` formation; any other order kills them.
 * The agent persists nothing.  Each start has a new incarnation, and ``sequence`` orders reports.
 
 Only :meth:`NodeMember._enter` changes the phase, along ``TRANSITIONS``.
@@ -34,6 +36,7 @@ from ftrain.comms.membership.protocol.effects import (
 )
 from ftrain.comms.protocol.messages import (
     Directive,
+    FailureKind,
     Formation,
     Held,
     HeldParity,
@@ -60,6 +63,7 @@ class Phase(StrEnum):
     RUNNING = "running"
     FINISHING = "finishing"  # captures are being finished
     BROKEN = "broken"  # captures are finished; waiting to be told to stop
+    PARKED = "parked"  # the ranks have closed their generation, and wait for the next
     KILLING = "killing"  # the ranks are being ended
     STOPPED = "stopped"
     DONE = "done"
@@ -76,6 +80,7 @@ class Event(StrEnum):
     FAILED = "a rank failed"
     STOP = "told to stop"
     CAPTURED = "captures are finished"
+    PARKED = "captures are finished, and the ranks are parked"
     KILL = "told to end the ranks"
     GONE = "no rank is left"
     LEAVE = "told to leave"
@@ -107,8 +112,13 @@ TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = MappingProxyType(
         },
         Phase.STARTING: _alive(STEPPED=Phase.RUNNING),
         Phase.RUNNING: _alive(),
-        Phase.FINISHING: {Event.CAPTURED: Phase.BROKEN, Event.KILL: Phase.KILLING},
+        Phase.FINISHING: {
+            Event.CAPTURED: Phase.BROKEN,
+            Event.PARKED: Phase.PARKED,
+            Event.KILL: Phase.KILLING,
+        },
         Phase.BROKEN: {Event.KILL: Phase.KILLING},
+        Phase.PARKED: {Event.RUN: Phase.FORKING, Event.KILL: Phase.KILLING},
         Phase.KILLING: {Event.GONE: Phase.STOPPED},
         Phase.STOPPED: {
             Event.RUN: Phase.FORKING,
@@ -127,6 +137,7 @@ _REPORTED: Mapping[Phase, NodeState] = MappingProxyType(
         Phase.STARTING: NodeState.STARTING,
         Phase.RUNNING: NodeState.RUNNING,
         Phase.STOPPED: NodeState.STOPPED,
+        Phase.PARKED: NodeState.PARKED,
         Phase.DONE: NodeState.DONE,
         Phase.EXITING: NodeState.STOPPED,
     }
@@ -148,6 +159,8 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "pausing": False,
         "boundaries": (),
         "stopped_at": -1,
+        "can_park": False,
+        "earliest_step": 0,
     }
 )
 _AT_WORK = (Phase.STARTING, Phase.RUNNING)
@@ -190,6 +203,8 @@ class NodeMember:
         self._formation: Formation | None = None
         self._holding = False  # HoldRanks was asked for in this epoch
         self._stop_step = -1  # ReleaseRanks was asked for, with this boundary
+        self._waiting: set[int] = set()  # ranks that have reported a failure and are alive
+        self._lost: RankFailure | None = None  # of a parked rank
         # Target, fence and attempt: asked of the engine and not answered yet; to be asked then.
         self._flushing: tuple[VersionId, int, int] | None = None
         self._flush_next: tuple[VersionId, int, int] | None = None
@@ -290,6 +305,8 @@ class NodeMember:
         wanted = self._wanted
         if wanted.order is Order.FINISH:
             self._leave(wanted.exit_code)
+        elif self._phase is Phase.PARKED:
+            self._pursue_parked(wanted)
         elif wanted.epoch > self._epoch and self._phase not in _AT_REST:
             self._stop()  # whatever is wanted of a newer epoch, the old ranks go first
         elif wanted.order is Order.RUN and wanted.epoch > self._epoch:
@@ -300,25 +317,45 @@ class NodeMember:
         elif self._phase in _AT_WORK and wanted.epoch == self._epoch:
             if wanted.order in (Order.PAUSE, Order.STOP_AT) and not self._holding:
                 self._holding = True
-                self._effects.append(HoldRanks(self._epoch))
+                self._tell(can_park=self._report.can_park and wanted.park)
+                self._effects.append(HoldRanks(self._epoch, wanted.park))
             if wanted.order is Order.STOP_AT and self._stop_step < 0:
                 self._stop_step = wanted.stop_step
                 self._effects.append(ReleaseRanks(self._epoch, wanted.stop_step))
 
+    def _pursue_parked(self, wanted: Directive) -> None:
+        in_place = wanted.order is Order.RUN and wanted.formation and wanted.formation.in_place
+        if not (self._report.can_park and (in_place or wanted.park)):
+            self._kill()
+        elif in_place:
+            self._run(wanted)
+
+    def _refuse_in_place(self, formation: Formation) -> None:
+        """The parked ranks are gone.  New ones would not be in the other nodes' process group."""
+        first = next(p.first_rank for p in formation.places if p.node == self._report.node)
+        lost = self._lost or RankFailure(first, FailureKind.FORK, "its parked ranks are gone", 0)
+        self._stop()
+        self._tell_now(failures=(lost,))
+
     def _run(self, wanted: Directive) -> None:
         assert wanted.formation is not None  # _accepts has seen to it
+        if wanted.formation.in_place and self._phase is not Phase.PARKED:
+            self._refuse_in_place(wanted.formation)
+            return
         self._epoch = wanted.epoch
+        self._waiting, self._lost = set(), None
         self._formation = wanted.formation
         self._holding, self._stop_step = False, -1
         version = wanted.formation.restore.version
         step = 0 if version is None else version.step
         self._tell(epoch=self._epoch, **_NOTHING_YET)
         # What the epoch before left is known; of many ranks it would be most of each report.
-        self._tell(step=step, step_max=step, kept_max=step, held=(), parity=())
+        self._tell(step=step, step_max=step, kept_max=step, held=(), parity=(), can_park=True)
         self._effects.append(ForkRanks(wanted.formation))
         self._enter(Event.RUN)
 
     def _stop(self) -> None:
+        self._tell(can_park=False)
         if self._phase in _AT_REST:
             if self._wanted.epoch > self._epoch or self._phase is Phase.IDLE:
                 # Nothing runs: promise that nothing of this epoch ever will.
@@ -337,6 +374,7 @@ class NodeMember:
             self._effects.append(CheckHealth(number))
 
     def _kill(self) -> None:
+        self._tell(can_park=False)
         self._effects.append(KillRanks(self._epoch))
         self._enter(Event.KILL)
 
@@ -395,12 +433,37 @@ class NodeMember:
         """A local rank died, hung or could not be forked; not one that ``KillRanks`` ended."""
         if epoch != self._epoch or self._phase in (*_AT_REST, Phase.KILLING, Phase.EXITING):
             return
-        if any(f.rank == failure.rank for f in self._report.failures):
+        if failure.rank in {f.rank for f in self._report.failures} - self._waiting:
             return
-        self._tell_now(failures=(*self._report.failures, failure))
+        self._waiting.discard(failure.rank)
+        self._tell_now(failures=(*self._report.failures, failure), can_park=False)
         if self._phase in (Phase.FORKING, *_AT_WORK):
             self._finish_captures()
             self._enter(Event.FAILED)
+        elif self._phase is Phase.PARKED:
+            self._lost = failure
+            self._kill()
+
+    def rank_waits(self, epoch: int, failure: RankFailure) -> None:
+        """A local rank has reported a failure, and waits at a step boundary."""
+        if epoch != self._epoch or self._phase in (*_AT_REST, Phase.EXITING):
+            return
+        if all(f.rank != failure.rank for f in self._report.failures):
+            self._waiting.add(failure.rank)
+            self._tell_now(failures=(*self._report.failures, failure))
+
+    def cannot_park(self, epoch: int) -> None:
+        """A local rank has left its loop, or can't roll back in place for another reason."""
+        if epoch == self._epoch:
+            self._tell_now(can_park=False)
+            self._pursue()
+
+    def ranks_parked(self, epoch: int, earliest_step: int) -> None:
+        """Every local rank has closed its generation, and can restore that step or a later one."""
+        if epoch == self._epoch and self._phase in _AT_WORK:
+            self._tell(earliest_step=earliest_step)
+            self._finish_captures()
+            self._enter(Event.STOP)
 
     def captures_finished(
         self, epoch: int, held: Sequence[Held], parity: Sequence[HeldParity] = ()
@@ -409,7 +472,9 @@ class NodeMember:
         if epoch != self._epoch or self._phase is not Phase.FINISHING:
             return
         self._tell_now(held=tuple(held), parity=tuple(parity))
-        self._enter(Event.CAPTURED)
+        # Without an inventory, the snapshot manager has not answered.  A kill asks it again.
+        self._tell(can_park=self._report.can_park and bool(held))
+        self._enter(Event.PARKED if self._report.can_park else Event.CAPTURED)
         self._pursue()
 
     def ranks_gone(
@@ -426,7 +491,7 @@ class NodeMember:
         """Every local rank ended with code 0: by itself (-1), or at boundary ``stopped_at``."""
         if epoch == self._epoch and self._phase in (Phase.FORKING, *_AT_WORK):
             self.ranks_forked(epoch)  # an end is proof enough
-            self._tell(stopped_at=stopped_at)
+            self._tell(stopped_at=stopped_at, can_park=False)
             self._enter(Event.ENDED)
             self._pursue()
 
@@ -470,7 +535,7 @@ class NodeMember:
 
     def held(self, held: Sequence[Held], parity: Sequence[HeldParity] = ()) -> None:
         """What the snapshot manager holds, told while no rank runs."""
-        if self._phase in _AT_REST:
+        if self._phase in (*_AT_REST, Phase.PARKED):
             self._tell_now(held=tuple(held), parity=tuple(parity))
 
     def protected(self, version: VersionId, epoch: int) -> None:

@@ -67,6 +67,7 @@ class MembershipHard:
     seats: tuple[int, ...] = ()  # node numbers of the last formation that was made, in rank order
     size: SizeState = field(default_factory=SizeState)
     formations: int = 0  # made so far
+    rollbacks: int = 0  # of those, in place
     base: VersionId | None = None  # newest committed when `epoch` was granted
     failures_in_row: int = 0  # at one step, or with no newly committed version in between
     failed_at: int = -1  # highest boundary that any rank had come to at the newest one
@@ -102,8 +103,8 @@ class MembershipHard:
 
     @property
     def restarts(self) -> int:
-        """Formations of this launch before the one in hand."""
-        return self.formations
+        """Starts of the ranks in this launch, before the formation in hand."""
+        return self.formations - self.rollbacks
 
 
 def count_failure(

@@ -1,0 +1,124 @@
+"""A rank's connection to its agent, through which it parks and gets its next generation."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from ftrain.comms import wire
+from ftrain.comms.environment import RankEnvironment, rank_environment, set_variable
+from ftrain.comms.errors import FtrainError
+from ftrain.comms.local import LocalSocket, close_all, connect_local
+from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.launch.worker.messages import TELEMETRY_FD
+
+_CONNECT_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class RankWaits:
+    """The rank has written its error file, and waits at a step boundary instead of exiting."""
+
+
+@dataclass(frozen=True, slots=True)
+class RankCannotPark:
+    """The rank has to be restarted, and waits to be killed."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class RankParked:
+    """The rank has closed its generation.  Answer: :class:`NextGeneration`, or SIGKILL."""
+
+    earliest_step: int  # that it can restore exactly
+
+
+@dataclass(frozen=True, slots=True)
+class NextGeneration:
+    """To a parked rank.  Comes with the descriptors of its new stdout and stderr."""
+
+    environment: dict[str, str]  # the variables that have changed
+    error_file: str
+
+
+wire.register(RankWaits, RankCannotPark, RankParked, NextGeneration)
+
+
+class AgentLink:
+    """The runtime's :class:`~ftrain.runtime.entry.Launcher`; connects when it is first used.
+
+    Args:
+        address: of the agent's socket.
+        error_file: the current generation's.
+        describe: writes an error to such a file.
+    """
+
+    def __init__(
+        self, address: str, error_file: str, describe: Callable[[BaseException, str], None]
+    ) -> None:
+        self.error_file = error_file
+        self._address = address
+        self._describe = describe
+        self._socket: LocalSocket | None = None
+
+    def report(self, error: BaseException) -> bool:
+        """Report a failure without exiting; returns whether the agent was told."""
+        self._describe(error, self.error_file)
+        return os.path.exists(self.error_file) and self._send(RankWaits())
+
+    def park(self, earliest_step: int) -> RankEnvironment:
+        """Wait for the next generation, and take over its variables and log files."""
+        message, fds = self._ask(RankParked(earliest_step))
+        assert isinstance(message, NextGeneration)
+        for number, fd in enumerate(fds, start=1):
+            os.dup2(fd, number)
+        close_all(fds)
+        for name, value in message.environment.items():
+            set_variable(name, value)
+        self.error_file = message.error_file
+        page = TelemetryPage(TELEMETRY_FD)
+        page[Word.PID], page[Word.SCRIPT_NS] = os.getpid(), time.monotonic_ns()
+        page.close()
+        return rank_environment()
+
+    def restart(self, why: str) -> NoReturn:
+        """Have all ranks restarted, and run no more of the script."""
+        self._ask(RankCannotPark(why))
+        os._exit(1)
+
+    def fail(self, error: BaseException) -> NoReturn:
+        """Exit with ``error``, and run no more of the script."""
+        self._describe(error, self.error_file)
+        _flush_output()
+        os._exit(1)
+
+    def _send(self, message: object) -> bool:
+        try:
+            self._socket = self._socket or connect_local(self._address, _CONNECT_S)
+            self._socket.send(message)
+        except (FtrainError, OSError):
+            return False
+        return True
+
+    def _ask(self, message: object) -> tuple[Any, list[int]]:
+        _flush_output()
+        answer = None
+        if self._send(message) and self._socket is not None:
+            self._socket.settimeout(None)  # the agent answers, or kills this process
+            with suppress(FtrainError, OSError):
+                answer = self._socket.receive()
+        if answer is None:
+            self.fail(RuntimeError("the rank has lost its connection to the agent"))
+        return answer
+
+
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):  # the script may have closed it
+            stream.flush()
