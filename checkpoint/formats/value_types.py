@@ -208,13 +208,19 @@ def set_attributes(value: Any, attributes: dict[str, Any]) -> None:
             object.__getattribute__(value, "__dict__")[name] = item
 
 
-def find_class(kind: str, module: str, name: str) -> Any:
-    """The class of that name among those defined so far; ``StateError`` if there is none."""
+def defined_class(module: str, name: str) -> type | None:
+    """The class of that name among those defined so far.  Nothing is imported."""
     found: Any = sys.modules.get(module)
     for part in name.split("."):
         found = getattr_static(found, part, None)
-    if not isinstance(found, type):  # defined in a function, or bound to another name
-        found = _search_classes(module, name)
+    if isinstance(found, type):
+        return found
+    return _search_classes(module, name)  # defined in a function, or bound to another name
+
+
+def find_class(kind: str, module: str, name: str) -> Any:
+    """:func:`defined_class`, which has to be of this ``kind``; else ``StateError``."""
+    found = defined_class(module, name)
     if found is None or not kind or class_kind(found) != kind:
         raise StateError(
             f"the saved state holds the {kind[:20]} {module[:200]}.{name[:200]}, which is not "

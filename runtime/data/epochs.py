@@ -90,6 +90,7 @@ class Rewind:
     def __init__(self, run: RunState) -> None:
         self._training = training = run.training
         self._encoded = encode_tree([training.small(training.layout()), random_state()])
+        self._write_back = training.keep_nested()
         self._writes = self._count_writes()
         self._user_state = ExitStack()  # closing it resets session.state
         remember(run.user, self._user_state)
@@ -98,7 +99,7 @@ class Rewind:
         """Go back to that state; False if parameters or optimizer state were written to since."""
         unwritten = self._writes == self._count_writes()  # first: loading may write, too
         small, random = decode_tree(self._encoded, self._training.device)
-        self._training.reload_small(small)
+        self._training.reload_small(small, self._write_back())
         self._user_state.close()
         set_random_state(random)
         return unwritten

@@ -195,9 +195,11 @@ class EngineState(TrainingState):
         TrainingState.__init__(self, *arguments, override_hyperparameters=self._override)
         self.adopted_topology = self.topology()
 
-    def reload_small(self, small: Mapping[str, Any]) -> None:
+    def reload_small(
+        self, small: Mapping[str, Any], nested: Mapping[str, torch.Tensor] | None = None
+    ) -> None:
         """See :meth:`TrainingState.reload_small`."""
-        super().reload_small(small)
+        super().reload_small(small, nested)
         self._load_progress(small)
 
     def fill_parameters(

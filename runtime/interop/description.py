@@ -12,8 +12,6 @@ import torch
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.overrides import tensors_of
 
-_RECOMPUTED = "_checkpoint_wrapped_module."  # state_dict() leaves it out
-
 
 class _NotExportableError(Exception):
     """Why a Hugging Face model can't be exported as one."""
@@ -38,8 +36,8 @@ def describe(model: torch.nn.Module, *, pretrained: bool) -> dict[str, Any]:
 
 
 def state_dict_name(name: str) -> str:
-    """A plain name as ``state_dict()`` has it."""
-    return name.replace(_RECOMPUTED, "")
+    """A name without wrappers; :func:`plain_name` under a released name."""
+    return plain_name(name)
 
 
 def _pretrained(model: torch.nn.Module) -> dict[str, Any]:
@@ -98,7 +96,7 @@ def _adapter(model: Any, name: str) -> dict[str, Any]:
     live = {plain_name(path): tensor for path, tensor in tensors_of(model).items()}
     stand_ins = {path: torch.empty(1, 1, device="meta") for path in live}
     paths = {id(stand_in): path for path, stand_in in stand_ins.items()}
-    state = {state_dict_name(path): stand_in for path, stand_in in stand_ins.items()}
+    state = dict(stand_ins)
     chosen = peft.get_peft_model_state_dict(
         model, state, name, save_embedding_layers=_was_resized(base)
     )
@@ -109,7 +107,7 @@ def _adapter(model: Any, name: str) -> dict[str, Any]:
     if len(model.peft_config) == 1:  # PEFT leaves out what the script unfroze, but loads it
         saved = {id(live[path]) for path in tensors.values()}
         extra = [path for path, t in live.items() if t.requires_grad and id(t) not in saved]
-        tensors |= {state_dict_name(path): path for path in extra}
+        tensors |= {path: path for path in extra}
     prefix = "" if wrapped else "base_model.model."
     return {
         "config": _adapter_config(config, base),

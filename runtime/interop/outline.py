@@ -16,9 +16,14 @@ import torch
 
 from ftrain.checkpoint.catalogue import SavedTensor
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import UsageError
 from ftrain.runtime.interop.whole import WholeVersion
 from ftrain.runtime.restore.imported import IMPORTED
+from ftrain.runtime.restore.released_names import renamed_state
+from ftrain.runtime.state.modules import current_name
+from ftrain.runtime.state.nested import exported
 from ftrain.runtime.state.sharding import ranks_of
 
 DCP = "dcp"  # the key of the small state of a version that torch's DCP saved (runtime/dcp.py)
@@ -83,7 +88,7 @@ def model_items(version: WholeVersion, model: str = "") -> list[Item]:
     items: dict[str, Item] = {}
     for tensor in version.tensors:
         if tensor.name.startswith(f"{chosen}/"):
-            name = tensor.label.removeprefix(f"{chosen}/")
+            name = current_name(tensor.label).removeprefix(f"{chosen}/")
             items[name] = Item((name,), tensor, unflattened=described["shapes"].get(name))
     items |= {name: Item((name,), value=one) for name, one in _buffers(version, chosen).items()}
     for name, first in described["tied"].items():
@@ -128,20 +133,38 @@ def all_items(version: WholeVersion) -> list[Item]:
             _merge_groups(optimizers.setdefault(optimizer, []), groups, names)
     for optimizer, groups in optimizers.items():
         prefix = f"{optimizer}/"
-        for tensor in version.tensors:
-            if tensor.name.startswith(prefix) and not _is_parameter(tensor.name, models):
-                inner, _, key = tensor.label.removeprefix(prefix).rpartition("/")
+        for tensor in _merge_equal(version, prefix):
+            if not _is_parameter(tensor.name, models):
+                inner, _, key = current_name(tensor.label).removeprefix(prefix).rpartition("/")
                 shape = shapes[inner] if optimizer in partitioned else None
                 place = (optimizer, "state", _fqn(inner, models, main), key)
                 items.append(Item(place, tensor, unflattened=shape))
         for path, values in numbers.items():
             if path.startswith(prefix):
                 fqn = _fqn(path.removeprefix(prefix), models, main)
-                items += [Item((optimizer, "state", fqn, k), value=v) for k, v in values.items()]
+                items += [
+                    Item((optimizer, "state", fqn, key), value=rest)
+                    for key, value in values.items()
+                    if (rest := exported(value)) is not None or value is None
+                ]
         for number, group in enumerate(groups):
             at = (optimizer, "param_groups", number)
             items += [Item((*at, key), value=value) for key, value in group.items()]
     return items
+
+
+def _merge_equal(version: WholeVersion, prefix: str) -> Iterator[SavedTensor]:
+    """The tensors under ``prefix``; of one that all ranks saved with equal values, one copy."""
+    by_name: dict[str, list[SavedTensor]] = {}
+    for tensor in version.tensors:
+        if tensor.name.startswith(prefix):
+            by_name.setdefault(tensor.name, []).append(tensor)
+    for name, copies in by_name.items():
+        comparable = len(copies) > 1 and len({(one.dtype, one.shape) for one in copies}) == 1
+        if comparable and not any(one.missing_bytes for one in copies):
+            digests = {digest_of(tensor_view(values)) for values in version.read(copies)}
+            copies = [replace(copies[0], label=name)] if len(digests) == 1 else copies
+        yield from copies
 
 
 def tree_of(items: Iterable[Item], values: Mapping[Path, Any]) -> dict[str, Any]:
@@ -200,7 +223,7 @@ def _states(version: WholeVersion) -> Iterator[dict[str, Any]]:
     """The small training state of each rank; an imported version has none."""
     for rank in range(len(version.files)):
         if (state := version.small(rank).get("state")) is not None:
-            yield state
+            yield renamed_state(state)
 
 
 def _partitioned_optimizers(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -232,7 +255,10 @@ def _buffers(version: WholeVersion, model: str) -> dict[str, torch.Tensor]:
     ``@ranks`` suffix.  An imported version has its buffers among the tensors.
     """
     suffixes = {
-        (tensor.name.removeprefix(f"{model}/").rpartition(".")[0], rank): f"@{tensor.owner}"
+        (
+            current_name(tensor.name).removeprefix(f"{model}/").rpartition(".")[0],
+            rank,
+        ): f"@{tensor.owner}"
         for tensor in version.tensors
         if tensor.owner and tensor.label != tensor.name
         for rank in ranks_of(tensor.owner)

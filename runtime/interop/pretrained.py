@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from ftrain.comms.errors import StateError
-from ftrain.runtime.interop.description import state_dict_name
 from ftrain.runtime.interop.outline import Item, description_of, model_items
 from ftrain.runtime.interop.whole import WholeVersion
 
@@ -65,7 +64,7 @@ def pretrained_folder(version: WholeVersion, model: str = "") -> Folder:
         return _adapters(files["adapters"], inside)
     retied = set(files["retied"])
     weights = [
-        replace(item, path=(state_dict_name(name),), tied_to="")
+        replace(item, path=(name,), tied_to="")
         for name, item in inside.items()
         if not (name in retied and item.tied_to and item.tied_to.removeprefix(prefix) in retied)
     ]

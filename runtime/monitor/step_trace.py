@@ -72,13 +72,12 @@ class StepTrace:
     def _state(self) -> Iterator[tuple[Component, str, Any]]:
         """Likely causes come before their effects."""
         training = self._run.training
-        layout = training.layout()
-        small = training.small(layout)
+        tensors, small = training.describe()
         for name, groups in small["groups"].items():
             for index, group in enumerate(groups):
                 for key, value in group.items():
                     yield Component.HYPERPARAMETER, f"{name}.param_groups[{index}][{key!r}]", value
-        for tensor in layout.tensors:
+        for tensor in tensors:
             yield Component.TENSOR, tensor.name, tensor.tensor
         for name, model in training.models.items():
             for key, buffer in model.named_buffers():

@@ -12,6 +12,7 @@ from typing import Any
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
 from ftrain.runtime.pipeline.stage import STAGE, StageState
+from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.training_state import TrainingState
 
 Tree = dict[str, Any]
@@ -31,7 +32,7 @@ def repartition(
     """
     pipeline, name = stage.pipeline, stage.name
     there = {tensor.removeprefix(f"{name}/") for tensor in tensors if tensor.startswith(f"{name}/")}
-    if odd := there ^ pipeline.partition.stages_of.keys():
+    if odd := there ^ set(map(plain_name, pipeline.partition.stages_of)):
         side = "the saved run" if min(odd) in there else "this script's model"
         raise StateError(f"{min(odd)} is only in {side}: use another run directory")
     stages = (saved_layout(saved[0]) or [1])[0]
@@ -78,6 +79,7 @@ def _optimizers(state: TrainingState, states: Sequence[Tree]) -> tuple[bytes, Tr
             if new := set(members).difference(*(one[name]["groups"][number] for one in layouts)):
                 raise StateError(f"{min(new)} was not in group {number} of {name}: {advice}")
         layout["state"] = _union(one[name]["state"] for one in layouts)
+        layout.pop("per_rank", None)  # the saved ranks had other stages
         groups[name] = options[0]
     return encode_tree(mine), groups
 

@@ -155,7 +155,7 @@ class SyncStrategy(ReplicaStrategy):
 
     def _load(self, encoded: bytes) -> tuple[tuple[StateTensor, ...], Mapping[str, Any]]:
         fleet = self._run.load_from_peer(encoded, self._place.group)
-        return self._run.training.layout().tensors, fleet
+        return tuple(self._run.training.unfilled()), fleet
 
 
 def _request_stop() -> NoReturn:

@@ -38,6 +38,10 @@ from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.imported import IMPORTED, take_model
 from ftrain.runtime.restore.placement import Span, Staging, Target, targets_of
 from ftrain.runtime.restore.readback import written_regions
+from ftrain.runtime.restore.released_names import released_names, renamed_state
+from ftrain.runtime.state.modules import current_name
+from ftrain.runtime.state.replication import require_same_state
+from ftrain.runtime.state.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
 
 _SAMPLED = 16
@@ -119,7 +123,7 @@ class Restoration:
         self._damaged: set[int] = set()  # images
         self._unreadable = False  # of what an image held nothing is known
         self._targets: dict[tuple[str, str], Target] = {}  # not filled yet, by name and owner
-        self._own: Source | None = None  # where the small state came from
+        self.own: Source | None = None  # where the small state came from
         self._nearest = {id(image) for image in self._take(images)}
 
     @property
@@ -159,7 +163,7 @@ class Restoration:
                 continue
             if repaired or self._stands_in(image):
                 self._note_source(image)
-            self._own = image
+            self.own = image
             return tree
         raise self._lack(f"no copy of rank {rank}'s own state is left for this step")
 
@@ -175,7 +179,7 @@ class Restoration:
             RestoreError: nobody has some part.
             RestoreCheckError: a tensor does not hold what was written to it.
         """
-        own = self._own or next(iter(self._images), None)
+        own = self.own or next(iter(self._images), None)
         if topology and own is not None and own.identity.topology != topology:
             _refuse_model(own, {tensor.name: tensor for tensor in tensors})
         self._gpus = gpus_of(tensor.tensor for tensor in tensors)
@@ -441,11 +445,25 @@ def restore(
             "this checkpoint was saved through torch's DCP, not by a Session: load it with "
             "ftrain.runtime.dcp.FtrainReader, or use another run directory"
         )
-    stage = StageState.of(state)
+
+    def saved_ranks() -> list[dict[str, Any]]:
+        own = restoration.own
+        found = [restoration.small(one, state.device) for one in range(restoration.world_size)]
+        restoration.own = own
+        return [{**one, "state": renamed_state(one["state"])} for one in found]
+
+    small["state"] = renamed_state(small["state"])
+    stage, resized = StageState.of(state), restoration.world_size != state.world_size
+    if resized and any("per_rank" in one for one in decode_tree(small["state"]["layout"]).values()):
+        require_same_state([one["state"] for one in saved_ranks()])
+    released: dict[str, str] = {}
     if stage is not None and saved_layout(small) != stage.layout:
-        saved = [restoration.small(one, state.device) for one in range(restoration.world_size)]
-        small, topology = repartition(state, stage, saved, restoration.names), ""
-    elif len(restoration.topologies) > 1 and restoration.world_size != state.world_size:
+        released, names = (
+            released_names(restoration.names),
+            set(map(current_name, restoration.names)),
+        )
+        small, topology = repartition(state, stage, saved_ranks(), names), ""
+    elif len(restoration.topologies) > 1 and resized:
         raise StateError(
             "the ranks of the saved run hold different parts of the model, which can't be "
             f"redistributed: launch with {restoration.world_size} ranks, or export the weights "
@@ -453,9 +471,22 @@ def restore(
         )
     state.load_small(small["state"])
     topology = topology and (state.adopted_topology or topology)
-    restoration.fill([one for one in state.unfilled() if one.share != lost], topology)
+    if not released and restoration.own and restoration.own.identity.topology != topology:
+        released = released_names(restoration.names)
+        topology = state.topology(released) if topology and released else topology
+    wanted = [one for one in state.unfilled() if not _is_lost(one, lost)]
+    restoration.fill(
+        [replace(one, name=released.get(one.name, one.name)) for one in wanted], topology
+    )
     state.finish_load()
     return small
+
+
+def _is_lost(tensor: StateTensor, lost: str) -> bool:
+    """Whether it belongs to the pipeline stage on the ranks ``lost``, which CheckFree rebuilds."""
+    if not lost or ":" in tensor.name.partition("/")[0]:  # the latter is a registered object's
+        return False
+    return set(ranks_of(tensor.share)) <= set(ranks_of(lost))
 
 
 @contextmanager

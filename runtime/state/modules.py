@@ -14,20 +14,19 @@ from ftrain.runtime.restore.readback import check_equal
 from ftrain.runtime.state.overrides import load_module, module_entries, module_overrides
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 
-_WRAPPERS = ("module.", "_orig_mod.", "_fsdp_wrapped_module.")
+_WRAPPERS = frozenset({"module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
 
 
 def plain_name(name: str) -> str:
     """A parameter's name without the prefixes that wrappers put into it."""
-    changed = True
-    while changed:
-        changed = False
-        for wrapper in _WRAPPERS:
-            if name.startswith(wrapper):
-                name, changed = name[len(wrapper) :], True
-    for wrapper in _WRAPPERS:
-        name = name.replace("." + wrapper, ".")
-    return name
+    *modules, last = name.split(".")
+    return ".".join([*(module for module in modules if module not in _WRAPPERS), last])
+
+
+def current_name(saved: str) -> str:
+    """A saved tensor's name, such as ``optimizer/model/<parameter>/<key>``, without wrappers."""
+    first, *rest = saved.split("/")
+    return saved if ":" in first else "/".join([first, *map(plain_name, rest)])
 
 
 def same(objects: Sequence[object], before: Sequence[object]) -> bool:
@@ -59,6 +58,7 @@ class Modules:
         self._holders: list[tuple[str, torch.nn.Module]] = []  # modules with buffers, their paths
         self._special: list[tuple[str, torch.nn.Module]] = []  # with a state of their own
         self._overriding: list[tuple[str, torch.nn.Module]] = []  # with a state_dict of their own
+        self._extra: list[tuple[torch.nn.Module, Any]] = []  # loaded, and not set yet
         self.initial_shapes = {
             name: tuple(buffer.shape) for name, buffer in buffers_of(model.named_modules())
         }
@@ -95,7 +95,7 @@ class Modules:
 
     def extra_state(self) -> dict[str, Any]:
         """What modules keep besides (``get_extra_state``), by their plain paths."""
-        return {_plain_path(path): module.get_extra_state() for path, module in self._special}
+        return {plain_path(path): module.get_extra_state() for path, module in self._special}
 
     def entries(self) -> dict[str, Any]:
         """What overridden ``state_dict`` methods add, by the modules' plain paths."""
@@ -115,11 +115,14 @@ class Modules:
         buffers: Mapping[str, torch.Tensor],
         extra: Mapping[str, Any],
         initial_shapes: Mapping[str, tuple[int, ...]] | None,
+        *,
+        unfilled: bool = False,
     ) -> None:
         """Load buffers and extra state into the model called ``name``.
 
         A buffer takes its saved shape if the saved run began with the same shape as this script
         (``initial_shapes``; None: unknown).  Raises ``StateError`` for what does not fit.
+        ``unfilled``: tensors in ``extra`` have no values yet, so :meth:`finish_load` sets it.
         """
         named = list(self._model.named_modules())
         mine = dict(buffers_of(named))
@@ -146,15 +149,22 @@ class Modules:
         for path, live, saved in copied:
             if live.layout is torch.strided and live.dtype is saved.dtype and not live.is_meta:
                 check_equal(path, live, saved)
-        special = {_plain_path(path): module for path, module in named if _has_extra_state(module)}
+        special = {plain_path(path): module for path, module in named if _has_extra_state(module)}
         if set(special) != set(extra):
             odd = sorted(set(special) ^ set(extra))[0]
             raise StateError(
                 f"the extra state of {name}'s module {odd!r} is only on one side of this script "
                 "and the run"
             )
-        for path, module in special.items():
-            module.set_extra_state(extra[path])
+        self._extra = [(module, extra[path]) for path, module in special.items()]
+        if not unfilled:
+            self.finish_load()
+
+    def finish_load(self) -> None:
+        """Set the extra state that :meth:`load` has not."""
+        extra, self._extra = self._extra, []
+        for module, state in extra:
+            module.set_extra_state(state)
 
     def _tree(self) -> list[object]:
         children = [child for modules in self._children for child in modules.values()]
@@ -173,7 +183,7 @@ def _replace_buffer(
 ) -> bool:
     """Make ``saved`` the buffer at ``path``; False if it is sharded or its module is missing."""
     parent, _, name = path.rpartition(".")
-    modules = [module for at, module in named if _plain_path(at) == parent]  # wrappers come first
+    modules = [module for at, module in named if plain_path(at) == parent]  # wrappers come first
     if not modules:
         return False
     module = next((module for module in modules if name in module._buffers), modules[-1])
@@ -194,12 +204,12 @@ def _by_path(named: Iterable[tuple[str, torch.nn.Module]]) -> Iterator[tuple[str
     """By plain path, numbered where a wrapper and its module have the same one."""
     seen: Counter[str] = Counter()
     for path, module in named:
-        plain = _plain_path(path)
+        plain = plain_path(path)
         yield f"{plain}#{seen[plain]}" if seen[plain] else plain, module
         seen[plain] += 1
 
 
-def _plain_path(path: str) -> str:
+def plain_path(path: str) -> str:
     """A module's path without wrappers; that of what a wrapper wraps is the wrapper's."""
     return plain_name(f"{path}.").removesuffix(".")
 

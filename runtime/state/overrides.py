@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import inspect
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import copy
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from torch.optim import Optimizer
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.state.tensor_parts import is_wrapper
 
 _SHARED = ("state", "param_groups")
 _REFERENCE = "ftrain.tensor"  # with a name, it stands for a tensor that is captured anyway
@@ -86,6 +88,8 @@ def tensors_of(module: Module) -> dict[str, torch.Tensor]:
 def _storage(value: Any) -> int | None:
     if not isinstance(value, torch.Tensor) or not is_plain(value):
         return None
+    if is_wrapper(value):
+        return None
     return int(local_part(value).untyped_storage()._cdata)
 
 
@@ -146,6 +150,34 @@ def load_optimizer(
 
 
 @contextmanager
+def steps_prevented(optimizers: Iterable[Optimizer]) -> Iterator[None]:
+    """Keep a ``state_dict`` or ``load_state_dict`` from stepping an optimizer that has no state.
+
+    torch's ``get_optimizer_state_dict`` and ``set_optimizer_state_dict`` do that to create the
+    state, which counts as a step of Adam.  Here each parameter gets an empty entry instead.
+    """
+    idle = [(one, vars(one).get("step")) for one in optimizers if not kept_by(one)]
+    for optimizer, _ in idle:
+        vars(optimizer)["step"] = partial(_add_empty_state, optimizer)
+    try:
+        yield
+    finally:
+        for optimizer, step in idle:
+            del vars(optimizer)["step"]
+            if step is not None:  # a scheduler's wrapper
+                vars(optimizer)["step"] = step
+            state = kept_by(optimizer)
+            for parameter in [key for key, values in state.items() if type(values) is dict]:
+                if not state[parameter]:
+                    del state[parameter]
+
+
+def _add_empty_state(optimizer: Optimizer, *_: Any, **__: Any) -> None:
+    for group in optimizer.param_groups:
+        kept_by(optimizer).update({p: {} for p in group["params"] if p.requires_grad})
+
+
+@contextmanager
 def _state_preserved(optimizer: Optimizer) -> Iterator[None]:
     """Undo two effects of torch's ``load_state_dict``: it casts state to the parameter's dtype,
     and it replaces ``state`` and ``param_groups``, which a wrapper may share."""
@@ -168,7 +200,11 @@ def _state_preserved(optimizer: Optimizer) -> Iterator[None]:
 def _alike(one: Any, other: Any) -> bool:
     if one is other or not (isinstance(one, torch.Tensor) and isinstance(other, torch.Tensor)):
         return False
-    return is_plain(one) and (one.dtype, one.shape) == (other.dtype, other.shape)
+    return (
+        is_plain(one)
+        and not is_wrapper(one)
+        and (one.dtype, one.shape) == (other.dtype, other.shape)
+    )
 
 
 def _replaced(tree: Any, replace: Callable[[Any], Any]) -> Any:

@@ -50,9 +50,9 @@ class RunState:
 
     def describe(self, fleet: Mapping[str, Any]) -> tuple[tuple[StateTensor, ...], SmallState]:
         """The live tensors, and everything else encoded; ``fleet`` is the strategy's state."""
-        layout = self.training.layout()
+        tensors, state = self.training.describe(self._keeps_tensors)
         small = {
-            "state": self.training.small(layout),
+            "state": state,
             "random": random_state(),
             "data": self.data.state(),
             "buckets": self.ddp.orders,
@@ -64,8 +64,12 @@ class RunState:
             "session.state": Named(self.user, "session.state", self._check),
             "epoch_random": self.epoch_random,
         }
-        self.described = layout.tensors, LateTree.encode(small)
+        self.described = tensors, LateTree.encode(small)
         return self.described
+
+    def _keeps_tensors(self, value: Any) -> bool:
+        """A part of the data is not taken from other replica groups, nor are its tensors."""
+        return self.data.keeps_own(value)
 
     def discard_step(self) -> None:
         """Before a restore over live state: drop what a new process would not have."""

@@ -1,8 +1,8 @@
 """What a version of a training job consists of, read from and written to live objects.
 
-Two kinds of state: tensors (parameters, optimizer state) are copied one by one, and it is said of
-each when it changes; everything else is *small* and is taken at the boundary as one tree of plain
-values.
+Two kinds of state: tensors (parameters, optimizer state, and what nested.py finds in other values)
+are copied one by one, and it is said of each when it changes; everything else is *small* and is
+taken at the boundary as one tree of plain values.
 """
 
 from __future__ import annotations
@@ -11,24 +11,37 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from math import inf
 from typing import Any
 
 import torch
 
 from ftrain.checkpoint.formats.codec import Item, decode_tree, encode_tree
+from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data.position import Stateful
 from ftrain.runtime.interop.description import describe
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
-from ftrain.runtime.state.modules import Modules, plain_name, same
+from ftrain.runtime.state.modules import Modules, current_name, plain_name, same
+from ftrain.runtime.state.nested import (
+    INLINE_BYTES_MAX,
+    Extraction,
+    Insertion,
+    Root,
+    is_changed,
+    references_in,
+)
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by, moments_ahead
 from ftrain.runtime.state.overrides import (
     inner_optimizers,
     load_optimizer,
     optimizer_entries,
     optimizer_overrides,
+    steps_prevented,
 )
+from ftrain.runtime.state.places import Places
+from ftrain.runtime.state.replication import DECLARATION, own_holding, per_rank_optimizers
 from ftrain.runtime.state.sharding import (
     Holding,
     holdings,
@@ -37,6 +50,7 @@ from ftrain.runtime.state.sharding import (
     local_part,
     moment_holding,
 )
+from ftrain.runtime.state.tensor_parts import is_wrapper, require_readable, state_tensors
 
 _SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
 
@@ -48,50 +62,10 @@ class StateLayout:
     tensors: tuple[StateTensor, ...]  # parameters first, in an order that all ranks share
     skeleton: bytes  # encoded: parameter names and the optimizers' tensors, without their bytes
     numbers: bool  # the optimizers' state holds values that are no dense tensors
-    places: _Places
+    places: Places
     live: Mapping[str, torch.Tensor]  # the parameters and optimizer state themselves, by name
     overriding: tuple[str, ...]  # optimizers with a state_dict of their own
-
-
-class _Places:
-    """Which objects the training state was made of, and where their bytes lay.
-
-    Compared at every boundary, when the step has driven all of it out of the caches: so that
-    touches as little memory as can tell, by identity and not by equality.
-    """
-
-    def __init__(
-        self, parameters: Sequence[torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]
-    ) -> None:
-        self._optimizers = optimizers
-        self._counts, self._objects = self._found(parameters)
-        tensors = [*parameters, *_moments(optimizers)]
-        self._plain = [t for t in tensors if not is_dtensor(t) and _is_dense(t)]
-        self._sharded = [t for t in parameters if is_dtensor(t)]
-        self._pointers = self._addresses()
-
-    def unmoved(self, parameters: Sequence[torch.Tensor]) -> bool:
-        """Whether all is as it was."""
-        counts, objects = self._found(parameters)
-        return (
-            counts == self._counts  # first: only then the addresses are those of what is there
-            and same(objects, self._objects)
-            and self._addresses() == self._pointers
-        )
-
-    def _found(self, parameters: Sequence[torch.Tensor]) -> tuple[list[int], list[object]]:
-        """All tensors in an order that their numbers, which come first, make unambiguous."""
-        states = [kept_by(optimizer) for optimizer in self._optimizers]
-        owned = [group["params"] for o in self._optimizers for group in o.param_groups]
-        moments = _moments(self._optimizers)
-        counts = [len(parameters), *map(len, owned), *map(len, states)]
-        counts += [len(values) for values in _values(states)]
-        objects: list[object] = [*parameters, *chain(*owned), *chain(*states), *moments]
-        return [*counts, len(moments)], objects
-
-    def _addresses(self) -> list[int]:
-        sharded = [local_part(tensor).data_ptr() for tensor in self._sharded]
-        return [*map(torch.Tensor.data_ptr, self._plain), *sharded]
+    per_rank: frozenset[str] = frozenset()  # optimizers whose state each rank saves for itself
 
 
 class TrainingState:
@@ -123,6 +97,12 @@ class TrainingState:
         )
         self._override = override_hyperparameters
         self._entries: Mapping[str, Any] = {}  # for finish_load()
+        self._waiting: dict[str, Any] = {}  # likewise: objects' states with unfilled tensors
+        self._inserted: list[StateTensor] = []  # the nested tensors of the state being loaded
+        self._saved_per_rank: frozenset[str] | None = None  # while a state is being loaded
+        self._extraction = Extraction(rank, world_size)  # of the newest small tree
+        self._described: tuple[StateTensor, ...] = ()
+        self._keeps_tensors: Callable[[Any], bool] = lambda value: False
         self._unsaved: tuple[str, ...] = ()  # prefixes of tensors that the loaded state lacks
         self._attached: dict[str, tuple[Sequence[StateTensor], str]] = {}
         self.rank = rank
@@ -159,12 +139,14 @@ class TrainingState:
             found += usable
         return found
 
-    def topology(self) -> str:
+    def topology(self, saved_names: Mapping[str, str] | None = None) -> str:
         """Names, global shapes and types of the parameters, as 32 hex characters: equal for any
-        number of ranks and any way to lay them out, different for another model."""
+        number of ranks and any way to lay them out, different for another model.
+        ``saved_names``: what a saved run calls some of them."""
         digest = hashlib.blake2b(digest_size=16)
         for parameter in self._parameters:
             name = self._names[id(parameter)]
+            name = saved_names.get(name, name) if saved_names else name
             digest.update(f"{name} {self._shape(parameter)} {parameter.dtype}\n".encode())
         return digest.hexdigest()
 
@@ -203,26 +185,83 @@ class TrainingState:
         ahead: list[StateTensor] = []
         for name, optimizer in self._optimizers.items():
             for parameter, key, value in moments_ahead(optimizer):
-                inner, mine = self._names[id(parameter)], self._holdings[id(parameter)]
-                held = moment_holding(parameter, mine, value, self.world_size)
+                inner = self._names[id(parameter)]
+                held = self._moment_holding(parameter, value, name in layout.per_rank)
                 ahead.append(StateTensor(f"{name}/{inner}/{key}", value, held.key, held.place))
-        return (*layout.tensors, *ahead)
+        return (*layout.tensors, *self._extraction.tensors, *ahead)
+
+    def describe(
+        self, keeps_tensors: Callable[[Any], bool] = lambda value: False
+    ) -> tuple[tuple[StateTensor, ...], dict[str, Any]]:
+        """All tensors, as the same object as last time while nothing moved, and the small tree.
+
+        ``keeps_tensors``: whether a registered object's plain tensors stay in the small tree.
+        """
+        layout = self.layout()
+        self._keeps_tensors = keeps_tensors
+        small = self.small(layout)
+        if not (nested := self._extraction.tensors):
+            self._described = layout.tensors
+        elif not same(tensors := (*layout.tensors, *nested), self._described):
+            _refuse_twins(tensors)
+            self._described = tensors
+        return self._described, small
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
-        """Everything but the tensors of ``layout``, as a tree of plain values and small tensors."""
+        """Everything but the tensors of :meth:`describe`, as plain values and small tensors."""
+        nested = self._extraction = Extraction(
+            self.rank, self.world_size, self._names, self._extraction
+        )
+
+        def taken(kind: str, values: Mapping[str, Any]) -> dict[str, Any]:
+            return {
+                name: nested.take([Root(f"{kind}:{name}", value)], self._inline_bytes(name))[0]
+                for name, value in values.items()
+            }
+
+        numbers = self._nested_numbers(layout) if layout.numbers else {}
+        with steps_prevented(self._optimizers.values()):
+            extra = {name: modules.extra_state() for name, modules in self._modules.items()}
+            overridden = self._overridden(layout)
+            objects = {name: _state_of(value) for name, value in self.objects.items()}
         return {
             "layout": layout.skeleton,
             "attached": {prefix: signature for prefix, (_, signature) in self._attached.items()},
             "buffers": {name: modules.buffers() for name, modules in self._modules.items()},
-            "extra": {name: modules.extra_state() for name, modules in self._modules.items()},
+            "extra": taken("extra", extra),
             "initial_shapes": self._initial_shapes,
             "descriptions": self._descriptions,
             "groups": groups_of(self._optimizers),
             "hyperparameters": self.hyperparameters.in_effect,
-            "state_dict": self._overridden(layout),
-            "numbers": self._numbers() if layout.numbers else {},
-            "objects": {name: _state_of(value) for name, value in self.objects.items()},
+            "state_dict": taken("state_dict", overridden),
+            "numbers": numbers,
+            "objects": taken("object", objects),
         }
+
+    def keep_nested(self) -> Callable[[], dict[str, torch.Tensor]]:
+        """Copy the tensors that the newest small tree refers to, for :meth:`reload_small`."""
+        return self._extraction.keep()
+
+    def replication_notice(self) -> str:
+        """For the user: which optimizer's state is saved per rank under replicated parameters."""
+        own = key_of([self.rank])
+        for name in sorted(self.layout().per_rank):
+            optimizer = self._optimizers[name]
+            shared = any(self._holdings[one].key != own for one in _owned([optimizer]))
+            declared = hasattr(optimizer, DECLARATION)
+            if shared and not declared and not inner_optimizers(name, optimizer):
+                return (
+                    f"{name} ({type(optimizer).__name__}) may keep different state on each rank, "
+                    "so every rank saves its own; if it is the same on all replicas, set "
+                    f"{DECLARATION} = True on the optimizer to store it once"
+                )
+        return ""
+
+    def _inline_bytes(self, name: str) -> float:
+        if name in self.objects and self._keeps_tensors(self.objects[name]):
+            return inf
+        # A DiLoCo group that joins gets the small tree, and of all tensors only the weights.
+        return SMALL_BYTES_MAX // 2 if self._attached else INLINE_BYTES_MAX
 
     def _overridden(self, layout: StateLayout) -> dict[str, Any]:
         """What the models and optimizers with a ``state_dict`` of their own add."""
@@ -231,13 +270,52 @@ class TrainingState:
             found[name] = optimizer_entries(self._optimizers[name], layout.live)
         return found
 
-    def _numbers(self) -> dict[str, dict[str, Any]]:
-        return {
-            f"{name}/{self._names[id(parameter)]}": numbers
+    def _numbers(self, live: Mapping[str, torch.Tensor]) -> list[tuple[str, Any, str, Any]]:
+        """Optimizer, parameter, key and value of the optimizer state that is not in ``live``."""
+        captured = set(map(id, live.values()))
+        return [
+            (name, parameter, str(key), value)
             for name, optimizer in self._optimizers.items()
             for parameter, values in kept_by(optimizer).items()
-            if (numbers := _numbers(values))
-        }
+            for key, value in values.items()
+            if id(value) not in captured
+        ]
+
+    def _nested_numbers(self, layout: StateLayout) -> dict[str, dict[str, Any]]:
+        found: dict[str, dict[str, Any]] = {}
+        numbers = self._numbers(layout.live)
+        for name, optimizer in self._optimizers.items():
+            places, roots = [], []
+            for _, parameter, key, value in (one for one in numbers if one[0] == name):
+                path, holding = (
+                    f"{name}/{self._names[id(parameter)]}",
+                    self._holdings[id(parameter)],
+                )
+                if is_zero(optimizer):
+                    holding = Holding(key_of([self.rank]), holding.place)
+                per_rank = name in layout.per_rank or is_dtensor(parameter)
+                places.append((path, key))
+                roots.append(Root(f"{path}/{key}", value, holding, per_rank))
+            for (path, key), value in zip(places, self._extraction.take(roots), strict=True):
+                found.setdefault(path, {})[key] = value
+        return found
+
+    def _moment_holding(
+        self, parameter: torch.Tensor, value: torch.Tensor, per_rank: bool, own: str = ""
+    ) -> Holding:
+        if not per_rank:
+            mine = self._holdings[id(parameter)]
+            return moment_holding(parameter, mine, value, self.world_size, own)
+        like = is_dtensor(parameter) and local_part(value).shape == local_part(parameter).shape
+        return own_holding(parameter if like else value, self.rank, self.world_size)
+
+    def _per_rank(self) -> frozenset[str]:
+        if self._saved_per_rank is not None:
+            return self._saved_per_rank
+        if self.world_size == 1:
+            return frozenset()
+        others = self._trained().difference(_owned(self._optimizers.values()))
+        return frozenset(per_rank_optimizers(self.models.values(), self._optimizers, others))
 
     def _lay_out(self) -> StateLayout:
         tensors: list[StateTensor] = []
@@ -251,9 +329,13 @@ class TrainingState:
             if id(parameter) in in_groups:
                 changes = Changes.IN_STEP
             name, holding = self._names[id(parameter)], self._holdings[id(parameter)]
+            if is_wrapper(parameter):
+                tensors += state_tensors(name, parameter, holding, changes)
+                continue
             local = self._local(parameter)
             tensors.append(StateTensor(name, local, holding.key, holding.place, changes))
         skeleton: dict[str, Any] = {}
+        per_rank = self._per_rank()
         for name, optimizer in self._optimizers.items():
             own = key_of([self.rank]) if is_zero(optimizer) else ""
             kept, groups = kept_by(optimizer), []
@@ -266,27 +348,31 @@ class TrainingState:
                     inner = self._names[id(parameter)]
                     places = state.setdefault(inner, {})
                     for key, value in values.items():
-                        if _is_dense(value):
+                        if _is_direct(value, parameter):
                             places[str(key)] = _placeholder(value, parameter)
-                            mine = self._holdings[id(parameter)]
-                            held = moment_holding(parameter, mine, value, self.world_size, own)
+                            held = self._moment_holding(parameter, value, name in per_rank, own)
                             path = f"{name}/{inner}/{key}"
                             live[path], local = value, local_part(value)
                             tensors.append(StateTensor(path, local, held.key, held.place))
             skeleton[name] = {"groups": groups, "state": state}
             if own:
                 skeleton[name]["own"] = self._own_names(optimizer)
+            if name in per_rank:
+                skeleton[name]["per_rank"] = self.world_size
         for attached, _ in self._attached.values():
             tensors += attached
+        for tensor in tensors:
+            require_readable(tensor.name, tensor.tensor)
         _refuse_twins(tensors)
         self._forget({*map(id, self._parameters), *owned})
         return StateLayout(
             tuple(tensors),
             encode_tree(skeleton),
-            bool(self._numbers()),
-            _Places(self._watched(), list(self._optimizers.values())),
+            bool(self._numbers(live)),
+            Places(self._watched(), list(self._optimizers.values())),
             live,
             tuple(name for name, o in self._optimizers.items() if optimizer_overrides(o)),
+            per_rank,
         )
 
     # ---- restore
@@ -315,33 +401,60 @@ class TrainingState:
                     f"{sorted(mine)}; use another run directory, or register the same objects"
                 )
         self.hyperparameters.reconcile(small, override=self._override and not from_peer)
-        self._load_modules(small)
+        nested = self._insertion()
+        self._load_modules(small, nested)
         for name, optimizer in optimizers.items():
+            before = dict(kept_by(optimizer))
             self._load_optimizer(name, optimizer, skeleton[name], small["groups"][name])
             for parameter in [p for group in optimizer.param_groups for p in group["params"]]:
-                numbers = small["numbers"].get(f"{name}/{self._names[id(parameter)]}")
-                if numbers:
-                    kept_by(optimizer)[parameter].update(_moved(numbers, parameter.device))
+                if numbers := small["numbers"].get(f"{name}/{self._names[id(parameter)]}"):
+                    values = nested.insert(_moved(numbers, parameter.device), before.get(parameter))
+                    kept_by(optimizer)[parameter].update(values)
         missing = set(self.objects) - set(small["objects"])
         if missing:
             raise StateError(f"the saved run has no state for {sorted(missing)}")
-        for name, value in self.objects.items():
-            value.load_state_dict(small["objects"][name])
-        self._layout, self._entries = None, small.get("state_dict", {})
+        self._waiting = {}
+        with steps_prevented(self._optimizers.values()):
+            for name, value in self.objects.items():
+                saved = small["objects"][name]
+                loaded = nested.insert(saved, _state_of(value)) if is_changed(saved) else saved
+                if any(references_in(saved)):
+                    self._waiting[name] = loaded
+                else:
+                    value.load_state_dict(loaded)
+        self._layout, self._entries = None, nested.insert(small.get("state_dict", {}))
+        self._inserted = nested.tensors
+        self._saved_per_rank = frozenset(
+            name for name in optimizers if skeleton[name].get("per_rank") == self.world_size
+        )
 
     def unfilled(self) -> list[StateTensor]:
         """The tensors that belong to the small tree that was loaded."""
-        return [one for one in self.layout().tensors if not one.name.startswith(self._unsaved)]
+        tensors = (*self.layout().tensors, *self._inserted)
+        return [one for one in tensors if not one.name.startswith(self._unsaved)]
 
     def finish_load(self) -> None:
-        """The tensors are filled: call the overridden ``load_state_dict`` methods, once."""
+        """The tensors are filled: call the ``load_state_dict`` methods that need them, once."""
         entries, self._entries = self._entries, {}
-        for name, saved in entries.items():
-            layout = self.layout()
-            if name in self._modules:
-                self._modules[name].load_entries(saved)
-            elif name in layout.overriding:
-                load_optimizer(self._optimizers[name], saved, layout.live)
+        waiting, self._waiting, self._inserted = self._waiting, {}, []
+        if self._saved_per_rank is not None:
+            saved_per_rank, self._saved_per_rank = self._saved_per_rank, None
+            if saved_per_rank != self._per_rank():
+                self._layout = None
+        for modules in self._modules.values():
+            modules.finish_load()
+        with steps_prevented(self._optimizers.values()):
+            for name, saved in entries.items():
+                layout = self.layout()
+                if name in self._modules:
+                    self._modules[name].load_entries(saved)
+                elif name in layout.overriding:
+                    load_optimizer(self._optimizers[name], saved, _ByAnyName(layout.live))
+            for name, saved in waiting.items():
+                self.objects[name].load_state_dict(saved)
+
+    def _insertion(self, ready: Mapping[str, torch.Tensor] | None = None) -> Insertion:
+        return Insertion(self.rank, self.world_size, self.device, self.named_parameters(), ready)
 
     def fill_parameters(
         self, tensors: Sequence[StateTensor], fill: Callable[[Sequence[StateTensor]], None]
@@ -352,15 +465,28 @@ class TrainingState:
     def all_ranks_loaded(self) -> None:
         """Every rank has restored the same step and makes this call, so it may run collectives."""
 
-    def reload_small(self, small: Mapping[str, Any]) -> None:
-        """Undo this process's changes to buffers, hyperparameters and objects since ``small``."""
-        self._load_modules(small)
+    def reload_small(
+        self, small: Mapping[str, Any], nested: Mapping[str, torch.Tensor] | None = None
+    ) -> None:
+        """Undo this process's changes to buffers, hyperparameters and objects since ``small``.
+
+        ``nested``: the tensors that it refers to.  Without them their objects stay as they are.
+        """
+        insertion = self._insertion(nested)
+
+        def complete(saved: Any) -> bool:
+            return nested is not None or not any(references_in(saved))
+
+        self._load_modules(small, insertion, complete)
         for name, optimizer in self._optimizers.items():
             for group, values in zip(optimizer.param_groups, small["groups"][name], strict=False):
                 group.update(values)
-        for name, value in self.objects.items():
-            value.load_state_dict(small["objects"][name])
-        self._entries = small["state_dict"]
+        with steps_prevented(self._optimizers.values()):
+            for name, value in self.objects.items():
+                if complete(saved := small["objects"][name]):
+                    live = _state_of(value) if is_changed(saved) else None
+                    value.load_state_dict(insertion.insert(saved, live))
+        self._entries = insertion.insert(small["state_dict"])
         self.finish_load()
 
     # ---- how parameters are stored; DeepSpeed's are stored another way
@@ -392,11 +518,18 @@ class TrainingState:
             for inner, parameter in model.named_parameters(remove_duplicate=False)
         }
 
-    def _load_modules(self, small: Mapping[str, Any]) -> None:
+    def _load_modules(
+        self,
+        small: Mapping[str, Any],
+        nested: Insertion,
+        complete: Callable[[Any], bool] = lambda saved: True,
+    ) -> None:
         shapes = decode_tree(small["initial_shapes"]) if "initial_shapes" in small else {}
         for name, modules in self._modules.items():
-            extra = small.get("extra", {}).get(name, {})
-            modules.load(name, small["buffers"][name], extra, shapes.get(name))
+            saved = small.get("extra", {}).get(name, {})
+            extra = nested.insert(saved) if complete(saved) else modules.extra_state()
+            unfilled = any(references_in(saved))
+            modules.load(name, small["buffers"][name], extra, shapes.get(name), unfilled=unfilled)
 
     def _with_inner(self) -> dict[str, torch.optim.Optimizer]:
         """The registered optimizers, and those inside of them that have a state of their own."""
@@ -424,9 +557,16 @@ class TrainingState:
         kept = self.named_parameters()
         for name, model in self.models.items():
             sharded = self._modules[name].sharded
+            paths: set[str] = set()
             for inner, parameter in model.named_parameters():
                 if first or not sharded or id(parameter) in missing:
                     path = f"{name}/{plain_name(inner)}"
+                    if path in paths:
+                        raise SessionError(
+                            f"two parameters are called {path} once the names of wrappers are left "
+                            "out: give one of their modules another name than `module`"
+                        )
+                    paths.add(path)
                     self._keep(kept, parameter, path, found.get(id(parameter)))
         for name, optimizer in self._optimizers.items():
             for group_index, group in enumerate(optimizer.param_groups):
@@ -524,6 +664,13 @@ class TrainingState:
             optimizer.add_param_group({**values[number], "params": params})
 
 
+class _ByAnyName(dict[str, torch.Tensor]):
+    """Finds tensors under their released names too."""
+
+    def __missing__(self, name: str) -> torch.Tensor:
+        return dict(self)[current_name(name)]
+
+
 def _stateful(objects: Mapping[str, Any]) -> dict[str, Any]:
     """The objects by name, with lists and dicts of them taken apart."""
     found = {}
@@ -588,6 +735,18 @@ def _is_dense(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.layout is torch.strided
 
 
+def _is_direct(value: Any, parameter: torch.Tensor) -> bool:
+    """Whether optimizer state can be remade from its placeholder; the rest goes to nested.py."""
+    if not _is_dense(value) or is_wrapper(value) or is_wrapper(parameter):
+        return False
+    if not is_dtensor(value):
+        return True
+    return is_dtensor(parameter) and all(
+        getattr(value, name) == getattr(parameter, name)
+        for name in ("shape", "placements", "device_mesh")
+    )
+
+
 def _refuse_twins(tensors: Iterable[StateTensor]) -> None:
     names: set[str] = set()
     for tensor in tensors:
@@ -604,22 +763,6 @@ def _owned(optimizers: Iterable[torch.optim.Optimizer]) -> list[int]:
     return [id(p) for o in optimizers for group in o.param_groups for p in group["params"]]
 
 
-def _moments(optimizers: Iterable[torch.optim.Optimizer]) -> list[torch.Tensor]:
-    """Every tensor in the optimizers' state."""
-    states = [kept_by(optimizer) for optimizer in optimizers]
-    return [
-        value
-        for values in _values(states)
-        for value in values.values()
-        if isinstance(value, torch.Tensor)
-    ]
-
-
-def _values(states: Iterable[Mapping[Any, Any]]) -> list[Mapping[Any, Any]]:
-    """What optimizers keep for one parameter each; what is none of that is told elsewhere."""
-    return [values for state in states for values in state.values() if isinstance(values, Mapping)]
-
-
 def _moved(values: Any, device: torch.device) -> Any:
     """Tensors in plain values, which come back on the CPU, where the parameter is."""
     if isinstance(values, torch.Tensor):
@@ -629,10 +772,6 @@ def _moved(values: Any, device: torch.device) -> Any:
     if type(values) in (list, tuple):
         return type(values)([_moved(value, device) for value in values])
     return values
-
-
-def _numbers(values: Mapping[Any, Any]) -> dict[str, Any]:
-    return {str(key): value for key, value in values.items() if not _is_dense(value)}
 
 
 def _first_difference(mine: Sequence[Sequence[str]], saved: Sequence[Sequence[str]]) -> str:
@@ -655,6 +794,7 @@ def _placeholder(tensor: torch.Tensor, parameter: torch.Tensor) -> dict[str, Any
         "shape": list(shape),
         "like": shape == local_part(parameter).shape,  # laid out as the parameter, then and now
         "device": tensor.device.type,
+        **({"local": True} if is_dtensor(parameter) and not is_dtensor(tensor) else {}),
     }
 
 
@@ -663,7 +803,8 @@ def _materialise(place: Mapping[str, Any], parameter: torch.Tensor) -> torch.Ten
     dtype = getattr(torch, place["dtype"])
     shape = tuple(place["shape"])
     if place["like"]:
-        return torch.empty_like(parameter, dtype=dtype, requires_grad=False)
+        like = local_part(parameter) if place.get("local") else parameter
+        return torch.empty_like(like, dtype=dtype, requires_grad=False)
     device = "cpu" if place["device"] == "cpu" else parameter.device
     return torch.empty(shape, dtype=dtype, device=device)
 

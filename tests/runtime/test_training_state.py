@@ -50,9 +50,9 @@ def train(parts: tuple[torch.nn.Module, Any, Any], steps: int, start: int = 0) -
 
 def image_of(state: TrainingState) -> bytearray:
     """The state as one image, as a capture writes it."""
-    layout = state.layout()
-    small = encode_tree({"state": state.small(state.layout())})
-    plan = plan_image(layout.tensors, GroupView(0, 1, 0, (0,)).share, len(small), 4096)
+    tensors, tree = state.describe()
+    small = encode_tree({"state": tree})
+    plan = plan_image(tensors, GroupView(0, 1, 0, (0,)).share, len(small), 4096)
     buffer = bytearray(plan.total_bytes)
     identity = ImageIdentity(
         run_id="r",
@@ -65,7 +65,7 @@ def image_of(state: TrainingState) -> bytearray:
     )
     writer = ImageWriter(buffer, plan, identity)
     writer.begin(small)
-    by_name = {t.name: t.tensor for t in layout.tensors}
+    by_name = {t.name: t.tensor for t in tensors}
     for chunk in range(writer.chunks):
         for piece in plan.pieces(chunk):
             raw = by_name[piece.segment.name].contiguous().reshape(-1).view(torch.uint8)
