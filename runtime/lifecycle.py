@@ -238,6 +238,8 @@ class StepLifecycle:
         for call in self._on.loop_started:
             call()
         self.run.hooks.start(self.warn)
+        if notice := self.run.training.replication_notice():
+            self.warn(notice)
         if self.run.random is None:
             self._capture()
             self.generation.backend.expect(self.run.training.expected())

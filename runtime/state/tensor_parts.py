@@ -23,7 +23,10 @@ _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 
 def shard_of(tensor: torch.Tensor) -> torch.Tensor:
     """A DTensor's local tensor, or else the tensor.  No operator runs: a subclass may copy."""
-    return tensor._local_tensor if is_dtensor(tensor) else tensor
+    local: Any = tensor._local_tensor if is_dtensor(tensor) else tensor
+    # The result of a functional collective is valid only after its wait.
+    found: torch.Tensor = local.wait() if type(local).__name__ == "AsyncCollectiveTensor" else local
+    return found
 
 
 def is_wrapper(tensor: torch.Tensor) -> bool:

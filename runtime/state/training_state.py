@@ -50,7 +50,7 @@ from ftrain.runtime.state.sharding import (
     local_part,
     moment_holding,
 )
-from ftrain.runtime.state.tensor_parts import is_wrapper, require_readable, state_tensors
+from ftrain.runtime.state.tensor_parts import is_wrapper, require_readable, shard_of, state_tensors
 
 _SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
 
@@ -352,7 +352,7 @@ class TrainingState:
                             places[str(key)] = _placeholder(value, parameter)
                             held = self._moment_holding(parameter, value, name in per_rank, own)
                             path = f"{name}/{inner}/{key}"
-                            live[path], local = value, local_part(value)
+                            live[path], local = value, shard_of(value).detach()
                             tensors.append(StateTensor(path, local, held.key, held.place))
             skeleton[name] = {"groups": groups, "state": state}
             if own:

@@ -208,7 +208,7 @@ def test_only_optimizers_that_never_ask_for_the_rank_count_as_replicated():
     both = list(model.parameters())
 
     def per_rank(optimizer):
-        with mock.patch.object(replication, "_always_reduced", lambda _: set(map(id, both))):
+        with mock.patch.object(replication, "_always_reduced", return_value=set(map(id, both))):
             return bool(replication.per_rank_optimizers([model], {"o": optimizer}, ()))
 
     custom, half = Projected(both, {}), optim.Adam(both)

@@ -40,7 +40,7 @@ def launch(folder, ranks, *arguments, **options):
 
 
 def export(folder):
-    run(folder, *CLI, "checkpoints", "export", "run", "--to", "torch", "--out", "all.pt")
+    run(folder, *CLI, "checkpoints", "export", "--all", "--to", "torch", "run", "all.pt")
     return torch.load(folder / "all.pt", weights_only=True)
 
 
@@ -72,6 +72,7 @@ def test_equal_state_is_resized(tmp_path):
 
 
 def test_state_that_differs_is_not_resized(tmp_path):
-    launch(tmp_path, 2, 2, "everywhere", "ema")
+    _, said = launch(tmp_path, 2, 2, "everywhere", "ema")
+    assert "(Divided) may keep different state on each rank" in said
     _, said = launch(tmp_path, 1, 3, "everywhere", "ema", code=2)
     assert "momentum is each rank's own in the saved run" in said
