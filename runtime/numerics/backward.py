@@ -37,16 +37,25 @@ def remove_listener(listener: Listener) -> None:
 
 
 def _with_listeners(backward: Callable[..., None]) -> Any:
+    """In a compiled training step, neither the wrapper nor the listeners are compiled."""
+    disable: Any = torch.compiler.disable
+    notify = disable(_notify)
+
     @functools.wraps(backward)
     def call(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        if _listeners and not torch.compiler.is_compiling() and not in_cuda_graph():
-            roots = (tensors,) if isinstance(tensors, torch.Tensor) else tensors
-            if isinstance(roots, list | tuple) and all(map(torch.is_tensor, roots)):
-                for listener in tuple(_listeners):
-                    tensors = roots = listener(roots)
-        backward(tensors, *args, **kwargs)
+        backward(notify(tensors) if _listeners else tensors, *args, **kwargs)
 
-    return call
+    return disable(call, recursive=False)
+
+
+def _notify(tensors: Any) -> Any:
+    roots: Any = (tensors,) if isinstance(tensors, torch.Tensor) else tensors
+    plain = isinstance(roots, list | tuple) and all(map(torch.is_tensor, roots))
+    if not plain or in_cuda_graph():
+        return tensors
+    for listener in tuple(_listeners):
+        roots = listener(roots)
+    return roots
 
 
 def parameters_behind(roots: Sequence[torch.Tensor]) -> list[torch.Tensor]:

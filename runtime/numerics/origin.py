@@ -13,7 +13,7 @@ from ftrain.runtime.numerics.backward import add_listener, parameters_behind, re
 from ftrain.runtime.state.sharding import local_part
 
 _VALUES_MAX = 8192  # of one update
-_SAMPLE_ELEMENTS = 1 << 20  # of a gradient in an ordinary step
+_SAMPLE_ELEMENTS = 1 << 16  # of a gradient on the CPU, in an ordinary step
 
 
 class LocalValues:

@@ -1,6 +1,7 @@
 """What counts as a non-finite update in a plain ``python train.py``, and who is blamed for it."""
 
-from forked_script import python
+import pytest
+from forked_script import imported, python
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.recovery.injection.faults import FaultKind
@@ -31,6 +32,12 @@ print("after the loop")
 NAN_BATCH = "if step == 4: loss = model(torch.full((8, 4), math.nan)).sum()"
 
 
+@pytest.fixture(scope="module", autouse=True)
+def warm():
+    with imported():
+        yield
+
+
 def run(folder, line, scaled=False, config=("checkpoint.durable_every_steps=1",)):
     script = SCRIPT.format(line=line, scaled=scaled, config=list(config))
     (folder / "job.py").write_text(script)
@@ -59,6 +66,15 @@ def test_an_unchecked_step_is_not_blamed_and_the_scripts_later_code_does_not_run
     done, saved = run(tmp_path, NAN_BATCH, config=[])
     assert (done.returncode, saved, done.stdout) == (1, [], "")
     assert "step 104 or an earlier one made the training state non-finite" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_compiled_backward_pass_is_seen_too(tmp_path):
+    line = "if step == 4: torch.compile(lambda x: (x * math.nan).backward(), backend='eager')(loss)"
+    done, saved = run(tmp_path, f"{line}; loss = model.mask[0]")
+    assert (done.returncode, saved) == (1, [4, 3])
+    assert "own loss and gradients were not finite (batch 4" in done.stderr
+    assert "Warning" not in done.stderr
 
 
 def test_the_checks_can_be_switched_off(tmp_path):
