@@ -51,6 +51,7 @@ class NumericalFaultObserver(StepObserver):
         self._rates: tuple[Optimizer, list[Any]] | None = None  # while a spike replaces them
 
     def loop_started(self) -> None:
+        """Read the posted faults; a launch's first ranks wait for those of its schedule."""
         context = self._context
         self._faults = posted_faults(context.run_dir)
         if context.formation.restarts:
@@ -64,6 +65,7 @@ class NumericalFaultObserver(StepObserver):
             self._faults = posted_faults(context.run_dir)
 
     def step_began(self, now_ns: int) -> None:
+        """Install the hooks of the faults that are due."""
         if (posted_ns := self._page[Word.FAULTS_POSTED_NS]) != self._posted_ns:
             self._posted_ns, self._faults = posted_ns, posted_faults(self._context.run_dir)
         if not (self._faults or self._due):
@@ -80,10 +82,12 @@ class NumericalFaultObserver(StepObserver):
             self._hooks.enter_context(register_optimizer_step_post_hook(self._restore_rates))
 
     def body_ended(self) -> None:
+        """Remove this step's hooks."""
         if self._due:
             self._hooks.close()
 
     def close(self) -> None:
+        """Remove those of an open step."""
         self._hooks.close()
 
     def _fires(self, fault: PostedFault) -> bool:

@@ -43,6 +43,7 @@ class NonFiniteObserver(StepObserver):
     _check: FiniteCheck | None = None  # once the loop has started
 
     def loop_started(self) -> None:
+        """Take the baseline, which waits for the GPU."""
         global _unreported
         _unreported = None
         run, plan = self._run, self._generation.plan
@@ -58,6 +59,7 @@ class NonFiniteObserver(StepObserver):
         self._buffers.poll(wait=True)
 
     def step_counted(self) -> None:
+        """Check the buffers now and then."""
         step = self._run.step
         if not step % _BUFFERS_EVERY_STEPS:
             self._buffers.start(step)
@@ -66,6 +68,7 @@ class NonFiniteObserver(StepObserver):
             self._local.relax()
 
     def before_snapshot(self) -> None:
+        """Remember the update, in case its snapshot is refused."""
         if self._lifecycle.stepped:
             step, ledger = self._run.step, self._lifecycle.ledger
             self._sound = max(self._sound, self._verified)
@@ -77,6 +80,7 @@ class NonFiniteObserver(StepObserver):
             self._updated = step
 
     def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
+        """Check the live state at the end and in a replay; otherwise look for an alarm."""
         if self._check is None:
             return None
         if last:
@@ -88,6 +92,7 @@ class NonFiniteObserver(StepObserver):
         return self._known_error()
 
     def phase_changed(self, phase: Phase) -> None:
+        """Keep an alarm that no boundary will report."""
         global _unreported
         if phase is Phase.FINISHED:  # also by a break or an exception, after the snapshot
             with suppress(RuntimeError):  # the GPU has failed
@@ -100,6 +105,7 @@ class NonFiniteObserver(StepObserver):
         return self._error(*self._check.alarm)
 
     def close(self) -> None:
+        """Remove the hooks."""
         if self._check is not None:
             self._local.close()
 
