@@ -7,11 +7,10 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
-from launching import Launch, launched, wait_for
+from launching import Launch, launched, rows, wait_for
 from test_last_versions import TWO, saved, script
 
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -26,17 +25,18 @@ def published(launch: Launch) -> list[int]:
     return [int(step) for step in re.findall(r'"text":"step (\d+) is checkpointed"', text)]
 
 
-@pytest.mark.soak
 def test_every_step_can_be_durable(tmp_path: Path) -> None:
-    """At 100 ms a step nothing has to be left out, but for what starting and ending disturb."""
-    slow = "time.sleep(0.1)"
+    """No step is left out if writing keeps up with training."""
+    wait = """while step >= 3 and not glob.glob(f"run/checkpoints/*/{step}.json"):
+        time.sleep(0.01)
+    time.sleep(0.1)"""
+    source = "import glob" + script("9").replace("time.sleep(0.02)", wait)
     options = ("checkpoint.durable_every_steps=1", "checkpoint.keep_last=3")
-    with launched(tmp_path, script("30", slow), *TWO, *options) as launch:
+    with launched(tmp_path, source, *TWO, *options) as launch:
         assert launch.wait() == 0, launch.shown
         steps = published(launch)
         assert steps == sorted(set(steps))
-        assert steps[-1] == 30
-        assert len(steps) >= 24, steps
+        assert steps[-7:] == list(range(3, 10))
         assert saved(launch) == steps[-3:]
 
 
@@ -57,85 +57,54 @@ def test_versions_of_every_so_many_steps_are_multiples_and_some_stay_for_good(
         assert saved(launch) == sorted({*firsts, steps[-1]})
 
 
-@pytest.mark.soak
 def test_a_cap_on_writing_slows_saving_and_not_training(tmp_path: Path) -> None:
-    source = script("60").replace("torch.nn.Linear(4, 1)", "Wide()")
-    source = source.replace(
-        "torch.manual_seed(0)",
-        "class Wide(torch.nn.Module):\n"
-        "    def __init__(self):\n"
-        "        super().__init__()\n"
-        "        self.weight = torch.nn.Parameter(torch.ones(2_000_000))\n"
-        "    def forward(self, x):\n"
-        "        return x @ self.weight[:4, None]\n"
-        "torch.manual_seed(0)",
-    )
-    options = ("checkpoint.durable_every_steps=1", "checkpoint.bytes_per_s_max=4e6")
-    with launched(tmp_path, source, *TWO, *options) as launch:
-        began_s = time.monotonic()
-        wait_for(lambda: published(launch), 60)
-        assert time.monotonic() - began_s > 1.0  # 8 MB at 4 MB/s on each of one node's two ranks
-        assert launch.wait(120) == 0, launch.shown
-        assert published(launch)[-1] == 60
+    """A checkpoint of 1 MB would take minutes."""
+    source = script("100000").replace("Linear(4, 1)", "Linear(4, 25_000)")
+    options = ("checkpoint.durable_every_steps=1", "checkpoint.bytes_per_s_max=4000")
+    with launched(tmp_path, source, *options) as launch:
+        wait_for(lambda: len(rows(launch.run_dir / "steps/rank0.jsonl")) > 60)
+        assert list(launch.run_dir.glob("checkpoints/*/*/rank0*"))
+        assert not published(launch)
 
 
-@pytest.mark.soak
-def test_a_run_goes_on_with_other_numbers_of_ranks(tmp_path: Path) -> None:
-    for ranks, total in ((2, 20), (3, 40), (1, 60), (2, 80)):
-        with launched(tmp_path, script(str(total)), "--nproc-per-node", str(ranks)) as launch:
-            assert launch.wait() == 0, launch.shown
-            assert launch.shown.count(f"trained to step {total}") == ranks
-            if total > 20:
-                assert f"resharding to {ranks}" in launch.shown
-                assert f"step {total - 20}" in launch.shown
-    store = DurableStore(tmp_path / "run" / "checkpoints")
-    assert [version.step for version in store.versions()] == [80, 60]
-
-
-@pytest.mark.soak
-def test_versions_of_another_format_are_refused_by_name(tmp_path: Path) -> None:
-    with launched(tmp_path, script("10"), *TWO) as launch:
-        assert launch.wait() == 0, launch.shown
-    (manifest,) = (tmp_path / "run" / "checkpoints").glob("*/10.json")
-    content = json.loads(manifest.read_text())
-    del content["xxh3"]  # another format need not have the digest where this one has it
-    manifest.write_text(json.dumps({**content, "format": 1}))
-    again = Launch(tmp_path, *TWO)
-    assert again.wait() == 2, again.shown
-    assert "10.json is in format 1" in again.shown
-    assert "use the ftrain that wrote it" in again.shown
-    assert "Traceback" not in again.shown
-
-
-@pytest.mark.soak
 def test_what_is_saved_counts_when_the_directory_was_deleted_meanwhile(tmp_path: Path) -> None:
     every = ("checkpoint.durable_every_steps=10",)
-    with launched(tmp_path, script("60", "time.sleep(0.05)"), *TWO, *every) as launch:
+    hold = 'while step == 15 and not os.path.exists("deleted"): time.sleep(0.01)'
+    with launched(tmp_path, script("25", hold), *TWO, *every) as launch:
         wait_for(lambda: published(launch))
         shutil.rmtree(launch.run_dir / "checkpoints")
+        (tmp_path / "deleted").touch()
         assert launch.wait() == 0, launch.shown
-        assert saved(launch)[-1] == 60
+        assert saved(launch)[-1] == 25
     survey = DurableStore(launch.run_dir / "checkpoints").survey()
     assert (survey.hidden, survey.problems) == ((), ())
-    with launched(tmp_path, script("70"), *TWO) as again:
+    with launched(tmp_path, script("26"), *TWO) as again:
         assert again.wait() == 0, again.shown
-    assert "resumes at step 60" in again.shown
+    assert "resumes at step 25" in again.shown
 
 
-@pytest.mark.soak
-def test_a_manifest_that_was_taken_away_is_no_silent_beginning(tmp_path: Path) -> None:
+def test_a_manifest_of_another_format_or_none_is_no_silent_beginning(tmp_path: Path) -> None:
     with launched(tmp_path, script("20"), *TWO) as launch:
         assert launch.wait() == 0, launch.shown
         assert not list(launch.run_dir.glob("state/*.sock"))  # copying would trip over it
     folder = tmp_path / "run" / "checkpoints"
     (manifest,) = folder.glob("*/20.json")
     content = manifest.read_bytes()
+    other = json.loads(content) | {"format": 1}
+    del other["xxh3"]  # another format need not have the digest where this one has it
+    manifest.write_text(json.dumps(other))
+    again = Launch(tmp_path, *TWO)
+    assert again.wait() == 2, again.shown
+    assert "20.json is in format 1" in again.shown
+    assert "use the ftrain that wrote it" in again.shown
+    assert "Traceback" not in again.shown
+
     manifest.unlink()
     files = sorted(manifest.with_suffix("").iterdir())
     assert len(files) == 2
     again = Launch(tmp_path, *TWO)
     assert again.wait() == 1, again.shown
-    assert f"can be used ({manifest} is gone, whose files are still there): put " in again.shown
+    assert f"can be used ({manifest} is gone, whose files are still there): restore " in again.shown
     assert sorted(manifest.with_suffix("").iterdir()) == files
     manifest.write_bytes(content)
     again = Launch(tmp_path, *TWO)
@@ -147,7 +116,6 @@ def test_a_manifest_that_was_taken_away_is_no_silent_beginning(tmp_path: Path) -
     assert "starts at step 0: step 20 was saved once, but no checkpoint is left" in anew.shown
 
 
-@pytest.mark.soak
 def test_versions_of_which_none_can_be_used_are_no_silent_beginning(tmp_path: Path) -> None:
     every = ("checkpoint.durable_every_steps=5",)
     with launched(tmp_path, script("20", "time.sleep(0.05)"), *TWO, *every) as launch:
@@ -161,7 +129,7 @@ def test_versions_of_which_none_can_be_used_are_no_silent_beginning(tmp_path: Pa
 
     def begins(*options: str) -> str:
         """What a launch says first, and what of that is about the versions."""
-        with launched(tmp_path, script("40", "time.sleep(0.05)"), *TWO, *options) as launch:
+        with launched(tmp_path, script("100000"), *TWO, *options) as launch:
             wait_for(lambda: launch.steps or launch.popen.poll() is not None)
             launch.popen.kill()
             launch.popen.wait()
@@ -218,18 +186,19 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.soak
-def test_no_sample_is_repeated_or_left_out_when_ranks_join_in_the_middle(tmp_path: Path) -> None:
-    """50 samples: 5 steps of two ranks take 20, 5 steps of three ranks the other 30."""
-    for ranks, total in ((2, 5), (3, 10)):
+def test_no_sample_is_repeated_or_left_out_when_the_number_of_ranks_changes(tmp_path: Path) -> None:
+    """50 samples: 5 steps of two ranks take 20, 3 steps of three 18, and 6 steps of one 12."""
+    for ranks, first, total in ((2, 0, 5), (3, 5, 8), (1, 8, 14)):
         source = SAMPLES.replace("TOTAL", str(total))
         with launched(tmp_path, source, "--nproc-per-node", str(ranks)) as launch:
             assert launch.wait() == 0, launch.shown
+        assert f"at step {first}" in launch.shown
+        assert (f"resharding to {ranks}" in launch.shown) == (first > 0)
     seen = [int(n) for path in tmp_path.glob("samples-*") for n in path.read_text().split()]
     assert sorted(seen) == list(range(50))
+    assert saved(launch) == [8, 14]
 
 
-@pytest.mark.soak
 def test_an_interval_is_proposed_once_the_cost_is_known_and_at_the_next_start(
     tmp_path: Path,
 ) -> None:

@@ -16,6 +16,7 @@ OPTIONS = (
     *("store.lease_s=3", "detection.node_lease_s=3", "checkpoint.durable_every_steps=2"),
     "launch.rejoin_timeout_s=300",
 )
+DDP = {"kind": "ddp", "steps": 200, "step_s": 0.6}  # the tests share its reference run
 
 
 def begin(job, *, leader=0):
@@ -47,6 +48,7 @@ def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # no
         victim.go_dark()
         job.finish([host for host in hosts if host is not victim])
         assert job.leader() is not victim
+        assert "as may any one of the racks rack0, rack" in job.shown(victim)
         assert [event["restore"]["level"] for event in job.events("incident")] == ["parity"]
         assert job.events("incident")[0]["detection_s"] > 3, "the election is lost time too"
         assert job.events("total_steps")[-1]["term"] == job.events("leader")[-1]["term"]
@@ -57,90 +59,93 @@ def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # no
         assert f"step {job.steps}" in done.stdout, done
 
 
+def lose_and_bring_back(job, host, fault):
+    led, trained = job.leader() is host, without_ranks(job) is not host
+    terms, incidents = len(job.events("leader")), len(job.events("incident"))
+    if fault == "kill":
+        host.kill()
+        host.launch.wait()
+    elif fault == "drain":
+        host.launch.send_signal(signal.SIGTERM)
+        assert host.launch.wait(120) == 75
+    else:
+        job.connect(host, False)
+    wait_for(lambda: len(job.events("leader")) == terms + led, 120)
+    wait_for(lambda: len(job.events("incident")) == incidents + trained, 120)
+    job.wait_protected()
+    assert len(job.events("incident")) == incidents + trained
+    if fault == "partition":
+        job.connect(host, True)
+        job.train(6)
+    else:
+        job.start(host)  # the same command, without a node rank
+        assert job.wait_joined(host) == host.node
+
+
+@pytest.mark.slow
+def test_the_leader_is_drained_and_the_next_one_is_cut_off(hosts, tmp_path):  # noqa: F811
+    with NamespaceJob(hosts, tmp_path, *OPTIONS, **DDP) as job:
+        begin(job)
+        for fault in ("drain", "partition"):
+            lose_and_bring_back(job, job.leader(), fault)
+        job.finish(hosts)
+        assert "fresh" not in {event["restore"]["level"] for event in job.events("incident")}
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("fault", ["kill", "drain", "partition"])
 def test_each_host_in_turn_is_lost_and_comes_back(hosts, tmp_path, fault):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, steps=200) as job:
         begin(job)
         for host in (*hosts, None):
-            host = host or without_ranks(job)
-            led, trained = job.leader() is host, without_ranks(job) is not host
-            terms, incidents = len(job.events("leader")), len(job.events("incident"))
-            if fault == "kill":
-                host.kill()
-                host.launch.wait()
-            elif fault == "drain":
-                host.launch.send_signal(signal.SIGTERM)
-                assert host.launch.wait(120) == 75
-            else:
-                job.connect(host, False)
-            wait_for(lambda: len(job.events("leader")) == terms + led, 120)  # noqa: B023
-            wait_for(lambda: len(job.events("incident")) == incidents + trained, 120)  # noqa: B023
-            job.wait_protected()
-            assert len(job.events("incident")) == incidents + trained
-            if fault == "partition":
-                job.connect(host, True)
-                job.train(6)
-            else:
-                job.start(host)  # the same command, without a node rank
-                assert job.wait_joined(host) == host.node
+            lose_and_bring_back(job, host or without_ranks(job), fault)
         job.finish(hosts)
         assert "fresh" not in {event["restore"]["level"] for event in job.events("incident")}
 
 
-@pytest.mark.soak
-def test_losing_a_spare_that_leads_restarts_no_rank(hosts, tmp_path):  # noqa: F811
-    options = [*OPTIONS, "detection.node_lease_s=30"]  # the spare waits for the others
-    with NamespaceJob(hosts, tmp_path, *options, kind="ddp") as job:
-        begin(job, leader=3)
-        hosts[3].go_dark()
-        wait_for(lambda: job.leader() is not hosts[3], 120)
-        job.train(2)
+@pytest.mark.slow
+def test_no_rank_restarts_for_a_lost_spare_that_leads_a_wrong_host_or_an_etcd_outage(
+    hosts,  # noqa: F811
+    tmp_path,
+    monkeypatch,
+):
+    # The spare waits for the others, and the members for the next leader.
+    options = [*OPTIONS, "detection.node_lease_s=30"]
+    with NamespaceJob(hosts, tmp_path, *options, **DDP) as job:
+        etcd = begin(job, leader=3)
+        stranger = hosts[3]
+        stranger.kill()
+        stranger.launch.wait()
+        for options, message in [  # the first comes between two leaders
+            (["seed=5"], "seed is 5 here"),
+            (["--node-rank=1"], "node 1 already runs on 10.77.0.2"),
+            ([], "secret"),
+        ]:
+            with monkeypatch.context() as patch:
+                if not options:
+                    patch.setattr("test_node_namespaces.SECRET", "another secret of some length")
+                job.start(stranger, *options)
+            assert stranger.launch.wait(120) == 2
+            assert message in job.shown(stranger)
+        assert job.leader() is not stranger
+
+        job.connect(etcd, False)
+        job.train(7)  # more than a lease
+        published = len(job.events("published"))
+        job.train(5)
+        assert len(job.events("published")) == published
+        job.connect(etcd, True)
+        wait_for(lambda: len(job.events("published")) > published, 120)
+
         for host in hosts[:NODES]:  # the whole job is preempted
             host.launch.send_signal(signal.SIGUSR1)
         assert [host.launch.wait(120) for host in hosts[:NODES]] == [75] * NODES
         log = rows(tmp_path / "rank0.jsonl")
         assert len({row["pid"] for row in log}) == 1
+        assert len({event["launch"] for event in job.events("launch")}) == 1
         assert DurableStore(tmp_path / "durable").versions()[0].step == len(log)
+
         for host in hosts[:NODES]:  # a new launch, begun by whichever host is first
-            job.start(host)
+            job.start(host, "checkpoint.durable_every_steps=0")
         job.finish(hosts[:NODES])
         assert len({event["launch"] for event in job.events("launch")}) == 2
-
-
-@pytest.mark.soak
-def test_without_etcd_training_goes_on_and_nothing_is_published(hosts, tmp_path):  # noqa: F811
-    with NamespaceJob(hosts, tmp_path, *OPTIONS, kind="ddp", steps=100) as job:
-        etcd = begin(job)
-        job.connect(etcd, False)
-        job.train(5)  # more than a lease
-        published = len(job.events("published"))
-        job.train(6)
-        assert len(job.events("published")) == published
-        job.connect(etcd, True)
-        wait_for(lambda: len(job.events("published")) > published, 120)
-        job.finish(hosts)
-        assert len({row["pid"] for row in rows(tmp_path / "rank0.jsonl")}) == 1
-
-
-@pytest.mark.soak
-def test_a_wrong_host_is_refused_also_between_two_leaders(hosts, tmp_path, monkeypatch):  # noqa: F811
-    options = [*OPTIONS, "detection.node_lease_s=10"]
-    with NamespaceJob(hosts, tmp_path, *options, kind="ddp", steps=150) as job:
-        begin(job, leader=3)
-        stranger = hosts[3]
-        stranger.kill()
-        stranger.launch.wait()
-        for options, message in [
-            (["seed=5"], "seed is 5 here"),
-            (["--node-rank=1"], "node 1 already runs on 10.77.0.2"),
-            ([], "secret"),
-        ]:
-            if not options:
-                monkeypatch.setattr("test_node_namespaces.SECRET", "another secret of some length")
-            job.start(stranger, *options)
-            assert stranger.launch.wait(120) == 2
-            assert message in job.shown(stranger)
-        job.finish(hosts[:NODES])
-        assert len({row["pid"] for row in rows(tmp_path / "rank0.jsonl")}) == 1
-        assert len({event["launch"] for event in job.events("launch")}) == 1

@@ -186,7 +186,7 @@ def test_a_donor_goes_dark_while_the_coordinator_stands_still(
     assert max(b - a for a, b in itertools.pairwise(times)) < 6, shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
     hosts: list[Host], tmp_path: Path
 ) -> None:
@@ -199,7 +199,7 @@ def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
             port = ["link", "set", f"port{group}", "type", "bridge_slave", "isolated", state]
             ip("-n", f"ftrain-test-{os.getpid()}", *port)
 
-    script = [str(SCRIPT), "--small", "--steps=220", "--pause=0.1", f"--out={tmp_path}/out"]
+    script = [str(SCRIPT), "--small", "--steps=100000", "--pause=0.1", f"--out={tmp_path}/out"]
     for host in hosts:
         host.start_group(tmp_path, "fleet.silence_s=1", "fleet.measure_links=false", *script)
     wait_for(lambda: all(len(rows(tmp_path / f"out-{h.node}.jsonl")) > 3 for h in hosts), 120)
@@ -208,19 +208,21 @@ def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
     isolate(link, "on")  # both still reach the coordinator, on host 0
     (verdict,) = wait_for(lambda: events("verdict"))
     isolate(link, "off")
-    codes = [host.launch.wait(120) for host in hosts]
+    wait_for(lambda: "works again" in (tmp_path / "host0/shown").read_text())
+    step = rows(tmp_path / "out-0.jsonl")[-1]["step"] + 2
+    wait_for(lambda: all(rows(tmp_path / f"out-{h.node}.jsonl")[-1]["step"] >= step for h in hosts))
     shown = (tmp_path / "host0/shown").read_text()
-    print(shown)
-    assert codes == [0] * 4
     assert (verdict["syndrome"], verdict["action"]) == ("communication_hang", "reroute")
     assert verdict["links"] == [list(link)]
     assert f"ftrain: {verdict['text']}" in shown
-    assert "works again" in shown
     assert not any(event.get("lost") for event in events("fleet"))
     logs = [rows(tmp_path / f"out-{host.node}.jsonl") for host in hosts]
-    assert len({log[-1]["weights"] for log in logs}) == 1
+    assert len({row["weights"] for log in logs for row in log if row["step"] == step}) == 1
     assert [len({row["pid"] for row in log}) for log in logs] == [1] * 4
     assert len({tuple(row["members"]) for row in logs[3] if len(row["members"]) == 4}) == 2
+    for host in hosts:
+        host.launch.terminate()
+    assert [host.launch.wait(120) for host in hosts] == [75] * 4
 
 
 def command_of(pid: int) -> str:

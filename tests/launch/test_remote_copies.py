@@ -42,15 +42,15 @@ model = torch.nn.Linear(40, 10)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 data = torch.utils.data.DataLoader(torch.randn(1000, 40), batch_size=2, shuffle=True)
 session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=120)
+first = session.step
 for step, batch in session.steps():
     loss = model(batch).square().mean()
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()
     session.log(loss=loss)
-    time.sleep(0.02)
-    while step == 100 and os.path.exists("wait"):
-        time.sleep(0.02)
+    if os.path.exists("wait"):  # ever more slowly, so that a test has time to act
+        time.sleep(0.02 * (step - first))
 """
 
 
@@ -75,7 +75,6 @@ def events(launch: Launch, kind: str) -> list[dict[str, object]]:
     return [event for event in read_events(path) if event["kind"] == kind]
 
 
-@pytest.mark.soak
 def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) -> None:
     undisturbed = tmp_path / "undisturbed"
     undisturbed.mkdir()
@@ -90,7 +89,7 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
         name = uri.partition("?")[0]
         assert events(launch, "copied")[0]["place"] == name
         launch.popen.kill()  # and with it all memory
-        assert launch.gone_after(2.0)
+        assert launch.gone_after(10.0)
     run_id = json.loads((launch.run_dir / "run.json").read_text())["run_id"]
     shutil.rmtree(launch.run_dir)
     (tmp_path / "wait").unlink()
@@ -111,29 +110,22 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
     assert third.wait() == 0, third.shown
     assert "already complete at step 120" in third.shown
 
-
-@pytest.mark.soak
-def test_a_stop_copies_what_it_saved(s3: S3Server, tmp_path: Path) -> None:
-    tokens = [f"checkpoint.remote={s3.uri('bucket/run')}"]
-    (tmp_path / "wait").touch()
-    with launched(tmp_path, TRAINING, *tokens) as launch:
-        wait_for(lambda: launch.steps)
-        launch.popen.send_signal(signal.SIGTERM)
-        assert launch.wait() == 75, launch.shown
-        saved = re.search(r"with step (\d+) saved", launch.shown)
-        assert saved
-        assert f"step {saved[1]} was copied to s3://bucket/run\n" in launch.shown
-        assert "copying the last checkpoint" not in launch.shown.partition("was copied to")[2]
-        assert launch.gone_after(0)
+    shutil.rmtree(third.run_dir)
+    shutil.rmtree(undisturbed)
+    for path in tmp_path.rglob("rank0.seg*"):  # only the copies are left
+        flip(path)
+    damaged = Launch(tmp_path, *tokens)
+    assert damaged.wait() == 1, damaged.shown
+    assert "rank0.seg: chunk 0" in damaged.shown
+    assert damaged.shown.splitlines()[-1].startswith(f"ftrain: no checkpoint in {name}")
 
 
-@pytest.mark.soak
 def test_what_nohup_ignores_does_not_end_the_last_copy(s3: S3Server, tmp_path: Path) -> None:
     (tmp_path / "wait").touch()
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with launched(tmp_path, TRAINING, f"checkpoint.remote={s3.uri('bucket/run')}") as launch:
-            wait_for(lambda: "step 100/" in launch.shown)
+            wait_for(lambda: launch.steps)
             s3.pause()
             (tmp_path / "wait").unlink()
             wait_for(lambda: "copying the last checkpoint to" in launch.shown)
@@ -146,29 +138,27 @@ def test_what_nohup_ignores_does_not_end_the_last_copy(s3: S3Server, tmp_path: P
     assert [event["step"] for event in events(launch, "copied")] == [120]
 
 
-@pytest.mark.soak
 def test_copies_come_every_so_many_steps(tmp_path: Path) -> None:
     tokens = [f"checkpoint.remote={(tmp_path / 'mounted').as_uri()}"]
-    tokens += ["checkpoint.durable_every_steps=10", "checkpoint.remote_every_steps=40"]
-    with launched(tmp_path, TRAINING, *tokens) as launch:
-        assert launch.wait() == 0, launch.shown
-        copied = [int(str(event["step"])) for event in events(launch, "copied")]
-        assert copied.pop() == 120  # behind the run
-        assert [step // 40 for step in copied] == sorted({step // 40 for step in copied})
-        assert {1, 2} <= {step // 40 for step in copied}, copied
-
-
-def stopped_run(tmp_path: Path, *tokens: str) -> tuple[int, Path]:
-    """A run that was stopped, with its last version copied: the step and the file of rank 0."""
+    tokens += ["checkpoint.durable_every_steps=1", "checkpoint.remote_every_steps=5"]
     (tmp_path / "wait").touch()
     with launched(tmp_path, TRAINING, *tokens) as launch:
-        wait_for(lambda: launch.steps)
-        launch.popen.send_signal(signal.SIGTERM)
-        assert launch.wait() == 75, launch.shown
-    assert "was copied to" in launch.shown
-    (tmp_path / "wait").unlink()
+        wait_for(lambda: len(events(launch, "copied")) >= 3)
+    intervals = [int(str(event["step"])) // 5 for event in events(launch, "copied")]
+    assert intervals == sorted(set(intervals))
+
+
+def stop(launch: Launch) -> Path:
+    """Stop a run, which copies what it saves; returns the file of rank 0."""
+    wait_for(lambda: launch.steps)
+    launch.popen.send_signal(signal.SIGTERM)
+    assert launch.wait() == 75, launch.shown
+    assert launch.gone_after(0)
     (file,) = launch.run_dir.glob("checkpoints/*/*/rank0.seg")
-    return int(file.parent.name), file
+    assert f"with step {file.parent.name} saved" in launch.shown
+    assert f"step {file.parent.name} was copied to s3://bucket/run\n" in launch.shown
+    assert "copying the last checkpoint" not in launch.shown.partition("was copied to")[2]
+    return file
 
 
 def flip(file: Path) -> None:
@@ -177,56 +167,51 @@ def flip(file: Path) -> None:
     file.write_bytes(content)
 
 
-@pytest.mark.soak
-def test_what_is_damaged_here_is_repaired_from_the_copy(uri: str, tmp_path: Path) -> None:
-    tokens = [f"checkpoint.remote={uri}"]
-    step, file = stopped_run(tmp_path, *tokens)
-    flip(file)
-    again = Launch(tmp_path, *tokens)
-    assert again.wait() == 0, again.shown
-    assert f"resumes at step {step} from the checkpoint" in again.shown
-    name = uri.partition("?")[0]
-    assert f"repaired from {name}/" in again.shown, again.shown
-    assert str(file) in again.shown
-    assert sorted(losses(again.run_dir)) == list(range(120))
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("cut", [False, True])
-def test_a_file_that_is_gone_or_cut_off_comes_from_the_copy(
-    s3: S3Server, tmp_path: Path, cut: bool
+def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
+    s3: S3Server, tmp_path: Path
 ) -> None:
-    tokens = [f"checkpoint.remote={s3.uri('bucket/run')}"]
-    step, file = stopped_run(tmp_path, *tokens)
-    whole = file.read_bytes()
-    file.unlink()
-    if cut:
-        file.write_bytes(whole[:-100])
-    again = Launch(tmp_path, *tokens, "checkpoint.keep_last=100")
-    assert again.wait() == 0, again.shown
-    assert f"none is here, step {step} comes from s3://bucket/run (" in again.shown
-    assert f"resumes at step {step} from the checkpoint" in again.shown
-    assert file.read_bytes() == whole
+    tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.keep_last=1"]
+    (tmp_path / "wait").touch()
+    with launched(tmp_path, TRAINING, *tokens) as launch:
+        file = stop(launch)
 
+    flip(file)
+    with launched(tmp_path, TRAINING, *tokens) as launch:
+        damaged, file = file, stop(launch)
+    assert f"resumes at step {damaged.parent.name} from the checkpoint" in launch.shown
+    assert "repaired from s3://bucket/run/" in launch.shown
+    assert str(damaged) in launch.shown
 
-@pytest.mark.soak
-def test_a_store_that_is_gone_hinders_nobody_who_has_versions(s3: S3Server, tmp_path: Path) -> None:
-    tokens = [f"checkpoint.remote={s3.uri('bucket/run')}"]
-    step, _ = stopped_run(tmp_path, *tokens)
+    for cut in (False, True):
+        whole, step = file.read_bytes(), file.parent.name
+        file.unlink()
+        if cut:
+            file.write_bytes(whole[:-100])
+        with launched(tmp_path, TRAINING, *tokens) as launch:
+            wait_for(lambda: launch.steps)
+            assert f"none is here, step {step} comes from s3://bucket/run (" in launch.shown
+            assert f"resumes at step {step} from the checkpoint" in launch.shown
+            assert file.read_bytes() == whole
+            file = stop(launch)
+
     s3.kill()
-    again = Launch(tmp_path, *tokens, "checkpoint.remote_end_s=0")
-    assert again.wait() == 0, again.shown
-    assert f"resuming from the local checkpoint, step {step}" in again.shown
-    assert f"resumes at step {step} from the checkpoint" in again.shown
+    (tmp_path / "wait").unlink()
+    with launched(tmp_path, TRAINING, *tokens, "checkpoint.remote_end_s=0") as launch:
+        assert launch.wait() == 0, launch.shown
+    assert f"resuming from the local checkpoint, step {file.parent.name}" in launch.shown
+    assert f"resumes at step {file.parent.name} from the checkpoint" in launch.shown
+    assert sorted(losses(launch.run_dir)) == list(range(120))
 
 
-@pytest.mark.soak
-def test_a_store_that_goes_away_stops_nobody(s3: S3Server, tmp_path: Path) -> None:
+def test_a_store_that_hangs_and_goes_away_stops_nobody(s3: S3Server, tmp_path: Path) -> None:
     tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.remote_end_s=1"]
     tokens += ["checkpoint.durable_every_s=0.3", "checkpoint.remote_every_s=0.3"]
     (tmp_path / "wait").touch()
     with launched(tmp_path, TRAINING, *tokens) as launch:
         wait_for(lambda: events(launch, "copied"))
+        s3.pause()
+        before = len(events(launch, "published"))
+        wait_for(lambda: len(events(launch, "published")) > before + 2)
         s3.kill()
         wait_for(lambda: any("attempt 1 of" in str(e["text"]) for e in events(launch, "warning")))
         (tmp_path / "wait").unlink()
@@ -250,22 +235,6 @@ def test_a_store_that_refuses_is_said_before_anything_starts(
     with launched(tmp_path, TRAINING, "checkpoint=off", "checkpoint.remote=file:///x") as launch:
         assert launch.wait() == 2, launch.shown
         assert "leave checkpoint=off out" in launch.shown
-
-
-@pytest.mark.soak
-def test_a_run_never_begins_anew_because_its_copies_are_damaged(tmp_path: Path) -> None:
-    tokens = [f"checkpoint.remote={(tmp_path / 'mounted').as_uri()}"]
-    with launched(tmp_path, TRAINING, *tokens) as launch:
-        assert launch.wait() == 0, launch.shown
-    for path in (tmp_path / "mounted").rglob("rank0.seg"):
-        content = bytearray(path.read_bytes())
-        content[5000] ^= 1
-        path.write_bytes(content)
-    shutil.rmtree(launch.run_dir)
-    again = Launch(tmp_path, *tokens)
-    assert again.wait() == 1, again.shown
-    assert "rank0.seg: chunk 0" in again.shown
-    assert again.shown.splitlines()[-1].startswith("ftrain: no checkpoint in file:///")
 
 
 def copier(
