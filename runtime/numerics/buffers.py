@@ -39,7 +39,8 @@ class BufferWatch:
         """Report the check's result, if it has arrived."""
         if not self._pending or not (wait or self._arrived.query()):
             return
-        self._arrived.synchronize()
+        if wait:
+            self._arrived.synchronize()
         pending, self._pending = self._pending, []
         found = [n for names, nan in pending for n, bad in zip(names, nan, strict=True) if bad]
         if self._known is None:
