@@ -27,6 +27,8 @@ HELP = {
     "recomputed_steps_total": "Steps that were repeated after a restore.",
     "recovery_phase_seconds_total": "Time spent in each phase of recovery.",
     "verdicts_total": "Verdicts of diagnosis, by type of problem.",
+    "numerics_decisions_total": "Decisions about failed steps, by action.",
+    "lost_samples": "Samples in the batches that this launch has decided to skip.",
     "stragglers": "Ranks and links that are slow now.",
     "rank_slow": "1 for each rank that is slow now.",
     "link_delay_seconds": "Delay of the slowest links in the newest probe; infinite if cut.",

@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 
 import ftrain
 from ftrain.comms.job import JobSpec, read_job
+from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import FailureKind, RestoreLevel
@@ -245,6 +246,9 @@ def _diagnosis_samples(found: DiagnosisSummary, now_s: float) -> Iterator[Sample
     for finding in found.findings:
         counts[finding.event.syndrome if finding.event.syndrome in counts else "other"] += 1
     yield from (("verdicts_total", {"syndrome": name}, n) for name, n in counts.items())
+    actions = Counter(event.data.action for event in found.decisions)
+    yield from (("numerics_decisions_total", {"action": a.value}, actions[a]) for a in Action)
+    yield "lost_samples", {}, sum(found.skipped.values())
     slow = [finding.event for finding in found.stragglers]
     links = {link for verdict in slow for link in verdict.links}
     of_ranks = [verdict for verdict in slow if verdict.syndrome == "noncommunication_slow"]

@@ -10,11 +10,13 @@ from pathlib import PurePath
 
 from msgspec.structs import replace
 
+from ftrain.comms.protocol.messages import Skip
 from ftrain.launch.common.events import (
     EndEvent,
     Event,
     FormationEvent,
     LaunchEvent,
+    NumericsEvent,
     ProbeEvent,
     QuarantineEvent,
     SlowdownEvent,
@@ -71,6 +73,8 @@ class DiagnosisSummary:
     quarantines: list[Quarantine] = field(default_factory=list)
     probe: ProbeEvent | None = None  # the newest
     lost_s: float = 0.0  # to stragglers
+    decisions: list[NumericsEvent] = field(default_factory=list)  # about failed steps
+    skipped: dict[Skip, int] = field(default_factory=dict)  # samples lost in each
     _slow: dict[_Key, Finding] = field(default_factory=dict)  # the newest for each culprit
 
     @property
@@ -92,6 +96,12 @@ class DiagnosisSummary:
                 self._add_slowdown(event)
             case ProbeEvent():
                 self.probe = event
+            case NumericsEvent(data=decision):
+                self.decisions.append(event)
+                if decision.skip is not None:
+                    self.skipped[decision.skip] = decision.samples_lost
+                for skip in decision.withdrawn:
+                    self.skipped.pop(skip, None)
             case QuarantineEvent():
                 self._add_quarantine(event)
             case FormationEvent() | LaunchEvent() | EndEvent():
@@ -113,6 +123,13 @@ class DiagnosisSummary:
             released = {stay.node: stay.released_s is not None for stay in self.quarantines}
             nodes = [f"node {n}{' (released)' if over else ''}" for n, over in released.items()]
             rows["quarantined"] = _listed(nodes)
+        if self.decisions:
+            actions = Counter(event.data.action for event in self.decisions)
+            rows["numerics"] = ", ".join(f"{count} × {name}" for name, count in actions.items())
+        if self.skipped:
+            steps = [step for s in self.skipped for step in range(s.step, s.step + s.count)]
+            rows["skipped"] = _named("step", steps)
+            rows["samples lost"] = str(sum(self.skipped.values()))
         return rows
 
     def _add_verdict(self, event: VerdictEvent) -> None:
@@ -215,6 +232,8 @@ def report_lines(diagnosis: DiagnosisSummary) -> Iterator[str]:
         yield f"verdict: {verdict_text(finding)}"
         if places := script_lines(finding.event.stacks):
             yield f"  {one_line(places)}"
+    for decision in diagnosis.decisions:
+        yield f"numerics: {one_line(decision.text)}"
     for stay in diagnosis.quarantines:
         released = "" if stay.released_s is None else " (released since)"
         yield f"node {stay.node} was quarantined: {one_line(stay.cause)}{released}"

@@ -140,6 +140,8 @@ class DiagnosisStatus:
     stragglers: tuple[VerdictStatus, ...] = ()  # the slow verdicts that still hold
     recent: tuple[VerdictStatus, ...] = ()  # the newest of the others
     quarantined: dict[int, str] = field(default_factory=dict)  # the cause, by node
+    numerics: tuple[str, ...] = ()  # the newest decisions about failed steps
+    samples_lost: int = 0
 
     @classmethod
     def of(cls, found: DiagnosisSummary, now_s: float, *, running: bool) -> DiagnosisStatus:
@@ -151,6 +153,8 @@ class DiagnosisStatus:
             tuple(VerdictStatus.of(one, now_s) for one in slow),
             tuple(VerdictStatus.of(one, now_s) for one in others[-_VERDICTS_SHOWN:]),
             {stay.node: stay.cause for stay in found.quarantined},
+            tuple(one_line(event.text) for event in found.decisions[-_VERDICTS_SHOWN:]),
+            sum(found.skipped.values()),
         )
 
     def lines(self) -> list[str]:
@@ -161,6 +165,8 @@ class DiagnosisStatus:
             *(f"verdict {age_text(one.age_s)} ago: {one.text}" for one in self.recent),
             *(f"straggler: {one.text}" for one in self.stragglers),
             *(f"quarantined: node {n}: {one_line(why)}" for n, why in self.quarantined.items()),
+            *(f"numerics: {text}" for text in self.numerics),
+            *([f"samples lost: {self.samples_lost}"] if self.samples_lost else []),
         ]
 
 

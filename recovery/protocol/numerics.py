@@ -114,6 +114,8 @@ class NumericsRules:
         on_spare = replay is not None and replay.replaced not in (-1, *nodes.members)
         if replay is not None and on_spare:
             nodes.quarantine.take_back(replay.replaced, f"step {failed.step} fails without it too")
+        if replay is not None and again:
+            failed = _with_longer_update(failed, replay.failed)
         if again and on_spare:
             return self._blame_batch(state, failed, "")
         if replay is not None and again and not failed.origins and replay.failed.origins:
@@ -199,6 +201,13 @@ def _is_origin(failure: RankFailure) -> bool:
 
 def _is_same(first: FailedStep, second: FailedStep) -> bool:
     return (first.step, first.nodes) == (second.step, second.nodes)
+
+
+def _with_longer_update(failed: FailedStep, before: FailedStep) -> FailedStep:
+    """A rank that was just restarted has not seen how many steps an update has."""
+    updates = [one.failure.update for one in (failed, before) if one.failure.update is not None]
+    longest = max(updates, key=lambda update: update.steps.count, default=None)
+    return replace(failed, failure=replace(failed.failure, update=longest))
 
 
 def _joined(known: FailedStep | None, new: FailedStep) -> FailedStep:

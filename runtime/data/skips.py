@@ -17,7 +17,7 @@ class Skips:
 
     def __init__(self, data: DataPosition) -> None:
         self._data = data
-        self.update_steps = 0  # of a typical update, which snapshots keep; 0: none is known
+        self.update_steps = 0  # of a typical update; 0: none is known
         self.begin((), 0, 1)
 
     def begin(self, planned: Sequence[Skip], step: int, accumulate: int) -> None:

@@ -13,6 +13,9 @@ from launching import launched, rows, wait_for
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.events import read_events
 from ftrain.launch.coordinator.state import RecoveryStore
+from ftrain.launch.reporting.diagnosis import report_lines
+from ftrain.launch.reporting.status import DiagnosisStatus
+from ftrain.launch.reporting.summary import RunSummary
 
 slow = pytest.mark.slow
 ONE_NODE = ("--nproc-per-node=2",)
@@ -61,6 +64,11 @@ def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path
         assert launch.wait() == 0
         assert weights(tmp_path) == [job.plain({7})] * 2
         assert "6 samples lost" in events(launch, "incident")[-1]["text"]
+        summary = events(launch, "summary")[-1]["data"]["rows"]
+        assert (summary["skipped"], summary["samples lost"]) == ("step 7", "6")
+        found = RunSummary.read(launch.run_dir / "events.jsonl").latest.account.diagnosis
+        assert "samples lost: 6" in DiagnosisStatus.of(found, 0.0, running=False).lines()
+        assert any("skipping it on all ranks" in line for line in report_lines(found))
 
 
 @slow

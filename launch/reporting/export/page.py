@@ -18,6 +18,7 @@ from plotly.offline import get_plotlyjs
 from ftrain.launch.common.events import (
     CopyFailedEvent,
     FleetEvent,
+    NumericsEvent,
     ProblemEvent,
     RepairEvent,
     ResizeEvent,
@@ -37,6 +38,7 @@ _EVIDENCE_CHARS_MAX = 2000  # of one value
 
 _Message = (
     ProblemEvent
+    | NumericsEvent
     | TracebackEvent
     | CopyFailedEvent
     | RepairEvent

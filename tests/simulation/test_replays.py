@@ -1,0 +1,134 @@
+"""Replays, skips and their limits in the simulated world."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+from sim_checkers import Violation, demand
+from sim_cluster import Cluster, Machines
+from sim_schedule import CRASH_POINTS, Fault, Options, Schedule
+
+from ftrain.comms.membership.protocol import membership
+from ftrain.comms.membership.protocol.membership import Membership
+from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
+from ftrain.comms.protocol.messages import FailureKind, RankFailure, Skip
+from ftrain.configs.schema import NumericsConfig
+from ftrain.recovery.protocol import numerics
+from ftrain.recovery.protocol.plan import choose_restore
+
+# The bad steps, skips_max, and the outcome: exit code, skipped steps, quarantined nodes.
+CASES = {
+    "transient": ({"once": {6}}, 9, (0, [], [])),
+    "node": ({"node_from": 6}, 9, (0, [], [1])),
+    "batch": ({"batch": {6}}, 0, (1, [], [])),
+    "skipped": ({"batch": {6, 19}}, 9, (0, [6, 19], [])),
+    "over budget": ({"batch": {3, 9}}, 1, (1, [3], [])),
+    "damaged": ({"batch": set(range(6, 20))}, 9, (1, [], [])),
+    "moving": ({"once": set(range(20)), "origin": False}, 9, (1, [], [])),
+}
+
+
+class NumericsCluster(Cluster):
+    """Node rank 1 computes NaN: ``once`` at a step, for a ``batch``, or for being on node 1."""
+
+    def __init__(self, schedule, skips_max, once=(), batch=(), node_from=10**9, origin=True):
+        self.once, self.batch, self.node_from, self.origin = set(once), batch, node_from, origin
+        rules = numerics.NumericsRules(NumericsConfig(skips_max=skips_max))
+        machines = Machines(
+            membership=lambda **settings: Membership(**settings, replays=rules),
+            choose_restore=lambda *a: numerics.with_replay(choose_restore(*a), self.form.replay),
+        )
+        super().__init__(schedule, machines)
+
+    def _form(self, machine, form):
+        self.form = form
+        super()._form(machine, form)
+
+    def _step(self, node, rank, group):
+        step = rank.boundary
+        trains = rank.in_step and Skip(step) not in node.formation.restore.skips
+        on_bad_node = node.number == 1 and step >= self.node_from
+        bad = step in self.once or step in self.batch or on_bad_node
+        if not (trains and bad and rank.rank == 1):
+            super()._step(node, rank, group)
+        elif rank.capturing >= 0:
+            node.seal(rank)
+        else:
+            self.once.discard(step)
+            rank.alive = False
+            kind = FailureKind.NON_FINITE
+            failure = RankFailure(1, kind, "NaN", self.now, step=step, origin=self.origin)
+            node.member.rank_failed(rank.epoch, failure)
+            node.driver.pump()
+
+
+def check(case, seed):
+    """Seed 0 has no other fault and no restart to spend; the others kill throughout."""
+    rng, (bad, skips_max, expected) = random.Random(seed), CASES[case]
+    kinds = ("rank_dies", "coordinator_dies", "coordinator_dies", "replay", "delay")
+    faults = [
+        Fault(at, rng.choice(kinds), rng.randrange(3), 0, 3, rng.choice(CRASH_POINTS[:5]))
+        for at in sorted(rng.sample(range(20, 200), 8 if seed else 0))
+    ]
+    options = Options(
+        local_world=1,
+        spares=1,
+        steps_total=20,
+        sharded=True,
+        save_at_end=True,
+        max_restarts=10**6 if seed else 0,
+        quarantine=QuarantinePolicy(failures_max=100, swaps_per_hour_max=1),
+    )
+    cluster = NumericsCluster(Schedule(seed, options, tuple(faults)), skips_max, **bad)
+    while cluster.exit_code is None:
+        demand(cluster.now < 2000, f"{case}, seed {seed}: no end")
+        cluster.tick()
+    hard = cluster.disk
+    skipped = [skip.step for skip in hard.replay.skips]
+    outcome = cluster.exit_code, skipped, [entry.node for entry in hard.quarantine.nodes]
+    demand(outcome == expected, f"{case}, seed {seed}: {outcome}: {hard.end_reason}")
+    demand("failures in a row" not in hard.end_reason, "replays used up the restarts")
+    return hard
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_kills_change_no_decision(case):
+    for seed in range(6):
+        check(case, seed)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("case", CASES)
+def test_many_seeds(case):
+    for seed in range(6, 200):
+        check(case, seed)
+
+
+def test_a_transient_fault_counts_against_its_node():
+    assert [strike.node for strike in check("transient", 0).quarantine.blame.strikes] == [1]
+
+
+def forgetting(hard, launch, of_launch=membership.MembershipHard.of_launch):
+    return replace(of_launch(hard, launch))  # taken for a new launch's state
+
+
+MUTANTS = {
+    "no spare is tried": ("node", Quarantine, "set_aside", lambda *_: "no"),
+    "the node is not released": ("skipped", Quarantine, "take_back", lambda *_: None),
+    "a repeat is not recognised": ("skipped", numerics, "_is_same", lambda *_: False),
+    "no budget": ("over budget", numerics, "SKIP_WINDOW_STEPS", 0),
+    "skips in a row": ("damaged", numerics, "SKIPS_IN_ROW_MAX", 100),
+    "unbounded replays": ("moving", numerics, "REPLAYS_MAX", 100),
+    "counted as a restart": ("transient", Membership, "_hear_failed_step", lambda *_: False),
+    "not persisted": ("skipped", membership.MembershipHard, "of_launch", staticmethod(forgetting)),
+}
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_every_mistake_is_caught(monkeypatch, name):
+    case, *patch = MUTANTS[name]
+    monkeypatch.setattr(*patch)
+    with pytest.raises(Violation):
+        [check(case, seed) for seed in range(30)]
