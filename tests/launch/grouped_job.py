@@ -1,7 +1,7 @@
 """A training script for replica groups of several ranks: ``--kind ddp | fsdp | plain``.
 
 Writes a line of JSON for every step to ``<out>-<group>-<rank>.jsonl``; dies as replicas_job.py, by
-``--die GROUP:RANK:STEP:PLACE``.
+``--die GROUP:RANK:STEP:PLACE``, or is stopped there by ``--freeze``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import xxhash
+from pacing import Pace
 
 import ftrain
 
@@ -53,6 +54,8 @@ def main() -> None:
     parser.add_argument("--samples", type=int, default=4096)
     parser.add_argument("--out", required=True)
     parser.add_argument("--die", action="append", default=[])
+    parser.add_argument("--freeze", action="append", default=[])
+    parser.add_argument("--groups", type=int, default=0, help="slow down while there are fewer")
     options = parser.parse_args()
     group = json.loads(os.environ["FTRAIN_CONTEXT"])["config"]["fleet"]["group"]
     dist.init_process_group("gloo")
@@ -65,14 +68,14 @@ def main() -> None:
     sampler = torch.utils.data.DistributedSampler(data, ranks, rank, seed=3)
     loader = torch.utils.data.DataLoader(data, batch_size=4, sampler=sampler)
 
-    now = 0
+    now, pace = 0, Pace(options.pause, options.groups, options.out)
 
     def at(place: str) -> None:
         text = f"{group}:{rank}:{now}:{place}"
         mark = Path(f"{options.out}-died-{text}")
-        if text in options.die and not mark.exists():
+        if text in options.die + options.freeze and not mark.exists():
             mark.touch()
-            os.kill(os.getpid(), signal.SIGKILL)
+            os.kill(os.getpid(), signal.SIGKILL if text in options.die else signal.SIGSTOP)
 
     parameters = list(model.parameters())
     for number, parameter in enumerate((parameters[-1], parameters[0])):
@@ -108,7 +111,7 @@ def main() -> None:
             }
             log.write(json.dumps(record) + "\n")
             at("boundary")
-            time.sleep(options.pause)
+            pace.pause(session.replica_groups)
     dist.destroy_process_group()
 
 

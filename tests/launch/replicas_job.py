@@ -2,8 +2,9 @@
 
 ``--die GROUP:STEP:PLACE``: forward, grad0 (before any bucket is sent), gradN (with N buckets on
 their way), optimizer, boundary; in step 0 also giving (its state to a newcomer) and getting (the
-others' state).  ``--stop GROUP`` stands still for a moment while it gets their state; ``--dark
-GROUP`` loses its host's network while it gives its own.
+others' state), resumed (first step after a restart) and end (after the loop).  ``--stop GROUP``
+stands still for a moment while it gets their state; ``--dark GROUP`` loses its host's network while
+it gives its own.  A group does not start while the file ``<out>-<group>-away`` exists.
 
 Writes a line of JSON for every step to ``<out>-<group>.jsonl``, and before it the samples that it
 drew to ``<out>-<group>-drawn.jsonl``.
@@ -23,6 +24,7 @@ from typing import Any
 
 import torch
 import xxhash
+from pacing import Pace
 
 import ftrain
 from ftrain.comms.channel_blocking import BlockingChannel
@@ -88,6 +90,7 @@ def asked() -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=60, help="0: one epoch")
     parser.add_argument("--pause", type=float, default=0.0)
+    parser.add_argument("--groups", type=int, default=0, help="slow down while there are fewer")
     parser.add_argument("--samples", type=int, default=4096)
     parser.add_argument("--small", action="store_true")
     parser.add_argument("--in-order", action="store_true", help="sample after sample")
@@ -112,9 +115,19 @@ def build(width: int) -> torch.nn.Sequential:
     )
 
 
+def load(options: argparse.Namespace) -> torch.utils.data.DataLoader:
+    values = torch.randn(options.samples, 16, generator=torch.Generator().manual_seed(1))
+    data = torch.utils.data.TensorDataset(torch.arange(options.samples), values)
+    order = torch.Generator().manual_seed(3)
+    shuffle = not options.in_order
+    return torch.utils.data.DataLoader(data, batch_size=4, shuffle=shuffle, generator=order)
+
+
 def main() -> None:
     options = asked()
     group = json.loads(os.environ["FTRAIN_CONTEXT"])["config"]["fleet"]["group"]
+    while Path(f"{options.out}-{group}-away").exists():
+        time.sleep(0.05)
     deaths = Deaths(options.die, group, options.out)
     watch_healing(deaths, options.stop == group, options.dark == group)
     torch.manual_seed(group)  # they begin with different weights: the fleet has to see to that
@@ -122,12 +135,8 @@ def main() -> None:
     average, teacher = copy.deepcopy(model[-1]), copy.deepcopy(model[-1]).requires_grad_(False)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step / 50))
-    values = torch.randn(options.samples, 16, generator=torch.Generator().manual_seed(1))
-    data = torch.utils.data.TensorDataset(torch.arange(options.samples), values)
-    order = torch.Generator().manual_seed(3)
-    shuffle = not options.in_order
-    loader = torch.utils.data.DataLoader(data, batch_size=4, shuffle=shuffle, generator=order)
-    now = 0
+    loader = load(options)
+    now, pace = 0, Pace(options.pause, options.groups, options.out)
     parameters = list(model.parameters())
     for number, parameter in enumerate((parameters[-1], parameters[0])):
         at = f"grad{number}"  # of the last layer before a bucket is full, of the first after that
@@ -143,6 +152,7 @@ def main() -> None:
         average=average,  # changes outside the optimizer's step
         teacher=teacher,  # never does
     )
+    resumed = session.step > 0
     optimizer.register_step_pre_hook(lambda *_: deaths.at(now, "optimizer"))
     with (
         Path(f"{options.out}-{group}.jsonl").open("a", buffering=1) as log,
@@ -152,6 +162,8 @@ def main() -> None:
             now = step
             drawn.write(json.dumps({"step": step, "samples": index.tolist()}) + "\n")
             deaths.at(step, "forward")
+            if resumed:
+                deaths.at(0, "resumed")
             loss = model(inputs).square().mean()
             loss.backward()
             optimizer.step()
@@ -173,7 +185,8 @@ def main() -> None:
             }
             log.write(json.dumps(record) + "\n")
             deaths.at(step, "boundary")
-            time.sleep(options.pause)
+            pace.pause(session.replica_groups)
+    Path(f"{options.out}-{group}-left").touch()
     time.sleep(options.after)
     deaths.at(0, "end")
     saves = group == min(session.replica_groups)  # as docs/replica_groups.md has it

@@ -22,11 +22,13 @@ def struck(fleet: Fleet) -> list[dict[str, Any]]:
     return sorted((e for e in events if e["kind"] == "fault_end"), key=lambda e: e["struck_ns"])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) -> None:
     faults = "faults.schedule=[{kind:fleet_coordinator,at_step:10,down_s:2.5}]"
     options = (faults, "faults=kill_rank", "faults.at_step=20")
-    fleet = Fleet(tmp_path, 2, "--small", "--steps", "80", "--pause", "0.02", options=options)
+    fleet = Fleet(
+        tmp_path, 2, "--small", "--steps", "80", "--pause", "0.02", "--groups", "2", options=options
+    )
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
     fleet.require_agreement(80)
@@ -42,15 +44,17 @@ def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) 
     assert (again["sigkill"].group, again["sigkill"].at_step) == (kill["group"], kill["step"])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_who_is_healed_twice_in_one_incident_has_recomputed_nothing(tmp_path: Path) -> None:
     """It loses its memory, and dies again in its first step."""
-    faults = "faults.schedule=[{kind:node,at_step:20,group:1},{kind:exit,at_step:40,group:1}]"
-    fleet = Fleet(tmp_path, 2, "--small", "--steps", "400", "--pause", "0.02", options=(faults,))
+    faults = "faults.schedule=[{kind:node,at_step:20,group:1}]"
+    script = ("--small", "--steps", "60", "--pause", "0.02", "--groups", "2")
+    fleet = Fleet(tmp_path, 2, *script, "--die", "1:0:resumed", options=(faults,))
     line = r"Restarted at the fleet's step \d+ in [\d.]+ s; 0 steps recomputed"
     assert re.search(line, fleet.finish()), fleet.shown
     assert re.findall(r"steps recomputed +(\d+)", fleet.shown) == ["0"] * 2
-    assert [event["fault"] for event in struck(fleet)] == ["node", "exit"]
+    assert [event["fault"] for event in struck(fleet)] == ["node"]
+    assert (tmp_path / "out-died-1:0:resumed").exists()
     assert (fleet.process.returncode, fleet.shown.count("Restarted")) == (0, 1), fleet.shown
 
 

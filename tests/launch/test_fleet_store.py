@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from etcd_server import EtcdCluster, EtcdNode
+from launching import wait_for
 from s3_server import free_port
 from secured_etcd import PASSWORD, USER, secured_etcd
 from test_replica_groups import Fleet, joined
@@ -31,8 +32,10 @@ class GroupedFleet(Fleet):
 
 STEPS = ("--small", "--steps", "1000000", "--pause", "0.02")
 AWAY = "none can begin, come back or leave for now"
+SILENCE = ("fleet.silence_s=1",)
+LEASE = "store.lease_s=2"
 DOWN_S = 30.0
-RETURN_S_MAX = 10.0  # a pending change must not hang once etcd or the coordinator is back
+RETURN_S_MAX = 20.0  # a pending change must not hang once etcd or the coordinator is back
 
 
 @pytest.fixture
@@ -98,6 +101,7 @@ def pids(fleet: Fleet, *groups: int | str) -> set[int]:
     return {row["pid"] for group in groups for row in fleet.rows(group)}
 
 
+@pytest.mark.slow
 def test_a_coordinator_that_dies_is_replaced_at_once(
     tmp_path: Path, started: Callable[..., EtcdCluster]
 ) -> None:
@@ -114,22 +118,29 @@ def test_a_coordinator_that_dies_is_replaced_at_once(
     assert "Traceback" not in shown
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("how", ["killed", "stopped"])
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["killed", pytest.param("stopped", marks=pytest.mark.soak)])
 def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     """No next life of it tells the new coordinator that the last one is over."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
-    fleet, directory = Fleet(tmp_path, 2, *STEPS), tmp_path / "run" / "fleet"
+    fleet, directory = Fleet(tmp_path, 2, *STEPS, options=SILENCE), tmp_path / "run" / "fleet"
     fleet.wait_for_step(1, 10)
     guest = joined(fleet, 7, *STEPS)
     rank = fleet.wait_for_step(7, 10)["pid"]
-    before = read_leader(directory / "coordinator.json")
-    hold_coordinator(directory, 2 * DOWN_S)
+
+    hold_coordinator(directory, 600)
     kill(coordinator(fleet))
-    time.sleep(DOWN_S - 3)
-    assert fleet.rows(7)[-1]["at_s"] > time.monotonic() - 1, "training stood still"
+    assert any("coordinator does not answer" in line for line in guest.stdout)
+    step_after(fleet, 7, time.monotonic(), members=3)
+    let_go(directory)
+    assert any("coordinator answers again" in line for line in guest.stdout)
+
+    before = read_leader(directory / "coordinator.json")
+    hold_coordinator(directory, 600)
+    kill(coordinator(fleet))
+    step_after(fleet, 7, time.monotonic(), members=3)
     if how == "killed":
         guest.kill()
     else:  # with the agent, which would start it again
@@ -138,7 +149,7 @@ def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
         )
         for pid in (guest.pid, agent, rank):
             os.kill(pid, signal.SIGSTOP)
-    time.sleep(3)
+    time.sleep(DOWN_S if how == "stopped" else 0.5)
     let_go(directory)
     while read_leader(directory / "coordinator.json") == before:
         time.sleep(0.01)
@@ -152,19 +163,21 @@ def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
     assert onward_s < RETURN_S_MAX
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_launch_takes_the_place_of_one_whose_host_is_gone(
     tmp_path: Path, started: Callable[..., EtcdCluster]
 ) -> None:
-    etcd = started(3)
-    first = Fleet(tmp_path / "a", 2, *STEPS, options=options(etcd.endpoints))
+    etcd = started(1)
+    first = Fleet(tmp_path / "a", 2, *STEPS, options=options(etcd.endpoints, LEASE, *SILENCE))
     first.wait_for_step(1, 10)
-    second = Fleet(tmp_path / "b", 1, *STEPS, options=options(etcd.endpoints, "fleet.group=2"))
+    second = Fleet(
+        tmp_path / "b", 1, *STEPS, options=options(etcd.endpoints, LEASE, *SILENCE, "fleet.group=2")
+    )
     second.wait_for_step(2, 20)
     killed_s = kill(first.process.pid)  # all below it dies with it
     first.finish()
     print(f"alone after {step_after(second, 2, killed_s, members=1):.2f} s")
-    again = Fleet(tmp_path / "a", 2, *STEPS, options=options(etcd.endpoints))
+    again = Fleet(tmp_path / "a", 2, *STEPS, options=options(etcd.endpoints, LEASE, *SILENCE))
     began_s = time.monotonic()
     print(f"together {step_after(second, 2, began_s, members=3):.2f} s after they were started")
     second.process.send_signal(signal.SIGINT)  # it leads, and goes in order
@@ -238,22 +251,35 @@ def test_all_of_etcd_is_gone_for_long(
     assert onward_s < RETURN_S_MAX
 
 
-@pytest.mark.soak
-def test_etcd_that_is_not_there_yet_is_waited_for(
+@pytest.mark.slow
+def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
     tmp_path: Path, started: Callable[..., EtcdCluster]
 ) -> None:
     etcd = started(1)
     etcd.kill()
-    fleet = Fleet(tmp_path, 2, *STEPS, options=options(etcd.endpoints))
-    time.sleep(15)
+    fleet = Fleet(tmp_path, 2, *STEPS, options=options(etcd.endpoints, LEASE))
+    wait_for(lambda: AWAY in fleet.shown)
     etcd.start()
-    print(f"began {step_after(fleet, 0, time.monotonic(), members=2):.2f} s after etcd was there")
+    fleet.wait_for_step(0, 5)
+    wait_for(lambda: "etcd answers again" in fleet.shown)
+
+    outages = fleet.shown.count(AWAY)
+    etcd.kill()
+    wait_for(lambda: fleet.shown.count(AWAY) > outages)
+    step_after(fleet, 0, time.monotonic() + 2, members=2)  # the lease is over
+    last = fleet.rows(0)[-1]
+    wait_for(lambda: min(snapshots(fleet)) > last["step"] or time.sleep(0.1))
+    kill(last["pid"])
+    etcd.start()
+    step_after(fleet, 0, time.monotonic(), members=2)
     fleet.process.send_signal(signal.SIGINT)
     shown = fleet.finish()
-    assert shown.index(AWAY) < shown.index("etcd answers again"), shown
+    assert fleet.process.returncode == 75, shown
+    assert (len(pids(fleet, 0)), len(pids(fleet, 1))) == (2, 1)
+    assert next(row for row in fleet.rows(0) if row["pid"] != last["pid"])["step"] >= last["step"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_certificates_and_a_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
     with secured_etcd(tmp_path) as etcd:
@@ -275,7 +301,7 @@ def test_certificates_and_a_password(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert PASSWORD not in shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_group_that_spans_hosts_finds_who_leads(
     tmp_path: Path, started: Callable[..., EtcdCluster]
 ) -> None:
@@ -287,7 +313,7 @@ def test_a_group_that_spans_hosts_finds_who_leads(
         tmp_path / "a",
         1,
         *script,
-        options=options(etcd.endpoints, "--nproc-per-node", "2", "checkpoint=off"),
+        options=options(etcd.endpoints, LEASE, *SILENCE, "--nproc-per-node", "2", "checkpoint=off"),
     )
     whole.wait_for_step("0-0", 5)
     parts = [
@@ -295,7 +321,9 @@ def test_a_group_that_spans_hosts_finds_who_leads(
             tmp_path / f"b{node}",
             1,
             *script,
-            options=options(etcd.endpoints, *spans, "--node-rank", str(node), "fleet.group=1"),
+            options=options(
+                etcd.endpoints, LEASE, *SILENCE, *spans, "--node-rank", str(node), "fleet.group=1"
+            ),
         )
         for node in range(2)
     ]

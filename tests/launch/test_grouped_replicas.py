@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import json
-import os
 import signal
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -59,67 +55,34 @@ def averaged(rows: Rows, steps: Sequence[int]) -> Counter[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [pytest.param("ddp", marks=pytest.mark.soak), "fsdp"])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_a_rank_dies_and_its_group_comes_back(tmp_path: Path, kind: str) -> None:
     """One before its backward; one when some of its gradients have left for the other group."""
-    deaths = ["--die", "1:1:10:forward", "--die", "0:0:25:grad1"]
-    fleet = GroupedFleet(tmp_path, "--kind", kind, "--steps", "40", "--pause", "0.03", *deaths)
+    faults, steps = ["--die", "1:1:3:forward", "--die", "0:0:17:grad1"], 31
+    if kind == "ddp":  # and one stands still, so that its group is left behind
+        faults, steps = [*faults, "--freeze", "1:1:31:forward"], 46
+    fleet = GroupedFleet(tmp_path, "--kind", kind, "--steps", str(steps), "--groups", "2", *faults)
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
     assert "Traceback" not in shown
     assert "Warning" not in shown
     rows = fleet.all_rows()
-    agree(rows, 40, sharded=kind == "fsdp")
+    agree(rows, steps, sharded=kind == "fsdp")
     assert any(row["members"] == [0] for row in rows[0, 0])
     assert any(row["members"] == [1] for row in rows[1, 0])
+    assert any(row["members"] == [0] for row in rows[0, 0] if row["step"] >= 31) == (kind == "ddp")
     assert all(sorted(own[-1]["members"]) == [0, 1] for own in rows.values())
-    assert set(averaged(rows, range(40)).values()) == {1}
+    assert set(averaged(rows, range(steps)).values()) == {1}
 
 
-@pytest.mark.soak
-def test_a_group_whose_rank_stands_still_is_left_behind(tmp_path: Path) -> None:
-    fleet = GroupedFleet(tmp_path, "--steps", "300", "--pause", "0.02")
-    row = fleet.wait_for_step("1-1", 20)
-    os.kill(row["pid"], signal.SIGSTOP)
-    shown = fleet.finish()
-    assert fleet.process.returncode == 0, shown
-    rows = fleet.all_rows()
-    agree(rows, 300, sharded=False)
-    assert any(row["members"] == [0] for row in rows[0, 0])
-    assert all(sorted(own[-1]["members"]) == [0, 1] for own in rows.values())
-
-
-@pytest.mark.soak
-def test_groups_with_another_number_of_ranks_are_not_let_in(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
-    fleet = GroupedFleet(tmp_path, "--steps", "5000", "--pause", "0.02", "--width", "32")
-    fleet.wait_for_step("0-0", 5)
-    job = json.loads((tmp_path / "run" / "group-0" / "job.json").read_text())
-    options = ["--join", job["config"]["fleet"]["coordinator"], "fleet.group=9"]
-    command = [sys.executable, "-m", "ftrain.launch.cli", "launch", *options]
-    third = subprocess.run(
-        [*command, "--run-dir", str(tmp_path / "third"), str(fleet.script), "--out", "none"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert third.returncode == 2
-    assert "number of ranks (here 1)" in third.stdout + third.stderr
-    assert "Traceback" not in third.stdout + third.stderr
-    fleet.process.send_signal(signal.SIGTERM)
-    shown = fleet.finish()
-    assert fleet.process.returncode in (0, 75), shown
-    assert all(sorted(row["members"]) == [0, 1] for row in fleet.rows("0-0"))
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("after_s", [0.0, 0.05, 1.0])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "after_s", [0.05, *(pytest.param(s, marks=pytest.mark.soak) for s in (0.0, 1.0))]
+)
 def test_a_group_that_waits_for_others_can_be_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, after_s: float
 ) -> None:
-    """Its ranks may wait in different places when the stop comes."""
+    """Its ranks may wait in different places.  First a group of another size is refused."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
     script = ["--steps", "9999", "--pause", "0.02", "--width", "32"]
     options = ("fleet.groups_min=2", f"fleet.port={free_port()}")
@@ -131,10 +94,16 @@ def test_a_group_that_waits_for_others_can_be_stopped(
     other = joined(fleet, 7, *script, options=TWO_RANKS)
     for name in ("0-0", "0-1", "7-0", "7-1"):
         fleet.wait_for_step(name, 5)
+    third = joined(fleet, 9, *script)
+    said, _ = third.communicate(timeout=60)
+    assert third.returncode == 2, said
+    assert "number of ranks (here 1)" in said
+    assert "Traceback" not in said
+    assert all(sorted(row["members"]) == [0, 7] for row in fleet.rows("0-0")[1:])
     for number, launch in enumerate((other, fleet.process)):  # after the first one the other waits
         time.sleep(number * after_s)
         launch.send_signal(signal.SIGTERM)
-        said, _ = launch.communicate(timeout=15)
+        said = launch.communicate(timeout=25)[0] or fleet.shown
         assert launch.returncode == 75, said
         assert "Traceback" not in said
     for rows in (fleet.rows("0-0"), fleet.rows("0-1")):

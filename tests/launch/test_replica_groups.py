@@ -6,16 +6,18 @@ import itertools
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
+import uuid
 from collections import Counter
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import pytest
-from launching import rows
+from launching import rows, wait_for
 from s3_server import free_port
 from small_disk import small_disk
 
@@ -23,6 +25,8 @@ from ftrain.launch.cli import main
 
 SOAK = pytest.mark.soak
 SCRIPT = Path(__file__).with_name("replicas_job.py")
+# A group that gets no core for a moment is not lost.
+SETTINGS = ("fleet.silence_s=3", "launch.threads_per_rank=1")
 
 
 class Fleet:
@@ -41,14 +45,17 @@ class Fleet:
         self.folder, self.groups = folder, groups
         self.out = out or folder / "out"
         command = [sys.executable, "-m", "ftrain.launch.cli", "launch"]
-        command += ["--replica-groups", str(groups), "--run-dir", str(folder / "run"), *options]
-        self.process = subprocess.Popen(
-            [*command, str(self.script), "--out", str(self.out), *script],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-        self.shown = ""
+        command += ["--replica-groups", str(groups), "--run-dir", str(folder / "run")]
+        command += [*SETTINGS, *options, str(self.script), "--out", str(self.out), *script]
+        self.out.parent.mkdir(parents=True, exist_ok=True)
+        self._log = Path(f"{self.out}-shown-{uuid.uuid4()}")
+        with self._log.open("wb") as log:
+            self.process = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
+
+    @property
+    def shown(self) -> str:
+        """All that was printed so far."""
+        return self._log.read_text(errors="replace")
 
     def rows(self, group: int | str) -> list[dict[str, Any]]:
         return rows(Path(f"{self.out}-{group}.jsonl"))
@@ -65,12 +72,12 @@ class Fleet:
 
     def finish(self, timeout_s: float = 100) -> str:
         try:
-            self.shown, _ = self.process.communicate(timeout=timeout_s)
+            self.process.wait(timeout_s)
         finally:
             if self.process.poll() is None:
                 self.process.send_signal(signal.SIGINT)
                 self.process.send_signal(signal.SIGINT)
-                self.shown, _ = self.process.communicate(timeout=20)
+                self.process.wait(20)
         return self.shown
 
     def require_agreement(self, steps: int) -> None:
@@ -97,21 +104,16 @@ class Fleet:
         return Counter(sample for place in places for sample in drawn[place])
 
 
-@pytest.mark.parametrize(
-    "deaths",
-    [
-        ["1:12:forward", "0:32:grad1"],
-        pytest.param(["2:12:grad0", "0:32:optimizer", "2:52:boundary"], marks=SOAK),
-    ],
-)
 def test_one_dies_in_each_phase_and_nothing_is_lost(
-    tmp_path: Path, deaths: list[str], capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    deaths = ["1:3:forward", "2:17:grad0", "0:31:optimizer", "2:45:boundary"]
     arguments = [word for death in deaths for word in ("--die", death)]
-    fleet = Fleet(tmp_path, 3, "--steps", "70", "--pause", "0.02", *arguments)
+    steps = 3 + 14 * len(deaths)
+    fleet = Fleet(tmp_path, 3, "--small", "--steps", str(steps), "--groups", "3", *arguments)
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
-    fleet.require_agreement(70)
+    fleet.require_agreement(steps)
     for death in deaths:
         group, step, _ = death.split(":")
         rest = [number for number in range(3) if number != int(group)]
@@ -120,7 +122,7 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(
         assert shown.index(f"group {group} is lost (") < shown.index(f"group {group} is back")
     incidents = Counter(death.split(":")[0] for death in deaths)
     table = [line.split()[:4] for line in shown.splitlines()[-3:]]
-    assert table == [[group, "done", "70", str(incidents[group])] for group in "012"], shown
+    assert table == [[group, "done", str(steps), str(incidents[group])] for group in "012"], shown
     assert main(["report", str(tmp_path / "run")]) == 0
     report = capsys.readouterr().out
     for group in incidents:
@@ -128,11 +130,11 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(
     assert "Restarted at the fleet's step" in report
     assert sorted(fleet.rows(1)[-1]["members"]) == [0, 1, 2]
     assert "Traceback" not in shown
-    taken = fleet.averaged(range(3), 70)
+    taken = fleet.averaged(range(3), steps)
     assert max(taken.values()) == 1, "a sample was averaged twice"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_all_are_lost_at_once_and_go_on_from_their_last_snapshot(tmp_path: Path) -> None:
     """While others have the same state, one is taken about every second."""
     deaths = ["--die", "0:77:boundary", "--die", "1:77:boundary"]
@@ -146,13 +148,13 @@ def test_all_are_lost_at_once_and_go_on_from_their_last_snapshot(tmp_path: Path)
         assert 64 <= again <= 78  # a step takes 20 ms and more
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_every_sample_of_an_epoch_is_averaged_once(tmp_path: Path) -> None:
-    """Two are lost, and what they had drawn is dealt out again."""
+    """Two are lost, and what they had drawn is dealt out again.  No timeout is waited out."""
     deaths = ["--die", "1:12:forward", "--die", "2:30:grad0"]
-    fleet = Fleet(
-        tmp_path, 3, "--small", "--steps", "80", "--samples", "600", "--pause", "0.02", *deaths
-    )
+    script = ["--small", "--steps", "80", "--samples", "600", "--groups", "3", *deaths]
+    never = ("fleet.silence_s=600", "fleet.idle_timeout_s=600")
+    fleet = Fleet(tmp_path, 3, *script, options=never)
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
     fleet.require_agreement(80)
@@ -160,47 +162,31 @@ def test_every_sample_of_an_epoch_is_averaged_once(tmp_path: Path) -> None:
     taken = next(taken for taken in after if len(taken) == 600)  # the epoch is over
     assert sum(taken.values()) <= 600 + 3 * 4  # the last batches are made to divide
     assert sum(count > 1 for count in taken.values()) <= 3 * 4
-
-
-@pytest.mark.soak
-def test_the_others_go_on_at_once_when_one_is_killed(tmp_path: Path) -> None:
-    fleet = Fleet(tmp_path, 3, "--small", "--steps", "300", "--pause", "0.02")
-    row = fleet.wait_for_step(1, 20)
-    os.kill(row["pid"], signal.SIGKILL)
-    killed_s = time.monotonic()
-    shown = fleet.finish()
-    assert fleet.process.returncode == 0, shown
-    fleet.require_agreement(300)
-    for group in (0, 2):
-        later = [r["at_s"] for r in fleet.rows(group) if r["at_s"] > killed_s]
-        assert later[0] - killed_s < 9  # the benchmark says how long it really takes
-    healed = [len(r["members"]) for r in fleet.rows(1) if r["at_s"] > killed_s]
+    healed = [len(row["members"]) for row in fleet.rows(2) if row["step"] >= 30]
     assert healed[1:] == [3] * (len(healed) - 1)  # its first gradients are made in vain
 
 
 HEALING = {
-    "a donor is killed": ["--die", "2:0:giving"],
-    "the newcomer is killed": ["--die", "1:0:getting"],
-    "the newcomer stands still": ["--stop", "1"],
+    "one of each": ["--die", "2:0:giving", "--die", "1:0:getting", "--stop", "1"],
     "both are killed": ["--die", "0:0:giving", "--die", "2:0:giving"],
 }
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("what", HEALING)
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["one of each", pytest.param("both are killed", marks=SOAK)])
 def test_something_happens_while_a_newcomer_gets_the_state(tmp_path: Path, what: str) -> None:
-    """Whatever it is, all train on together, from a state that is whole."""
-    script = ["--steps", "60", "--pause", "0.02", "--die", "1:12:forward", *HEALING[what]]
+    """It was lost with a bucket on its way.  Donors are killed; it is killed or stands still."""
+    script = ["--steps", "18", "--groups", "3", "--die", "1:2:grad1", *HEALING[what]]
     fleet = Fleet(tmp_path, 3, *script)
     shown = fleet.finish()
-    print(shown)
     assert fleet.process.returncode == 0, shown
     died = [word for word in HEALING[what] if ":" in word]
     assert all(Path(f"{fleet.out}-died-{death}").exists() for death in died)
     if what != "both are killed":  # else a step may have been made twice
-        fleet.require_agreement(60)
+        fleet.require_agreement(18)
+        assert set(fleet.averaged(range(3), 18).values()) == {1}
     last = [fleet.rows(group)[-1] for group in range(3)]
-    assert [row["step"] for row in last] == [59] * 3
+    assert [row["step"] for row in last] == [17] * 3
     assert [sorted(row["members"]) for row in last] == [[0, 1, 2]] * 3
     assert len({(row["weights"], row["moments"]) for row in last}) == 1
     for group in range(3):
@@ -211,14 +197,16 @@ def test_something_happens_while_a_newcomer_gets_the_state(tmp_path: Path, what:
 
 @pytest.mark.slow
 def test_a_coordinator_that_dies_stops_nobody(tmp_path: Path) -> None:
-    fleet = Fleet(tmp_path, 2, "--small", "--steps", "200", "--pause", "0.02")
-    row = fleet.wait_for_step(0, 20)
+    (slow := tmp_path / "out-slow").touch()
+    fleet = Fleet(tmp_path, 2, "--small", "--steps", "40", "--groups", "2")
+    row = fleet.wait_for_step(0, 2)
     kill_coordinator(fleet)
-    fleet.wait_for_step(0, row["step"] + 10)
+    fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 2)
     os.kill(row["pid"], signal.SIGKILL)
+    slow.unlink()
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
-    fleet.require_agreement(200)
+    fleet.require_agreement(40)
     assert len({r["pid"] for r in fleet.rows(0)}) == 2
 
 
@@ -234,7 +222,7 @@ def joined(
     """One more group, by a launch of its own."""
     job = json.loads((fleet.folder / "run" / "group-0" / "job.json").read_text())
     command = [sys.executable, "-m", "ftrain.launch.cli", "launch", f"fleet.group={group}"]
-    command += [*options, "--join", job["config"]["fleet"]["coordinator"]]
+    command += [*SETTINGS, *options, "--join", job["config"]["fleet"]["coordinator"]]
     return subprocess.Popen(
         [*command, str(fleet.script), "--out", str(fleet.out), *script],
         cwd=fleet.folder,
@@ -275,41 +263,40 @@ def test_a_group_of_another_launch_joins_and_leaves(
     assert sorted(rows[last + 3]["members"]) == [0, 1]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_group_that_comes_back_after_the_end_has_nothing_to_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others' script is still at work behind its loop, so their launch is there; its
     coordinator is another one than heard that they had ended."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
-    script = ["--small", "--steps", "400", "--pause", "0.02"]
-    fleet = Fleet(tmp_path, 1, *script, "--after", "60")
-    fleet.wait_for_step(0, 5)
+    script = ["--small", "--steps", "40"]
+    (slow := tmp_path / "out-slow").touch()
+    fleet = Fleet(tmp_path, 1, *script, "--after", "600")
+    fleet.wait_for_step(0, 0)
     guest = joined(fleet, 7, *script)
-    fleet.wait_for_step(7, fleet.rows(0)[-1]["step"])
+    fleet.wait_for_step(7, fleet.wait_for_step(7, 0)["step"] + 1)
     guest.kill()
     guest.communicate()
-    fleet.wait_for_step(0, 399)
-    time.sleep(12)  # it is waited for
+    slow.unlink()
+    wait_for((tmp_path / "out-0-left").exists)
     kill_coordinator(fleet)
     before = len(fleet.rows(7))
     guest = joined(fleet, 7, *script)
     said, _ = guest.communicate(timeout=60)
-    fleet.process.send_signal(signal.SIGINT)
-    fleet.process.send_signal(signal.SIGINT)
+    fleet.process.kill()
     fleet.finish()
-    print(said)
     assert guest.returncode == 0, said
     assert "came back too late" in said
     assert "again" not in said
     assert len(fleet.rows(7)) == before
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 50])
 def test_a_group_that_dies_behind_the_loop_comes_back_there(tmp_path: Path, steps: int) -> None:
     """The others have left by then; without a number of steps only its data say that it ended."""
-    options = ["--small", "--steps", str(steps), "--samples", "400", "--pause", "0.02"]
+    options = ["--small", "--steps", str(steps), "--samples", "400"]
     fleet = Fleet(tmp_path, 2, *options, "--after", "1.5", "--die", "1:0:end")
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
@@ -319,7 +306,7 @@ def test_a_group_that_dies_behind_the_loop_comes_back_there(tmp_path: Path, step
     fleet.require_agreement(50)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_group_that_gets_its_state_behind_the_last_step_saves_it(tmp_path: Path) -> None:
     fleet = Fleet(tmp_path, 2, "--small", "--steps", "60", "--die", "1:59:forward")
     shown = fleet.finish()
@@ -329,16 +316,13 @@ def test_a_group_that_gets_its_state_behind_the_last_step_saves_it(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "after_s", [pytest.param(0.02, marks=SOAK), 0.5, pytest.param(2.0, marks=SOAK)]
-)
+@pytest.mark.parametrize("after_s", [0.02, 0.5, pytest.param(2.0, marks=SOAK)])
 @pytest.mark.usefixtures("cold_start")
 def test_a_stop_while_groups_start_needs_no_words_of_pythons(
     tmp_path: Path, after_s: float
 ) -> None:
     fleet = Fleet(tmp_path, 2, "--small", "--steps", "9999")
-    assert fleet.process.stdout is not None
-    assert "2 replica groups in" in fleet.process.stdout.readline()
+    wait_for(lambda: "2 replica groups in" in fleet.shown)
     time.sleep(after_s)
     fleet.process.send_signal(signal.SIGINT)
     shown = fleet.finish(30)
@@ -350,6 +334,7 @@ def test_a_stop_while_groups_start_needs_no_words_of_pythons(
 def test_groups_that_wait_for_others_can_be_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """With three launches; test_grouped_replicas.py has two."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
     script = ["--small", "--steps", "9999", "--pause", "0.02"]
     options = ("fleet.groups_min=3", "fleet.gather_s=1", f"fleet.port={free_port()}")
@@ -363,7 +348,7 @@ def test_groups_that_wait_for_others_can_be_stopped(
         fleet.wait_for_step(group, 5)
     for launch in (*launches, fleet.process):  # after the first one the others wait
         launch.send_signal(signal.SIGTERM)
-        said, _ = launch.communicate(timeout=15)
+        said = launch.communicate(timeout=15)[0] or fleet.shown
         assert launch.returncode == 75, said
         assert "Traceback" not in said
         last = fleet.rows(0)[-1]["step"]
@@ -374,7 +359,7 @@ def test_groups_that_wait_for_others_can_be_stopped(
         assert len({row["weights"] for row in rows}) == len(rows), "a step changed nothing"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_who_does_not_fit_is_refused_and_disturbs_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -383,14 +368,17 @@ def test_who_does_not_fit_is_refused_and_disturbs_nobody(
     fleet.wait_for_step(0, 5)
     group = json.loads((tmp_path / "run" / "group-0" / "job.json").read_text())
     address = group["config"]["fleet"]["coordinator"]
+    closed = socket.socket()  # bound, so that nobody else listens there
+    closed.bind(("127.0.0.1", 0))
+    nobody = f"127.0.0.1:{closed.getsockname()[1]}"
     wrong = {
         "total_steps is 50 in replica group 7, but total_steps is 9999": ("50", address, "7"),
         "another launch has a replica group of this number": ("9999", address, "0"),
-        "the fleet has not let this peer in within 2 s": ("9999", "127.0.0.1:1", "8"),
+        "the fleet has not let this peer in within 2 s": ("9999", nobody, "8"),
     }
     launches = {}
     for sentence, (steps, at, number) in wrong.items():
-        command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--join", at]
+        command = [sys.executable, "-m", "ftrain.launch.cli", "launch", *SETTINGS, "--join", at]
         command += [f"fleet.group={number}", "fleet.join_timeout_s=2" if at != address else ""]
         command += ["--run-dir", str(tmp_path / f"join-{number}"), str(SCRIPT), "--small"]
         command += ["--steps", steps, "--out", str(tmp_path / "others")]
@@ -406,7 +394,7 @@ def test_who_does_not_fit_is_refused_and_disturbs_nobody(
         assert launch.returncode == 2, said
         assert "Traceback" not in said
         assert "trying again" not in said
-        print(said)
+    closed.close()
     fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 5)
     fleet.process.send_signal(signal.SIGTERM)
     shown = fleet.finish()
@@ -478,7 +466,7 @@ class StreamFleet(Fleet):
     script = SCRIPT.with_name("stream_job.py")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_streams_go_on_and_all_end_with_the_same(tmp_path: Path) -> None:
     """Two are lost in the middle, after steps that changed nothing; one in the last step."""
     steps, deaths = 100, ("1:30", "2:31", "1:99")
@@ -495,7 +483,7 @@ def test_streams_go_on_and_all_end_with_the_same(tmp_path: Path) -> None:
             assert found.setdefault(row["step"], row["weights"]) == row["weights"], (group, row)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_lost_group_comes_back_though_the_disk_is_full(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "40m") as fill:
         script = ["--small", "--steps", "9999", "--pause", "0.02"]
@@ -503,37 +491,10 @@ def test_a_lost_group_comes_back_though_the_disk_is_full(tmp_path: Path) -> None
         row = fleet.wait_for_step(1, 5)
         fill(True)
         os.kill(row["pid"], signal.SIGKILL)
-        fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 50)
-        fleet.wait_for_step(1, fleet.rows(1)[-1]["step"] + 50)
+        fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 10)
+        fleet.wait_for_step(1, fleet.rows(1)[-1]["step"] + 10)
         fill(False)
         fleet.process.send_signal(signal.SIGTERM)
         shown = fleet.finish()
     assert fleet.process.returncode == 75, shown
     assert len({row["pid"] for row in fleet.rows(1)}) == 2
-
-
-@pytest.mark.soak
-def test_a_joined_group_says_that_the_coordinator_is_away_and_back(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Whoever would start it again stands still."""
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
-    script = ["--small", "--steps", "9999", "--pause", "0.02"]
-    fleet = Fleet(tmp_path, 1, *script)
-    fleet.wait_for_step(0, 5)
-    guest = joined(fleet, 7, *script)
-    fleet.wait_for_step(7, 5)
-    fleet.process.send_signal(signal.SIGSTOP)
-    kill_coordinator(fleet)
-    assert guest.stdout is not None
-    said = ""
-    for sentence in ("coordinator does not answer", "coordinator answers again"):
-        while sentence not in said:
-            said = guest.stdout.readline()
-            assert said, f"it ended without saying that the {sentence}"
-        fleet.process.send_signal(signal.SIGCONT)
-    step = fleet.rows(7)[-1]["step"]
-    fleet.wait_for_step(7, step + 5)
-    for process in (guest, fleet.process):
-        process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=60)

@@ -12,13 +12,14 @@ import time
 from pathlib import Path
 
 import pytest
+from launching import rows
 from s3_server import free_port
 from test_replica_groups import SCRIPT, Fleet, joined
 
 from ftrain.comms.job import read_job
 from ftrain.launch.cli import main
 
-SOAK, SLOW = pytest.mark.soak, pytest.mark.slow
+SOAK = pytest.mark.soak
 ENDLESS = ("--steps", "9999")
 PLAIN = (*ENDLESS, "--small", "--pause", "0.01")
 NO_SNAPSHOTS = ("snapshot=off",)
@@ -42,18 +43,15 @@ def stopped(fleet: Fleet, apart_s: float) -> list[int]:
 @pytest.mark.parametrize(
     ("job", "script", "options"),
     [
-        pytest.param("replicas", PLAIN, (), id="plain", marks=SOAK),
-        pytest.param("replicas", PLAIN, NO_SNAPSHOTS, id="no snapshots", marks=SOAK),
-        pytest.param(
-            "batch", (*BATCHES, "constant", "--accumulate", "5"), (), id="constant", marks=SLOW
-        ),
+        pytest.param("replicas", PLAIN, (), id="plain"),
+        pytest.param("replicas", PLAIN, NO_SNAPSHOTS, id="no snapshots"),
+        pytest.param("batch", (*BATCHES, "constant", "--accumulate", "5"), (), id="constant"),
         pytest.param("batch", (*BATCHES, "drop", "--accumulate", "1"), (), id="drop", marks=SOAK),
         pytest.param(
             "grouped",
             (*ENDLESS, "--pause", "0.01", "--samples", "400000"),
             ("--nproc-per-node", "2"),
             id="two ranks",
-            marks=SOAK,
         ),
     ],
 )
@@ -69,32 +67,26 @@ def test_a_stop_ends_all_groups_at_one_boundary(
     monkeypatch.setattr(Fleet, "script", SCRIPT.with_name(f"{job}_job.py"))
     fleet = Fleet(tmp_path, 2, *script, options=options)
     fleet.wait_for_step("0-0" if job == "grouped" else 0, 20)
+    command = [sys.executable, "-m", "ftrain.launch.cli", "status", str(tmp_path / "run"), "--json"]
+    status = json.loads(subprocess.check_output(command, timeout=60))
+    assert [one["running"] for one in status.values()] == [True, True]
     first, second = stopped(fleet, apart_s)
     assert first == second, fleet.shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_stop_between_two_steps_of_the_optimizer_saves_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Fleet, "script", SCRIPT.with_name("batch_job.py"))
     fleet = Fleet(tmp_path, 1, *BATCHES, "rescale", "--accumulate", "50", options=NO_SNAPSHOTS)
     fleet.wait_for_step(0, 65)
-    assert stopped(fleet, 0) == [50]
+    (saved,) = stopped(fleet, 0)
+    assert saved == max(row["step"] + 1 for row in fleet.rows(0) if row["stepped"])
+    assert saved % 50 == 0
 
 
-@pytest.mark.soak
-def test_all_groups_are_shown_by_the_status(tmp_path: Path) -> None:
-    fleet = Fleet(tmp_path, 2, *PLAIN)
-    fleet.wait_for_step(0, 5)
-    command = [sys.executable, "-m", "ftrain.launch.cli", "status", str(tmp_path / "run")]
-    status = subprocess.run([*command, "--json"], capture_output=True, text=True, timeout=30)
-    assert status.returncode == 0, status.stderr
-    assert [one["running"] for one in json.loads(status.stdout).values()] == [True, True]
-    assert len(stopped(fleet, 0)) == 2
-
-
-@pytest.mark.soak
+@pytest.mark.slow
 def test_who_is_left_without_anybody_saves_the_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,11 +94,15 @@ def test_who_is_left_without_anybody_saves_the_model(
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
     script, death = ("--small", "--steps", "60", "--pause", "0.02"), "0:59:boundary"
     options = ("fleet.groups_min=2", f"fleet.port={free_port()}")
+    (slow := tmp_path / "out-slow").touch()
     fleet = Fleet(tmp_path, 1, *script, "--die", death, options=options)
     while not (tmp_path / "run" / "group-0" / "job.json").exists():
         assert fleet.process.poll() is None, fleet.finish()
         time.sleep(0.05)
     guest = joined(fleet, 7, *script)
+    fleet.wait_for_step(0, 0)
+    (tmp_path / "out-0-away").touch()
+    slow.unlink()
     while not (tmp_path / f"out-died-{death}").exists():
         assert guest.poll() is None, guest.communicate()
         time.sleep(0.001)
@@ -118,17 +114,16 @@ def test_who_is_left_without_anybody_saves_the_model(
 
 
 @pytest.mark.slow
-@SLOW
-@pytest.mark.usefixtures("cold_start")
 def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fleet, run = Fleet(tmp_path, 2, *PLAIN), tmp_path / "run"
-    fleet.wait_for_step(0, 100)
+    fleet.wait_for_step(0, 20)
+    (tmp_path / "out-0-away").touch()  # its next rank gets no state
     assert main(["inject", str(run), "kind=node", "group=2"]) == 2
     assert main(["inject", str(run), "kind=node", "group=0"]) == 0
     fleet.wait_for_step(1, fleet.rows(0)[-1]["step"] + 5)
-    fleet.process.send_signal(signal.SIGTERM)  # its next node takes seconds to import torch
+    fleet.process.send_signal(signal.SIGTERM)
     shown = fleet.finish()
     assert fleet.process.returncode == 75, shown
     assert re.search(r"^  0 +failed +\d+ +1 ", shown, re.MULTILINE), shown
@@ -141,7 +136,6 @@ def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
 
 
 @pytest.mark.slow
-@SOAK
 def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
     faults = ("faults=kill_rank", "faults.group=0", "launch.max_restarts=0")
     fleet = Fleet(tmp_path, 2, *PLAIN, options=faults)
@@ -155,15 +149,14 @@ def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
     assert fleet.process.returncode == 1, fleet.shown
 
 
-@pytest.mark.soak
-@SLOW
+@pytest.mark.slow
 def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
     fleet = Fleet(tmp_path, 1, *PLAIN)
     fleet.wait_for_step(0, 5)
-    guest = joined(fleet, 7, *PLAIN, "--pause", "60")
+    guest = joined(fleet, 7, *PLAIN, "--pause", "60", options=("launch.stop_grace_s=4",))
     fleet.wait_for_step(7, 5)
     time.sleep(1.5)  # its agent has told of the step that it was given
     guest.send_signal(signal.SIGTERM)
@@ -174,19 +167,19 @@ def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
     assert "with nothing to save" in said
 
 
-@pytest.mark.soak
-@SLOW
+@pytest.mark.slow
 def test_who_leaves_out_the_group_that_came_furthest_is_warned(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def shown(group: int, step: int) -> str:
-        fleet = Fleet(tmp_path, 1, *PLAIN, options=(f"fleet.group={group}",))
+    def shown(group: int, step: int, *pause: str) -> str:
+        fleet = Fleet(tmp_path, 1, *PLAIN, *pause, options=(f"fleet.group={group}",))
         fleet.wait_for_step(group, step)
         fleet.process.send_signal(signal.SIGTERM)
         return fleet.finish()
 
-    assert "has saved step" not in shown(0, 150)
-    assert "group-0 has saved step 1" in shown(5, 1)
+    assert "has saved step" not in shown(0, 50)
+    steps = len(rows(tmp_path / "out-0.jsonl"))
+    assert f"group-0 has saved step {steps}" in shown(5, 1, "--pause", "0.2")
     main(["status", str(tmp_path / "run")])
     assert "(if it launches group-0)" in capsys.readouterr().out
-    assert "has saved step" not in shown(0, 200)
+    assert "has saved step" not in shown(0, steps + 1)

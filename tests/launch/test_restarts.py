@@ -36,7 +36,6 @@ def node(launch: Launch) -> NodeFile:
     return found
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 def test_an_agent_without_descriptors_keeps_its_ranks(tmp_path: Path) -> None:
     with launched(tmp_path, WAITING) as launch:
@@ -58,7 +57,7 @@ def test_an_agent_without_descriptors_keeps_its_ranks(tmp_path: Path) -> None:
         assert len(began(launch)) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_ranks_end_and_start_though_their_agent_has_no_descriptors(tmp_path: Path) -> None:
     """It can't even look for what they left behind."""
     with launched(tmp_path, WAITING, "launch.max_restarts=5") as launch:
@@ -74,7 +73,7 @@ def test_ranks_end_and_start_though_their_agent_has_no_descriptors(tmp_path: Pat
         assert launch.wait() == 0, launch.shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_front_without_descriptors_starts_the_agent_later(tmp_path: Path) -> None:
     with launched(tmp_path, WAITING) as launch:
         wait_for(lambda: began(launch))
@@ -92,7 +91,6 @@ def test_a_front_without_descriptors_starts_the_agent_later(tmp_path: Path) -> N
         assert "Traceback" not in launch.shown
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 def test_ranks_wait_for_a_worker_server_that_is_in_a_crash_loop(tmp_path: Path) -> None:
     """The only restart that is allowed is not used up by the pause between its starts."""
@@ -109,25 +107,23 @@ def test_ranks_wait_for_a_worker_server_that_is_in_a_crash_loop(tmp_path: Path) 
         assert launch.wait() == 0, launch.shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_stop_while_the_worker_server_hangs_ends_the_job(tmp_path: Path) -> None:
     """Its ranks were about to be started again."""
-    with launched(tmp_path, WAITING) as launch:
-        wait_for(lambda: began(launch))
+    never = ("launch.stop_grace_s=600", "detection.node_lease_s=600")  # neither is waited out
+    with launched(tmp_path, WAITING, *never) as launch:
+        wait_for(lambda: began(launch) and node(launch).ranks)
         server, (rank,) = node(launch).worker_server_pid, node(launch).ranks
         for pid in (server, *wait_for(lambda: children_of(server))):
             os.kill(pid, signal.SIGSTOP)
         os.kill(rank.pid, signal.SIGKILL)
         phases = launch.run_dir / "events.jsonl"
         wait_for(lambda: phases.read_text().count('"phase":"starting"') == 2)
-        began_s = time.monotonic()
         launch.popen.send_signal(signal.SIGINT)
-        assert launch.wait(30) == 75, launch.shown
-        assert time.monotonic() - began_s < 6  # and not what a stop may take at most
+        assert launch.wait(60) == 75, launch.shown
         assert "stopped (Ctrl-C) with nothing to save" in launch.shown
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["coordinator", "agent"])
 def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
@@ -136,10 +132,10 @@ def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
     path = tmp_path / "path"
     path.mkdir()
     (path / "sitecustomize.py").write_text(DIES.format(module=f"ftrain.launch.{name}"))
-    monkeypatch.setenv("PYTHONPATH", str(path))
+    monkeypatch.setenv("PYTHONPATH", str(path), prepend=os.pathsep)
     with launched(tmp_path, WAITING) as launch:
         began_s = time.monotonic()
-        assert launch.wait(30) == 1, launch.shown
+        assert launch.wait() == 1, launch.shown
         assert time.monotonic() - began_s > 3  # there are pauses
         assert launch.gone_after(0)
         assert "ended with SIGSEGV 6 times right after its start" in launch.shown

@@ -26,6 +26,8 @@ from ftrain.launch.selftest.scenarios import plan_scenarios, ranks_per_node, une
 from ftrain.runtime.config.resolve import resolve
 
 SECRET = "a-secret-of-this-test"
+# Only where it matters, because this variable needs warm start images of its own.
+NO_GPU = {"CUDA_VISIBLE_DEVICES": ""} if os.path.exists("/dev/nvidiactl") else {}
 
 
 @contextmanager
@@ -33,7 +35,7 @@ def started(folder, *arguments, **variables):
     process = subprocess.Popen(
         [sys.executable, "-m", "ftrain.launch.cli", "selftest", *arguments],
         cwd=folder,
-        env={**os.environ, "CUDA_VISIBLE_DEVICES": "", **variables},
+        env={**os.environ, **NO_GPU, **variables},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -102,6 +104,7 @@ def test_a_phase_ends_a_command_that_takes_too_long(tmp_path):
     assert run_phase(phase, Hosts(), print) == (None, ("on node 0, it did not end within 0.1 s",))
 
 
+@pytest.mark.slow
 def test_ctrl_c_on_one_host_ends_both(tmp_path):
     options = ("--nnodes=2", endpoint())
     with (
