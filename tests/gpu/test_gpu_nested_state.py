@@ -20,7 +20,7 @@ def make():
 
 def test_nested_and_subclass_tensors_return_to_the_gpu():
     state, kept, average = make()
-    kept["two"] = TwoTensor(*torch.randn(2, 4, 4, device="cuda"))
+    kept["two"] = TwoTensor(*(torch.randn(4, 4, device="cuda") for _ in range(2)))
     kept["projector"] = Projector(None, LARGE)
     kept["projector"].basis = torch.randn(LARGE, LARGE, device="cuda")
     tensors, small = state.describe()
