@@ -167,6 +167,7 @@ class RestartOrder:
     failures: tuple[RankFailure, ...]
 
 
+FIRST_COMPARISONS = 3  # of replicas, in the first steps: one may be a local-SGD average
 PROBE_BYTES = 1024 * 1024
 PROBE_S = 0.4  # for sending them; a slower link's delay is extrapolated
 CUT = -1.0  # as a delay: nothing arrived in that time

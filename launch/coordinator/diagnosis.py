@@ -19,8 +19,9 @@ from ftrain.comms.protocol.diagnosis_messages import (
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, ProbeEvent, SlowdownEvent
 from ftrain.launch.common.telemetry_log import TelemetryLog, verdict_event
+from ftrain.launch.coordinator.repair import ReplicaRepair
 from ftrain.launch.reporting.diagnosis import script_lines
-from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, TimeLost
+from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Measured, Send
 
 AgentMessage = TelemetryReport | ProbeResult | StackReply
@@ -36,6 +37,7 @@ class JobDiagnosis:
         log: writes an event.
         show: shows a notice to the user.
         swap: asks for a node's replacement by a spare; returns why not, or "".
+        repair: is told whether the replicas are equal; None: corruption is only reported.
     """
 
     def __init__(
@@ -46,9 +48,11 @@ class JobDiagnosis:
         log: Callable[[Event], None],
         show: Callable[[Notice], None],
         swap: Callable[[int, int, str], str],
+        repair: ReplicaRepair | None = None,
     ) -> None:
         self._config = job.config.detection
         self._send, self._log, self._show, self._swap = send, log, show, swap
+        self._repair = repair
         self._rules = DiagnosisRules(self._config)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
@@ -69,7 +73,10 @@ class JobDiagnosis:
             self._send(message.node, order)
         now_s = time.monotonic()
         self._record.write(now_s, message)
-        for output in self._rules.receive(now_s, message):
+        outputs = self._rules.receive(now_s, message)
+        if self._repair is not None and self._rules.agreement is not None:
+            self._repair.equal(self._rules.epoch, *self._rules.agreement)
+        for output in outputs:
             if isinstance(output, Send):
                 self._send(output.node, output.message)
             elif isinstance(output, Measured):
@@ -77,6 +84,8 @@ class JobDiagnosis:
                 self._log(ProbeEvent(nbytes=PROBE_BYTES, delays=delays))
             elif isinstance(output, TimeLost):
                 self._time_lost(output)
+            elif self._is_repaired(output):
+                self._announce(self._rules.epoch, output, "restart", {})
             else:
                 if output.failures:
                     self.hung_epoch = self._rules.epoch
@@ -89,6 +98,11 @@ class JobDiagnosis:
         for lost in self._rules.close():
             self._time_lost(lost)
         self._record.close()
+
+    def _is_repaired(self, found: Diagnosis) -> bool:
+        if self._repair is None or found.syndrome is not Syndrome.CORRUPTION:
+            return False
+        return self._repair.differ(self._rules.epoch, found)
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)

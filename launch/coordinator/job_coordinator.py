@@ -16,6 +16,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -92,6 +93,7 @@ from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.progress import LastStep, Progress
+from ftrain.launch.coordinator.repair import ReplicaRepair
 from ftrain.launch.coordinator.stalls import report_stalls
 from ftrain.launch.coordinator.state import HardStore, RecoveryStore, begin_with
 from ftrain.launch.coordinator.steering import (
@@ -171,7 +173,7 @@ class Coordinator:
             on_published=self._on_published,
         )
         self._store_requests = StoreRequests(self._guard.send)
-        self._diagnosis = self._make_diagnosis()
+        self._diagnosis, self._repair = self._make_diagnosis()
         self._agents = AgentChannels()
         self._inbox: list[NodeReport | NodeGone | StopRequest] = []
         self._save_requested = False
@@ -224,9 +226,12 @@ class Coordinator:
             skips=self._recovery.state.skips,
         )
 
-    def _make_diagnosis(self) -> JobDiagnosis:
+    def _make_diagnosis(self) -> tuple[JobDiagnosis, ReplicaRepair]:
         send, show = self._guard.send, self._notifier.show
-        return JobDiagnosis(self._job, send=send, log=self._log, show=show, swap=self._request_swap)
+        job, swap = self._job, self._request_swap
+        repair = ReplicaRepair(job, self._launch, self._checkpoints, self._policy.bad_versions)
+        diagnosis = JobDiagnosis(job, send=send, log=self._log, show=show, swap=swap, repair=repair)
+        return diagnosis, repair
 
     async def run(self, listener: socket.socket) -> None:
         """Serve until the supervisor ends this process."""
@@ -385,6 +390,7 @@ class Coordinator:
         self._rendezvous_task = self._spawn(self._rendezvous(effect, self._fence_recorded))
 
     async def _rendezvous(self, effect: Form, recorded: asyncio.Event) -> None:
+        await self._repair.stored()
         try:
             durable, problems = await asyncio.to_thread(self._checkpoints.versions)
             decision = self._policy.decide(effect, durable, problems, self._account.step_s)
@@ -393,11 +399,13 @@ class Coordinator:
             self._input(self._machine.formed, effect.epoch, Obstacle(str(error)))
             return
         self._warn_about(effect.epoch, decision.warnings)
-        if decision.error:
+        if why := decision.error or self._repair.obstacle(effect.places, decision.plan):
             recorded.set()
-            self._input(self._machine.formed, effect.epoch, Obstacle(decision.error, lasting=True))
+            self._input(self._machine.formed, effect.epoch, Obstacle(why, lasting=True))
             return
         restore = decision.plan
+        restore = replace(restore, skips=tuple(sorted({*restore.skips, *self._checkpoints.skips})))
+        self._repair.began(effect.epoch, restore)
         await self._begin_fence(effect.epoch, restore.parent)
         recorded.set()
         first, parked = effect.places[0], effect.continues(restore)
@@ -599,7 +607,7 @@ class Coordinator:
             self._warn_about(report.epoch, warnings)
         if report.withdrawn:
             self._withdraw(report.withdrawn)
-        self._inbox.append(report)
+        self._inbox.append(self._repair.amend(report))
         self._schedule_batch()
 
     def _request_swap(self, node: int, epoch: int, cause: str) -> str:
@@ -694,6 +702,10 @@ class Coordinator:
         self._diagnosis.close()
         if self._ranks_publish and effect.exit_code != EXIT_FORCED:
             await off_loop(self._checkpoints.discover, self._first_fence)  # before the end event
+        if effect.exit_code != EXIT_FORCED:
+            await self._repair.stored()
+        if effect.exit_code in (0, 75) and (self._ranks_publish or self._checkpoints.pins):
+            await self._as_leader(self._checkpoints.sweep)  # with the last comparison's pin
         for report in self._machine.reports:
             self._show_tracebacks(report.epoch)
             self._account.step = max(self._account.step, report.step_max)
@@ -708,7 +720,7 @@ class Coordinator:
         saved = effect.exit_code == 75 and hard.durable is not None
         again = "; the same command resumes from there" if saved else ""
         complete = complete_at(hard, self._progress.total_steps) if effect.exit_code == 0 else 0
-        text = f"ftrain: {effect.reason}{again}"
+        text = f"ftrain: {effect.reason}{self._repair.note_on(hard.durable) or again}"
         if complete:
             text = f"ftrain: already complete at step {complete} (total_steps); nothing to do"
         self._notifier.announce(Notice("error" if failed else "info", text, {}))

@@ -40,6 +40,7 @@ from ftrain.comms.errors import (
     MemoryShortError,
     RestoreError,
     RunDirectoryError,
+    UsageError,
 )
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.process import available_memory_bytes
@@ -251,6 +252,8 @@ class StandaloneBackend:
                 in_use or f"{self._store.directory} is in use (reported by rank 0)"
             )
         self.epoch = self._fence
+        for marked in survey.passed_over:
+            self._tell(str(marked))
         problems = list(survey.problems)
         for index in range(count):
             # To another rank the directory may look as it was a moment ago: rank 0 says which.
@@ -264,6 +267,7 @@ class StandaloneBackend:
                 if IMPORTED in small and index:
                     # Optimizers, schedulers and more hold what was read of the versions before.
                     raise RestoreError(_only_imported_text(survey.versions[0]))
+                self._refuse_skips(version.step)
                 self._tell_unusable(survey.problems, version.step)
                 self._tell(f"resumes at step {version.step} from {version.path}")
                 self.resumed = True
@@ -290,6 +294,16 @@ class StandaloneBackend:
         else:
             self._saved_step = step
         return small
+
+    def _refuse_skips(self, step: int) -> None:
+        """Only a coordinator's restore plan makes ranks leave out batches."""
+        if self._environment.context is None and (skips := self._store.marks().skips_from(step)):
+            ranges = " ".join(f"--skip {skip.step}:{skip.step + skip.count}" for skip in skips)
+            raise UsageError(
+                f"this run was rolled back with {ranges}, which needs `ftrain launch`: use that, "
+                f"or drop the skips with `ftrain checkpoints rollback {self._store.directory} "
+                f"--step {step}`"
+            )
 
     def _tell_unusable(self, problems: Sequence[str], step: int) -> None:
         if problems:
@@ -348,7 +362,7 @@ class StandaloneBackend:
         if self._due(step) or last or (every and step % every == 0):
             self._refusal = ""
             with self._writing():
-                self._write(step, tensors, small, collectives, last or self.stop_here(step))
+                self._write(step, tensors, small, collectives)
             self.unsaved = ""
             if last and self._refusal:
                 self.unsaved = f"step {step}, the end of the run, is not saved: {self._refusal}"
@@ -449,7 +463,6 @@ class StandaloneBackend:
         tensors: tuple[StateTensor, ...],
         small: SmallState,
         collectives: int,
-        last: bool,
     ) -> None:
         if step == self._saved_step:
             return
@@ -463,7 +476,7 @@ class StandaloneBackend:
             well = False
         if self._agreement.everyone(well):
             first = self._environment.rank == 0
-            if self._agreement.everyone(self._publish(version, last) if first else True):
+            if self._agreement.everyone(self._publish(version) if first else True):
                 self._saved_step = step
         self._saved_at = time.monotonic()
 
@@ -512,13 +525,13 @@ class StandaloneBackend:
             self._engine = None
         self._slots.close()
 
-    def _publish(self, version: VersionId, last: bool) -> bool:
-        # While the coordinator uploads, it sweeps: only it knows which checkpoint is being read.
-        uploading = self._environment.context is not None and self._config.remote and not last
+    def _publish(self, version: VersionId) -> bool:
+        # A coordinator sweeps itself: only it knows which checkpoints are pinned or being uploaded.
+        sweep = self._environment.context is None
         world_size = self._environment.world_size
         try:
             self._publisher.begin(self._fence, self._parent, defer=True)
-            self._publisher.publish(self._fence, version, world_size, sweep=not uploading)
+            self._publisher.publish(self._fence, version, world_size, sweep=sweep)
         except (FtrainError, OSError, RuntimeError) as error:
             self._refusal = str(error)
             self._note(f"step {version.step} was not published: {error}")

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from ftrain.checkpoint.device import training_gpu
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
@@ -44,7 +45,13 @@ class RankTelemetry:
     ) -> None:
         self._models, self._warn = models, warn
         self._rank, self._world_size = environment.rank, environment.world_size
-        self._digest_every = environment.config.detection.digest_every_steps
+        config = environment.config
+        self._digest_every = config.detection.digest_every_steps
+        # For a repair, replicas are also compared at the start, at checkpoints and at the end.
+        self._repairs = config.numerics.enabled and not config.fleet.coordinator
+        self._checkpoint_every = config.checkpoint.durable_every_steps
+        self._comparisons = 0
+        self._uncompared: int | None = None  # the boundary that the rank is at, if it has no digest
         self._tables = RankTables(page)
         self._recorder = CollectiveRecorder(self._tables, self._rank, self._warn_of_backend)
         self._progress = GpuProgress(page)
@@ -95,9 +102,30 @@ class RankTelemetry:
     def set_phase(self, phase: Phase) -> None:
         """The lifecycle has entered ``phase``."""
         self._timer.set_phase(phase)
+        if phase is Phase.STOPPED:
+            self.compare_last_step()
         if phase is Phase.FINISHED:
             with suppress(RuntimeError):  # the loop may have ended with a CUDA error
                 self._add_digests()
+
+    def compare_last_step(self) -> None:
+        """The loop ends or stops at a boundary, whose state is saved: compare that too."""
+        if self._repairs and self._uncompared is not None:
+            self._start_digest(self._uncompared)
+        if self._repairs and self._digests:
+            self._digests[-1].arrived.synchronize()
+            self._add_digests()
+
+    def _is_due(self, step: int) -> bool:
+        checkpointed = self._checkpoint_every > 0 and step % self._checkpoint_every == 0
+        wanted = checkpointed or self._comparisons < FIRST_COMPARISONS
+        return step % self._digest_every == 0 or (self._repairs and wanted)
+
+    def _start_digest(self, step: int) -> None:
+        self._comparisons, self._uncompared = self._comparisons + 1, None
+        started = start_replica_digest(self._models, self._rank, self._world_size, step)
+        if started is not None:
+            self._digests.append(started)
 
     def _add_digests(self) -> None:
         while self._digests and self._digests[0].arrived.query():
@@ -106,14 +134,14 @@ class RankTelemetry:
     def begin_step(self, batch: Any) -> None:
         """The step has its batch."""
         self._batch_size = _elements(batch, depth=3)
+        self._uncompared = None
 
     def end_step(self, completed: int, replicas_equal: bool) -> None:
         """Record the step that made ``completed`` steps, once its snapshot has begun."""
         self._recorder.end_step()
-        if replicas_equal and self._digest_every and completed % self._digest_every == 0:
-            started = start_replica_digest(self._models, self._rank, self._world_size, completed)
-            if started is not None:
-                self._digests.append(started)
+        self._uncompared = completed if replicas_equal and self._digest_every else None
+        if self._uncompared is not None and self._is_due(completed):
+            self._start_digest(completed)
         self._add_digests()
         self._timer.end_step(completed - 1, self._batch_size)
         if self._progress.has_graphs:

@@ -130,6 +130,10 @@ class _DiagnosisObserver(StepObserver):
             equal = self._lifecycle.stepped and self._lifecycle.in_lockstep
             self._telemetry.end_step(self._run.step, replicas_equal=equal)
 
+    def before_finish(self) -> None:
+        if self._telemetry is not None:
+            self._telemetry.compare_last_step()
+
     def phase_changed(self, phase: Phase) -> None:
         if self._telemetry is not None:
             self._telemetry.set_phase(phase)

@@ -25,6 +25,10 @@ class CorruptionRules:
         self._open: dict[int, dict[int, dict[int, int]]] = {}  # replicas -> step -> rank -> digest
         self._agreed: dict[int, int] = {}  # replicas -> the newest step with equal digests
         self._reported: set[int] = set()
+        self._comparisons: Counter[int] = Counter()  # replicas -> how many found them equal
+        self._differed = False
+        # Until replicas first differ: the step up to which all sets were equal, and how often.
+        self.agreement: tuple[int, int] | None = None
 
     def digest(self, one: ReplicaDigest) -> Diagnosis | None:
         """Take one rank's digest; a set of replicas gets one verdict until it agrees again."""
@@ -40,7 +44,11 @@ class CorruptionRules:
         if votes == one.count:
             self._agreed[one.replicas] = one.step
             self._reported.discard(one.replicas)
+            self._comparisons[one.replicas] += 1
+            if not self._differed and len(self._agreed) == len(self._open):
+                self.agreement = min(self._agreed.values()), min(self._comparisons.values())
             return None
+        self._differed = True
         if one.replicas in self._reported:
             return None
         self._reported.add(one.replicas)

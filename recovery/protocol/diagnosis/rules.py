@@ -69,6 +69,11 @@ class DiagnosisRules:
         """Of the ranks that are being judged; 0 before the first report."""
         return 0 if self._generation is None else self._generation.epoch
 
+    @property
+    def agreement(self) -> tuple[int, int] | None:
+        """``CorruptionRules.agreement`` of the ranks that are being judged."""
+        return None if self._generation is None else self._generation.corruption.agreement
+
     def node_of(self, rank: int) -> int | None:
         """The node that holds ``rank``, if it has reported."""
         return None if self._generation is None else self._generation.node_of.get(rank)
@@ -114,7 +119,7 @@ class _Generation:
         self._last_step = -1
         self._stragglers = StragglerRules(config.slow_ratio, self.node_of)
         self._transfers = TransferRules(config.slow_ratio, self.node_of)
-        self._corruption = CorruptionRules(self.node_of)
+        self.corruption = CorruptionRules(self.node_of)
         self._judged_s = -math.inf
         self._reported_hangs: set[tuple[tuple[int, ...], int]] = set()
         self._in_transit_s = 0.0  # how long the ranks have been stalled in a transfer
@@ -152,7 +157,7 @@ class _Generation:
         self.step_s = report.step_s or self.step_s
         (self._stalled_nodes.add if report.stalled else self._stalled_nodes.discard)(report.node)
         for digest in report.digests:
-            if found := self._corruption.digest(digest):
+            if found := self.corruption.digest(digest):
                 yield found
         for row in sorted(report.steps, key=lambda row: row.step):
             if row.step > self._last_step:
