@@ -140,7 +140,7 @@ class Opaque(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, function, types, args=(), kwargs=None):
-        raise NotImplementedError
+        raise TypeError(f"{function} was called on an opaque tensor")
 
 
 def freed():
