@@ -93,7 +93,7 @@ def _parse_skip(text: str, step: int) -> Skip:
 
 def _hold(stack: ExitStack, run: Path, store: DurableStore) -> None:
     """Keep launches out meanwhile; raises ``RunDirectoryError`` if one is running."""
-    if (run / "lock").is_file():
+    if run != store.directory and (run / "lock").is_file():
         stack.callback(os.close, hold(run / "lock", f"the run directory {run}", _STOP_FIRST))
     if (fd := hold_versions(store.directory, _STOP_FIRST)) < 0:
         raise RunDirectoryError(f"{store.name} can't be written to, so nothing was rolled back")

@@ -207,7 +207,7 @@ def test_the_dcp_writer_keeps_the_last_finite_checkpoint_and_verify_names_the_te
 @pytest.mark.slow
 def test_a_rollback_with_skips_trains_as_plain_pytorch_without_those_batches(shown, tmp_path):
     config = ["checkpoint.durable_every_steps=5", "checkpoint.keep_last=10"]
-    script = TRAINING.format(options={"run_dir": "run", "config": config})
+    script = TRAINING.format(options={"config": [*config, "launch.run_dir=run"]})
     (tmp_path / "plain.py").write_text(script)
 
     def plain():
