@@ -26,7 +26,7 @@ from ftrain.checkpoint.storage.files import LocalFile, ReadableFile, read_plain
 from ftrain.checkpoint.storage.read_errors import retrying, unreadable
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
-from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.protocol.messages import LostStage, VersionId
 from ftrain.comms.wire import BAD_INPUT
 
 if TYPE_CHECKING:
@@ -64,6 +64,7 @@ class Manifest:
     files: tuple[FileRecord, ...]
     extra: dict[str, str | int | float | bool | None] = field(default_factory=dict)
     index: str | msgspec.UnsetType = msgspec.UNSET  # see file_index.py
+    lost_stages: tuple[LostStage, ...] | msgspec.UnsetType = msgspec.UNSET  # if it is incomplete
     xxh3: str = ""  # of the encoding in which this is empty
 
     def encode(self) -> bytes:
@@ -115,6 +116,17 @@ class PublishedVersion:
     def world_size(self) -> int:
         """Number of ranks that wrote it."""
         return self.manifest.world_size
+
+    @property
+    def lost_stages(self) -> tuple[LostStage, ...]:
+        """The pipeline stages that it lacks; only CheckFree can resume it then."""
+        return self.manifest.lost_stages or ()
+
+    @property
+    def incompleteness(self) -> str:
+        """What it lacks, for a message; "" if nothing."""
+        stages = " and ".join(f"stage {lost.stage}" for lost in self.lost_stages)
+        return stages and f"incomplete: it lacks {stages}, which only CheckFree rebuilds"
 
     @property
     def nbytes(self) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Annotated
 
 import msgspec
@@ -107,11 +107,11 @@ def summarise(
     )
 
 
-def require_complete(summaries: Iterable[Summary], where: str) -> None:
-    """Raise ``IncompleteError`` unless these files hold every byte of every share."""
+def require_complete(summaries: Iterable[Summary], where: str, lost: Collection[str] = ()) -> None:
+    """Raise ``IncompleteError`` unless these files hold all of every share but the ``lost``."""
     stripes: dict[tuple[str, int, int, str], list[PartRow]] = defaultdict(list)
     for summary in summaries:
-        for row in summary.parts:
+        for row in (row for row in summary.parts if row.key not in lost):
             stripes[row.key, row.parts, row.part, row.layout].append(row)
     held: dict[tuple[str, int], set[int]] = defaultdict(set)
     for (key, parts, part, layout), rows in stripes.items():

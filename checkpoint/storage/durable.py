@@ -71,7 +71,7 @@ from ftrain.checkpoint.storage.striping import StripeCutter, Writers
 from ftrain.checkpoint.storage.sweep import remove_checkpoints, sweep_directory
 from ftrain.checkpoint.storage.versions import Files, Survey, find_version
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
-from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.protocol.messages import LostStage, VersionId
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -249,7 +249,8 @@ class DurableStore:
     def _publish(self, manifest: Manifest, heads: Sequence[FileHead]) -> Path:
         folder = self._folder(manifest.fence, manifest.step)
         path = manifest_path(folder)
-        require_complete((head.summary for head in heads), str(folder))
+        lost = [stage.share for stage in manifest.lost_stages or ()]
+        require_complete((head.summary for head in heads), str(folder), lost)
         if index := encode_index([(head.identity.topology, head.summary) for head in heads]):
             manifest = replace(manifest, index=index)
         content = manifest.encode()
@@ -263,7 +264,14 @@ class DurableStore:
                 _require_the_same(path, manifest)
         return path
 
-    def publish_written(self, fence: int, version: VersionId, run_id: str, world_size: int) -> Path:
+    def publish_written(
+        self,
+        fence: int,
+        version: VersionId,
+        run_id: str,
+        world_size: int,
+        lost_stages: tuple[LostStage, ...] = (),
+    ) -> Path:
         """Publish the written files by the heads of their footers; returns the manifest's path.
 
         Raises:
@@ -279,6 +287,8 @@ class DurableStore:
                 raise CorruptionError(f"{head.where} is of {head.identity}, not of {expected}")
         topology, files = heads[0].identity.topology, map(_record, heads)
         manifest = _new_manifest(fence, version, run_id, topology, world_size, files)
+        if lost_stages:
+            manifest = replace(manifest, lost_stages=lost_stages)
         return self._publish(manifest, heads)
 
     # ---- reading

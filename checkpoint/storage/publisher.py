@@ -11,7 +11,7 @@ from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.protocol.messages import LostStage, VersionId
 
 _log = logging.getLogger("ftrain.checkpoint")
 
@@ -78,6 +78,7 @@ class Publisher:
         contents: Contents | None = None,
         *,
         sweep: bool = True,
+        lost_stages: tuple[LostStage, ...] = (),
     ) -> Path:
         """Publish a checkpoint whose files are on disk; returns the path of its manifest.
 
@@ -87,7 +88,7 @@ class Publisher:
         store, run_id = self._store, self._run_id
         store.require_begun(fence, self._latest)
         if contents is None:
-            path = store.publish_written(fence, version, run_id, world_size)
+            path = store.publish_written(fence, version, run_id, world_size, lost_stages)
         else:
             topology, files, extra = contents.topology, contents.files, contents.extra
             path = store.publish(fence, version, run_id, topology, world_size, files, extra)

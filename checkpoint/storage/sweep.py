@@ -51,7 +51,7 @@ def sweep_directory(
     keep = (policy.kept(mine) | frozenset(active) | list_pinned(directory)) - bad
     superseded = {v.key for v in survey.superseded} if policy.satisfied(mine) else set()
     keep |= {version.key for version in survey.hidden} - superseded
-    keep |= survey.marked_kept(policy)
+    keep |= survey.marked_kept(policy) | {version.key for version in survey.needing_rebuild}
     doomed = [path for key, path in listed if key not in keep and _run_of(path) == run_id]
     removed: list[Path] = []
     with explained(directory, 0):

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
@@ -57,6 +58,20 @@ class Survey(Generic[_V_co]):
     fence: int  # highest that anything is filed under; 0: nothing is
     granted: int = 0  # newest that was begun; 0: none was
     marked: tuple[Marked[_V_co], ...] = ()  # newest first
+    incomplete: tuple[_V_co, ...] = ()  # of the history, but without some stages; newest first
+
+    @property
+    def needing_rebuild(self) -> tuple[_V_co, ...]:
+        """The incomplete ones that are newer than every complete one.  Each is among ``problems``,
+        for all readers that can't rebuild a stage."""
+        newest = self.versions[0].key if self.versions else (-1, -1)
+        return tuple(version for version in self.incomplete if version.key > newest)
+
+    @property
+    def defects(self) -> tuple[str, ...]:
+        """The ``problems`` other than incomplete versions."""
+        expected = set(map(_incomplete_text, self.incomplete))
+        return tuple(problem for problem in self.problems if problem not in expected)
 
     @property
     def passed_over(self) -> tuple[Marked[_V_co], ...]:
@@ -188,15 +203,22 @@ def survey_of(
             f"{name}/{hidden[0].fence}/{hidden[0].step}.json is not of the history that generation "
             f"{granted} resumes from, of which nothing is left"
         ]
+    complete = [version for version in shown if not version.lost_stages]
+    lost += map(_incomplete_text, takewhile(lambda version: version.lost_stages, shown))
     return Survey(
-        tuple(shown),
+        tuple(complete),
         tuple(hidden),
         tuple(damaged),
         (*lost, *(one.damage for one in damaged), *problems),
         max(highest, marks.epoch),
         granted,
         tuple(marked),
+        tuple(version for version in shown if version.lost_stages),
     )
+
+
+def _incomplete_text(version: PublishedVersion) -> str:
+    return f"the checkpoint of step {version.step} is {version.incompleteness}"
 
 
 def find_version(survey: Survey[_V], name: str, step: int | None) -> _V:
@@ -207,8 +229,11 @@ def find_version(survey: Survey[_V], name: str, step: int | None) -> _V:
         UsageError: there are others only.
     """
     for version in (*survey.versions, *(one.version for one in survey.marked)):
-        if version.step == step:
+        if version.step == step and not version.lost_stages:
             return version
+    for version in survey.incomplete:
+        if version.step == step:
+            raise UsageError(f"{_incomplete_text(version)}: resume the run with CheckFree first")
     if not survey.versions:
         why = next((f": {one}" for one in (*survey.problems, *survey.marked)), "")
         raise RunDirectoryError(f"there is no complete checkpoint in {name}{why}")

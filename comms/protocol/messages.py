@@ -265,6 +265,15 @@ class StageRebuild:
 
 
 @dataclass(frozen=True, slots=True)
+class LostStage:
+    """A pipeline stage that a checkpoint lacks, and that CheckFree can rebuild."""
+
+    stage: int
+    sources: tuple[int, ...]  # its neighbours
+    share: str  # the key of its tensors
+
+
+@dataclass(frozen=True, slots=True)
 class RestorePlan:
     """Where the ranks of a formation get their state from, and why."""
 

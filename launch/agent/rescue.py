@@ -19,10 +19,11 @@ from ftrain.comms.channel import Channel, Identity, connect
 from ftrain.comms.errors import FtrainError, IncompleteError, StateError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.effects import Handover, PlanHandover
-from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, VersionId, WriteTask
+from ftrain.comms.membership.protocol.saving import next_launch
+from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, VersionId
+from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
-from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.snapshot.protocol.messages import Flush, FlushRefused
 from ftrain.snapshot.protocol.rescue import RescueInventory, RescueRequest, RescueResult
 
@@ -96,9 +97,11 @@ class Rescue:
             try:
                 plan = await off_loop(self._plan, survivors, failed)
                 if plan.version is None:
+                    why += f" ({plan.missing})" if plan.missing else ""
+                    why += f"; {next_launch(plan.checkpoint)}"
                     return self._without_writing(plan.checkpoint, why)
                 failed.add(plan.version)
-                write = partial(self._write, plan.version, dict(plan.tasks), channels)
+                write = partial(self._write, plan.version, plan, channels)
                 try:
                     await write(striped=True)
                 except IncompleteError:  # the nodes divided the replicated state differently
@@ -140,22 +143,20 @@ class Rescue:
             )
             for place, answer in holdings
         )
-        durable = [
-            DurableVersion(v.fence, v.step, str(v.path), v.world_size, v.version.epoch)
-            for v in self._store.versions()
-        ]
+        durable, recovery = restorable(self._store.survey()), self._job.config.recovery
         seats = tuple(place.node for place in formation.places)
-        return plan_handover(PlanHandover(formation.epoch, seats, reports), durable, bad)[0]
+        request = PlanHandover(formation.epoch, seats, reports, last=True)
+        return plan_handover(request, durable, bad, recovery)[0]
 
     async def _write(
         self,
         version: VersionId,
-        tasks: dict[int, WriteTask],
+        plan: Handover,
         channels: dict[int, Channel],
         *,
         striped: bool,
     ) -> None:
-        fence = self._formation.epoch
+        fence, tasks = self._formation.epoch, dict(plan.tasks)
 
         async def write(node: int) -> str:
             try:
@@ -168,7 +169,8 @@ class Rescue:
         if problem := next(filter(None, await asyncio.gather(*map(write, tasks))), ""):
             raise StateError(f"step {version.step} could not be written: {problem}")
         publisher = Publisher(self._store, self._job.run_id)
-        await off_loop(publisher.publish, fence, version, self._formation.world_size)
+        publish = partial(publisher.publish, lost_stages=plan.lost_stages)
+        await off_loop(publish, fence, version, self._formation.world_size)
 
 
 async def _tell(channel: Channel, result: RescueResult) -> None:

@@ -59,7 +59,8 @@ class _Row:
             "level": self.store.level,
             "world_size": manifest.world_size,
             "bytes": self.version.nbytes,
-            "complete": not self.damage,
+            "complete": not (self.damage or self.version.lost_stages),
+            "lost_stages": [lost.stage for lost in self.version.lost_stages],
             "verified": None if self.found is None else not self.found,
             "damage": self.found or [],
             "counts": self.counts,
@@ -72,6 +73,8 @@ class _Row:
     def cells(self, now_s: float) -> tuple[str, ...]:
         """For people."""
         remarks = ["pinned"] * self.pinned
+        if self.version.lost_stages:
+            remarks.append(self.version.incompleteness)
         if not self.counts:
             remarks.append(str(self.mark or "not of the run's history"))
         verified = "" if self.found is None else ("no" if self.found else "yes")
@@ -81,7 +84,7 @@ class _Row:
             _LOCATIONS[self.store.level],
             str(self.version.world_size),
             size_text(self.version.nbytes),
-            "no" if self.damage else "yes",
+            "no" if self.damage or self.version.lost_stages else "yes",
             verified,
             ", ".join(remarks),
         )
@@ -217,7 +220,7 @@ def _non_finite(row: _Row, rows: Iterable[_Row]) -> set[str]:
 def _is_there(row: _Row) -> bool:
     """Whether the version is still published."""
     survey = row.store.survey()
-    known = [*survey.versions, *survey.hidden]
+    known = [*survey.versions, *survey.incomplete, *survey.hidden]
     known += [one.version for one in survey.damaged] + [one.version for one in survey.marked]
     return any(version.key == row.version.key for version in known)
 
@@ -305,14 +308,14 @@ def _rows(store: VersionStore) -> tuple[list[_Row], list[str]]:
     """Every version whose manifest can be read, newest first, and a message for each damage."""
     survey = store.survey()
     pinned = store.pinned()
-    rows = [_Row(store, version) for version in survey.versions]
+    rows = [_Row(store, version) for version in (*survey.versions, *survey.incomplete)]
     rows += [_Row(store, version, counts=False) for version in survey.hidden]
     rows += [_Row(store, one.version, counts=False, mark=one.mark) for one in survey.marked]
     rows += [_Row(store, one.version, damage=one.damage) for one in survey.damaged]
     for row in rows:
         row.pinned = row.version.key in pinned
     rows.sort(key=lambda row: row.version.key, reverse=True)
-    return rows, list(survey.problems)
+    return rows, list(survey.defects)
 
 
 def _folder(store: VersionStore, version: PublishedVersion) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
@@ -24,6 +25,7 @@ from ftrain.launch.common.events import (
     write_event,
 )
 from ftrain.launch.common.remote_copies import RemoteCopies
+from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.plan import DurableVersion
 
@@ -77,16 +79,11 @@ class CheckpointAccess:
         marks = self._store.marks()
         self._bad.rule_out(mark for mark in marks.marks if mark.kind is MarkKind.UNSOUND)
         self.skips = marks.skips
+        survey = replace(survey, problems=survey.defects)  # the planner judges incomplete ones
         problems = all_problems(self._store, survey, self._published)
         for problem in problems:
             self._warn(problem)
-        versions = [
-            DurableVersion(
-                found.fence, found.step, str(found.path), found.world_size, found.version.epoch
-            )
-            for found in survey.versions
-        ]
-        return versions, problems
+        return restorable(survey), problems
 
     def discover(self, first_fence: int) -> bool:
         """Report the checkpoints that ranks published themselves; whether there are new ones.

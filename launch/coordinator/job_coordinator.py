@@ -52,6 +52,7 @@ from ftrain.comms.protocol.messages import (
     JoinAnswer,
     JoinRequest,
     LastStepAge,
+    LostStage,
     NodeGone,
     NodeReport,
     Notice,
@@ -176,6 +177,7 @@ class Coordinator:
         self._diagnosis, self._repair = self._make_diagnosis()
         self._agents = AgentChannels()
         self._inbox: list[NodeReport | NodeGone | StopRequest] = []
+        self._lost_stages: dict[int, tuple[LostStage, ...]] = {}  # of each handover, by fence
         self._save_requested = False
         self._next_batch: asyncio.TimerHandle | None = None
         self._tracebacks = Tracebacks()
@@ -451,6 +453,7 @@ class Coordinator:
         handover, warnings = self._policy.decide_handover(effect, durable)
         self._warn_about(effect.epoch, warnings)
         if handover.version is not None:
+            self._lost_stages[effect.epoch] = handover.lost_stages
             await self._begin_fence(effect.epoch, handover.version)
         self._input(machine.planned, effect.epoch, handover)
 
@@ -472,7 +475,8 @@ class Coordinator:
     async def _publish(self, effect: Publish) -> None:
         world_size = len(self._machine.members) * self._job.local_world
         await self._fence_recorded.wait()  # also of a formation that a stop has overtaken
-        publish = self._checkpoints.publisher.publish
+        lost = self._lost_stages.get(effect.fence, ())
+        publish = partial(self._checkpoints.publisher.publish, lost_stages=lost)
         try:  # the sweep ends before the machine is answered, so nothing is written meanwhile
             await self._as_leader(publish, effect.fence, effect.version, world_size)
         except FtrainError as error:
@@ -718,7 +722,8 @@ class Coordinator:
         rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
         failed = effect.exit_code not in (0, 75)
         saved = effect.exit_code == 75 and hard.durable is not None
-        again = "; the same command resumes from there" if saved else ""
+        told = "the next launch" in effect.reason
+        again = "; the same command resumes from there" if saved and not told else ""
         complete = complete_at(hard, self._progress.total_steps) if effect.exit_code == 0 else 0
         text = f"ftrain: {effect.reason}{self._repair.note_on(hard.durable) or again}"
         if complete:

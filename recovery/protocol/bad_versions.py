@@ -19,7 +19,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.configs.schema import RecoveryConfig
-from ftrain.recovery.protocol.checkfree import with_checkfree
+from ftrain.recovery.protocol.checkfree import with_checkfree, without_unrebuildable
 from ftrain.recovery.protocol.nearest import with_nearest
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory, plan_restore
@@ -154,7 +154,9 @@ class BadVersions:
     def _choose(
         self, memory: Memory, durable: Iterable[DurableVersion], recovery: RecoveryConfig
     ) -> Choice:
+        durable, incomplete = without_unrebuildable(list(durable), memory.world_size, recovery)
         newest, unusable, passed = self._good(durable)
+        unusable = (*incomplete, *unusable)
         refused = self._memory.union(
             filter(self._is_suspect, memory.versions) if self._suspects else ()
         )

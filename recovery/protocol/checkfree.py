@@ -6,14 +6,20 @@ of its ranks.  The inventory of a snapshot therefore shows both the stages and w
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 
 from ftrain.checkpoint.protocol.agreement import collectives_agree, key_of, whole_keys
-from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, StageRebuild, VersionId
+from ftrain.comms.protocol.messages import (
+    LostStage,
+    RestoreLevel,
+    RestorePlan,
+    StageRebuild,
+    VersionId,
+)
 from ftrain.configs.schema import RecoveryConfig
-from ftrain.recovery.protocol.plan import choose_restore
+from ftrain.recovery.protocol.plan import DurableVersion, choose_restore
 from ftrain.recovery.protocol.planner import Memory
 
 STAGES_MIN = 3
@@ -55,6 +61,47 @@ def with_checkfree(
     )
 
 
+def lost_stages(plan: RestorePlan, memory: Memory) -> tuple[LostStage, ...]:
+    """What a checkpoint of the snapshot that ``plan`` restores would lack."""
+    if not plan.stages:
+        return ()
+    records = (h for held in memory.held.values() for h in held if h.version == plan.version)
+    keys = _stage_keys({record.rank: {share.key for share in record.shares} for record in records})
+    return tuple(LostStage(one.stage, one.sources, keys[one.stage]) for one in plan.stages)
+
+
+def without_unrebuildable(
+    durable: Sequence[DurableVersion], world_size: int, config: RecoveryConfig
+) -> tuple[list[DurableVersion], tuple[str, ...]]:
+    """``durable`` without the incomplete checkpoints that this job won't rebuild, and why not."""
+    exact_step = next((version.step for version in durable if not version.stages), 0)
+    usable, remarks = [], []
+    for version in durable:
+        if version.stages and not (config.checkfree and version.world_size == world_size):
+            remarks.append(
+                f"the checkpoint of step {version.step} is incomplete: it lacks "
+                f"{_named(version.stages)}, which only a launch of {version.world_size} ranks "
+                "with CheckFree rebuilds"
+            )
+        elif not version.stages or version.step - exact_step > config.rollback_steps_max:
+            usable.append(version)
+    return usable, tuple(remarks)
+
+
+def incomplete_warning(plan: RestorePlan) -> str:
+    """What to log before the snapshot that ``plan`` restores is written to a checkpoint."""
+    if not plan.stages or plan.version is None:
+        return ""
+    return (
+        f"the checkpoint of step {plan.version.step} is incomplete: the next launch approximates "
+        f"the lost {_named(plan.stages)} with CheckFree"
+    )
+
+
+def _named(stages: Sequence[StageRebuild]) -> str:
+    return " and ".join(f"stage {rebuild.stage}" for rebuild in stages)
+
+
 def dead_end(plan: RestorePlan) -> str:
     """The error message if neither CheckFree nor any other tier can continue the run."""
     if plan.level != RestoreLevel.FRESH or not plan.lost.startswith(_IMPOSSIBLE):
@@ -69,8 +116,7 @@ def rebuild_warning(plan: RestorePlan) -> str:
     """What to log before a lossy restore, whether or not an incident's record follows."""
     if not plan.stages or plan.version is None:
         return ""
-    stages = " and ".join(f"stage {rebuild.stage}" for rebuild in plan.stages)
-    return f"CheckFree approximates the lost {stages} at step {plan.version.step}"
+    return f"CheckFree approximates the lost {_named(plan.stages)} at step {plan.version.step}"
 
 
 class RebuildLog:

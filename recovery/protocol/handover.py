@@ -3,6 +3,7 @@
 The snapshot is the one that a job of the same size would restore.  Each rank's file comes from its
 image, from parity, or, if other ranks hold the same tensors, from its small state alone.
 As in any checkpoint, the nodes that hold replicated state each write a stripe of it.
+Under CheckFree, a lost stage's ranks have only their small state, and the checkpoint is incomplete.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from ftrain.comms.protocol.messages import (
     VersionId,
     WriteTask,
 )
+from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.bad_versions import BadVersions, Choice
+from ftrain.recovery.protocol.checkfree import lost_stages
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory, plan_restore
 
@@ -27,7 +30,10 @@ _STEP_S = 1e6  # as the planner's price of a step, so that it takes the newest s
 
 
 def plan_handover(
-    request: PlanHandover, durable: Sequence[DurableVersion], bad: BadVersions
+    request: PlanHandover,
+    durable: Sequence[DurableVersion],
+    bad: BadVersions,
+    recovery: RecoveryConfig | None = None,
 ) -> tuple[Handover, Choice]:
     """What each node has to write, and the planner's choice; ``durable``: newest first."""
     reports, ranks = request.reports, request.reports[0].local_world
@@ -35,11 +41,13 @@ def plan_handover(
     held, parity = {r.node: r.held for r in reports}, {r.node: r.parity for r in reports}
     reached = max((h.version.step for report in reports for h in report.held), default=0)
     memory = Memory(tuple(places), held, parity, reached, _STEP_S)
-    choice = bad.choose(memory, durable)
+    choice = bad.choose(memory, durable, recovery if request.last else None)
     plan, version = choice.plan, choice.plan.version
     if version is None or not plan.in_memory:
         return Handover(checkpoint=version, missing=_missing(memory, plan)), choice
-    if not choice.remarks and any(VersionId(d.epoch, d.step) == version for d in durable):
+    if not choice.remarks and any(
+        VersionId(d.epoch, d.step) == version and not d.stages for d in durable
+    ):
         return Handover(checkpoint=version), choice
     if version.step == 0:  # the script makes the initial state again
         return Handover(), choice
@@ -47,7 +55,10 @@ def plan_handover(
     tasks = _tasks(plan, places, reports)
     before = (VersionId(d.epoch, d.step) for d in durable)
     checkpoint = next((one for one in before if one not in bad.withdrawn), None)
-    return Handover(version, tasks, checkpoint, f"step {version.step}{how}"), choice
+    lost = lost_stages(plan, memory)
+    how += "".join(f", without stage {one.stage}" for one in lost)
+    reason = f"step {version.step}{how}"
+    return Handover(version, tasks, checkpoint, reason, lost_stages=lost), choice
 
 
 def _missing(memory: Memory, plan: RestorePlan) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from ftrain.checkpoint.protocol.agreement import collectives_agree, whole_keys
-from ftrain.comms.protocol.messages import Held, RestoreLevel, RestorePlan, VersionId
+from ftrain.comms.protocol.messages import Held, RestoreLevel, RestorePlan, StageRebuild, VersionId
 from ftrain.recovery.protocol.holdings import Holdings, by_version
 
 _REASONS_MAX = 4  # incomplete versions that a reason names
@@ -22,6 +22,7 @@ class DurableVersion:
     path: str
     world_size: int
     epoch: int = 0  # in which it was captured
+    stages: tuple[StageRebuild, ...] = ()  # that it lacks
 
 
 def choose_restore(
@@ -56,6 +57,7 @@ def choose_restore(
                 path=durable.path,
                 reason=_reason(choice, notes),
                 epoch=durable.epoch,
+                stages=durable.stages,
             )
         else:
             notes.append(

@@ -19,7 +19,12 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.bad_versions import BadVersions
-from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end, rebuild_warning
+from ftrain.recovery.protocol.checkfree import (
+    RebuildLog,
+    dead_end,
+    incomplete_warning,
+    rebuild_warning,
+)
 from ftrain.recovery.protocol.donors import needed_donors
 from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.recovery.protocol.numerics import with_replay
@@ -60,7 +65,8 @@ class RestorePolicy:
         plan, donors = needed_donors(form, with_replay(choice.plan, form.replay))
         if error := dead_end(plan):
             return RestoreDecision(plan, error=error)
-        self.rebuilds.add(form.epoch, plan)
+        if form.restarts:  # a rebuild at the start of a launch belongs to no incident
+            self.rebuilds.add(form.epoch, plan)
         warnings = tuple(filter(None, (choice.news, plan.lost, rebuild_warning(plan))))
         unusable = (*problems, *choice.remarks)
         if (
@@ -72,9 +78,10 @@ class RestorePolicy:
     def decide_handover(
         self, request: PlanHandover, usable: Sequence[DurableVersion]
     ) -> tuple[Handover, tuple[str, ...]]:
-        """What the nodes write before a resize, and the warnings to announce."""
-        handover, choice = plan_handover(request, usable, self.bad_versions)
-        return handover, tuple(filter(None, (choice.news, choice.plan.lost)))
+        """What the nodes write before a stop or a resize, and the warnings to announce."""
+        handover, choice = plan_handover(request, usable, self.bad_versions, self._config)
+        incomplete = incomplete_warning(choice.plan) if handover.lost_stages else ""
+        return handover, tuple(filter(None, (choice.news, choice.plan.lost, incomplete)))
 
     def should_report_unusable(self, decision: RestoreDecision) -> bool:
         """Whether a checkpoint is restored and the list of unusable ones is new to the user."""

@@ -28,6 +28,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.backends.standalone import StandaloneBackend, Writing
+from ftrain.runtime.pipeline.repartition import saved_layout
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.peers import Donors, readable
@@ -171,10 +172,21 @@ class SnapshotBackend:
             restoration = FileRestoration(
                 files, self._rank, copies, verify=config.verify, readers=readers
             )
-            small = restore(state, restoration, self._rank, self._topology)
+            lost = self._lost_share(state, plan, restoration) if plan.stages else ""
+            small = restore(state, restoration, self._rank, self._topology, lost)
         if restoration.damage:
             self._client.repaired(version.version, restoration.damage, restoration.sources)
         return small
+
+    def _lost_share(self, state: TrainingState, plan: RestorePlan, files: Restoration) -> str:
+        """The key of this rank's tensors that an incomplete checkpoint lacks; "" if none."""
+        stage = StageState.of(state)
+        if stage is None or saved_layout(files.small(self._rank, state.device)) != stage.layout:
+            raise StateError(
+                f"{plan.path} is incomplete, and CheckFree rebuilds it only with the stages and "
+                "the recovery setting that saved it: launch with those"
+            )
+        return stage.share if any(one.stage == stage.pipeline.stage for one in plan.stages) else ""
 
     def _restore_from_memory(
         self, state: TrainingState, plan: RestorePlan, version: VersionId

@@ -13,6 +13,7 @@ from ftrain.comms.protocol.messages import (
     Formation,
     Held,
     HeldParity,
+    LostStage,
     NodePlace,
     NodeReport,
     Notice,
@@ -110,6 +111,7 @@ class Handover:
     checkpoint: VersionId | None = None  # the newest one so far
     reason: str = ""
     missing: str = ""  # why the nodes can complete no snapshot at all
+    lost_stages: tuple[LostStage, ...] = ()  # of `version`, which is incomplete then
 
 
 @dataclass(frozen=True, slots=True)
