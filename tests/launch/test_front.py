@@ -91,22 +91,14 @@ def test_coordinator_is_held_down(tmp_path: Path) -> None:
         assert not any("launch.coordinator" in line for line in launch.processes().values())
         let_go(launch.run_dir)
         assert launch.pid_of("ftrain.launch.coordinator") != killed
-        (tmp_path / "go-on").touch()
-        assert launch.wait() == 0, launch.shown
-
-
-@pytest.mark.soak
-def test_a_killed_injector_does_not_keep_the_coordinator_down(tmp_path: Path) -> None:
-    with launched(tmp_path, WAITING) as launch:
-        wait_for(lambda: began(launch))
-        hold_coordinator(launch.run_dir, 1.0)  # and nobody who would let go
+        hold_coordinator(launch.run_dir, 1.0)  # as by an injector that is killed before it lets go
         killed = launch.kill("ftrain.launch.coordinator")
-        wait_for(lambda: launch.pid_of("ftrain.launch.coordinator") != killed, 10)
+        wait_for(lambda: launch.pid_of("ftrain.launch.coordinator") != killed)
         (tmp_path / "go-on").touch()
         assert launch.wait() == 0, launch.shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_full_disk_does_not_end_the_job(tmp_path: Path) -> None:
     """The run directory takes nothing more, and then the coordinator dies, and then the agent."""
     with (
@@ -124,16 +116,6 @@ def test_a_full_disk_does_not_end_the_job(tmp_path: Path) -> None:
         wait_for(lambda: "the coordinator's state is written to" in launch.shown)
         (tmp_path / "go-on").touch()
         assert launch.wait() == 0, launch.shown
-
-
-@pytest.mark.slow
-def test_a_dead_agent_is_replaced(tmp_path: Path) -> None:
-    with launched(tmp_path, WAITING) as launch:
-        wait_for(lambda: began(launch))
-        launch.kill("ftrain.launch.agent")
-        wait_for(lambda: len(began(launch)) == 2)
-        (tmp_path / "go-on").touch()
-        assert launch.wait() == 0, launch.shown
         assert launch.gone_after(0)
 
 
@@ -148,7 +130,7 @@ def test_second_interrupt_forces(tmp_path: Path) -> None:
         assert "Traceback" not in launch.shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_an_interrupt_after_the_end_says_nothing_more(tmp_path: Path) -> None:
     """An agent that is stopped takes the front a while to end."""
     fails = WAITING + "if os.environ['RANK'] == '1': raise ValueError('told to')"

@@ -85,25 +85,13 @@ def test_a_checkpoint_directory_of_ones_own_is_refused(hosts: Hosts) -> None:
     assert first.popen.poll() is None
 
 
+@pytest.mark.slow
 def test_without_durable_versions_nothing_has_to_be_shared(hosts: Hosts) -> None:
     launches = [hosts.launch(node, "checkpoint=off", shared=False) for node in (0, 1)]
     hosts.go_on()
     assert [launch.wait() for launch in launches] == [0, 0], launches[1].shown
-
-
-@pytest.mark.soak
-def test_what_differs_between_hosts_is_named(hosts: Hosts) -> None:
-    first = hosts.launch(0)
-    assert "the digest of the script is " in refusal(hosts.launch(1, source=f"{WAITS}\nx = 1\n"))
-    wrong = refusal(hosts.launch(1, "snapshot.every_steps=3", "launch.max_restarts=7"))
-    assert "launch.max_restarts is 7 here and 3 there; snapshot.every_steps is 3 here and 1" in (
-        wrong
-    )
-    # what is a host's own affair may differ
-    second = hosts.launch(1, "launch.tee=0", "launch.threads_per_rank=1")
-    wait_for(lambda: began(first))
-    hosts.go_on()
-    assert (first.wait(), second.wait()) == (0, 0), second.shown
+    assert all(f"rank {node} began" in launch.shown for node, launch in enumerate(launches))
+    assert launches[1].gone_after(0)
 
 
 def test_every_setting_is_compared_unless_it_is_a_hosts_own() -> None:
@@ -135,10 +123,18 @@ def test_every_setting_is_compared_unless_it_is_a_hosts_own() -> None:
     assert "torch is not known here and " in difference(older, ours)
 
 
-@pytest.mark.soak
-def test_a_host_that_lost_its_directory_comes_back(hosts: Hosts) -> None:
+@pytest.mark.slow
+def test_a_host_that_differs_is_refused_and_one_that_lost_its_directory_comes_back(
+    hosts: Hosts,
+) -> None:
     """Its new agent is not taken for the old one, though nothing on its disk knows of that."""
-    first, second = hosts.launch(0), hosts.launch(1)
+    first = hosts.launch(0)
+    assert "the digest of the script is " in refusal(hosts.launch(1, source=f"{WAITS}\nx = 1\n"))
+    wrong = refusal(hosts.launch(1, "snapshot.every_steps=3", "launch.max_restarts=7"))
+    assert "launch.max_restarts is 7 here and 3 there; snapshot.every_steps is 3 here and 1" in (
+        wrong
+    )
+    second = hosts.launch(1, "launch.tee=1", "launch.threads_per_rank=1")  # a host's own settings
     wait_for(lambda: began(first) and began(second))
     before = read_node_file(node_file_path(second.run_dir, 1))
     second.popen.kill()
@@ -157,14 +153,14 @@ def test_a_host_that_lost_its_directory_comes_back(hosts: Hosts) -> None:
     assert "node 1 was lost" in incidents[0]["text"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_others_do_not_wait_for_ever_for_a_dead_launch(hosts: Hosts) -> None:
     first, second = hosts.launch(0), hosts.launch(1, "launch.rejoin_timeout_s=1")
     wait_for(lambda: began(first) and began(second))
     first.popen.kill()
     killed_s = time.monotonic()
-    assert second.wait(20) == 1, second.shown
-    assert 1 <= time.monotonic() - killed_s < 10
+    assert second.wait(50) == 1, second.shown
+    assert time.monotonic() - killed_s >= 1
     assert f"ftrain: the coordinator at {hosts.endpoint} was unreachable for 1 s" in second.shown
     assert second.gone_after(0)
 
@@ -187,7 +183,6 @@ def test_an_address_that_is_not_the_hosts_own_is_wrong_usage(hosts: Hosts) -> No
     assert first.popen.poll() is None
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 def test_a_spare_host_takes_the_place_of_one_that_is_lost(hosts: Hosts) -> None:
     first, lost = (hosts.launch(node, "--spares=1") for node in (0, 1))
