@@ -22,6 +22,7 @@ from ftrain.comms.telemetry import Word
 from ftrain.runtime import entry
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.state.held_values import HeldValue
+from ftrain.runtime.state.loop_variables import LoopVariables
 from ftrain.runtime.state.training_state import TrainingState
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ class Rollback:
         self._parameters: list[torch.Tensor] = []
         self._flags: list[object] = []
         self._held = HeldValue(None)
+        self._variables = LoopVariables()
 
     @property
     def pending(self) -> bool:
@@ -58,6 +60,7 @@ class Rollback:
             self._modules = [m for model in run.training.models.values() for m in model.modules()]
             self._parameters = list(run.training.named_parameters().values())
             self._flags, self._held = self._unsaved_flags(), HeldValue(run.user)
+            self._variables.remember(self._saved_objects())
             self.in_loop, self._in_epoch = True, in_epoch
         try:
             yield
@@ -77,6 +80,12 @@ class Rollback:
             [order is not None for order in self._run.ddp.orders],
         ]
 
+    def _saved_objects(self) -> list[object]:
+        run, training = self._run, self._run.training
+        registered = [*training.optimizers.values(), *training.objects.values(), *self._modules]
+        loader = [getattr(run.data.data, name, None) for name in ("sampler", "generator")]
+        return [*registered, run.data.data, *loader, run.user, *run.user.values()]
+
     def obstacle(self) -> str:
         """Why a rollback in this process would not be exact; "" if it would be."""
         lifecycle, run = self._lifecycle, self._run
@@ -93,6 +102,8 @@ class Rollback:
             "its data can't be rewound": not run.data.rewindable,
             "ftrain verify traces it": verify_plan() is not None,
         }
+        if self.in_loop and (name := self._variables.changed(self._saved_objects())):
+            obstacles[f"its loop changes the variable `{name}`, which is not saved"] = True
         found = (*(why for why, holds in obstacles.items() if holds), *(v() for v in self.vetoes))
         return next(filter(None, found), "")
 

@@ -49,7 +49,7 @@ PURE_MODULES = frozenset(
         struct textwrap types typing zlib""",
     )
 )
-PURE_FTRAIN_MODULES = frozenset({"ftrain.comms.errors", "ftrain.configs.schema"})
+PURE_FTRAIN_MODULES = frozenset({"ftrain.comms.errors", "ftrain.configs.schema", "ftrain._compat"})
 IMPURE_CALLS = frozenset({"open", "input", "print", "exec", "eval", "__import__"})
 
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "shelve", "marshal"})
@@ -67,6 +67,7 @@ LET_OFF: dict[tuple[str, str], str] = {
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
     ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
     ("device_calls", "launch/worker/import_checks.py"): "must work without importing torch",
+    ("unpickling", "tests/warm_start/process_image.py"): "reads a table that it wrote itself",
     (
         "unpickling",
         "runtime/interop/dcp_directory.py",

@@ -45,7 +45,7 @@ def test_a_loop_of_the_scripts_own_gets_the_error(launched, capsys):
 def test_streams_vetoes_and_unsaved_changes_are_obstacles(launched, stream):
     model = torch.nn.Linear(1, 1)
     session, optimizer = launched(model, (n for n in range(4)) if stream else range(4))
-    rollback, earliest = session._lifecycle.rollback, []
+    rollback, earliest = session._lifecycle.rollback, session.state.setdefault("earliest", [])
     rollback.vetoes.append(lambda: "a veto" if session.step == 2 else "")
     with session:
         for step, _ in session.steps():
@@ -55,6 +55,51 @@ def test_streams_vetoes_and_unsaved_changes_are_obstacles(launched, stream):
             model.bias.requires_grad_(step < 2)
             optimizer.step()
     assert earliest == [1, 1, 1, 3]
+
+
+SCRIPT = """
+import random, types, numpy, torch
+
+class Meter:
+    count = 0
+
+kept = session.state.setdefault("kept", [])
+{before}
+for step, batch in session.steps():
+    loss = torch.ones(1) * step
+    kept.append(step)
+    {inside}
+    optimizer.step()
+    obstacles.append(session._lifecycle.rollback.obstacle())
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "inside"),
+    [
+        ("v = session.step", "v += 1"),
+        ("v = iter(range(session.step, 9))", "next(v)"),
+        ("v = torch.zeros(1)", "v += loss"),
+        ("v = torch.zeros(1)", "v = loss"),
+        ("v = numpy.zeros(1)", "v[0] += 1"),
+        ("v = Meter()", "v.count += 1"),
+        ("v = types.SimpleNamespace(seen={'tokens': 0})", "v.seen['tokens'] += 1"),
+        ("v = random.Random(0)", "v.random()"),
+        ("v = numpy.random.default_rng(0)", "v.random()"),
+        ("v = numpy.random.RandomState(0)", "v.rand()"),
+        ("v = torch.Generator()", "torch.rand(1, generator=v)"),
+        ("v = float('nan'), [1], Meter(), torch.ones(1), random.Random()", "pass"),
+    ],
+)
+def test_a_variable_that_the_loop_changes_is_an_obstacle(launched, before, inside):
+    session, optimizer = launched(torch.nn.Linear(1, 1), range(4))
+    obstacles = []
+    script = {"__name__": "__main__", "session": session, "optimizer": optimizer}
+    source = SCRIPT.format(before=before, inside=inside)
+    with session:
+        exec(source, script | {"obstacles": session.state.setdefault("obstacles", obstacles)})
+    changed = "its loop changes the variable `v`, which is not saved"
+    assert obstacles == ["" if inside == "pass" else changed] * 4
 
 
 def test_held_values_are_refilled_and_later_ones_replaced():
