@@ -140,6 +140,7 @@ class NumericsConfig:
 
     enabled: bool = True
     skips_max: int = 0  # bad batches that are left out within 1000 steps; the next ends the job
+    rewinds_max: int = 0  # likewise, of lasting spikes; 0: they are only reported
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

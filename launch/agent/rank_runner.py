@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 
 from ftrain.comms.background import FileQueue
@@ -49,7 +49,13 @@ from ftrain.launch.agent.ranks import (
 )
 from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.snapshots import NodeSnapshots
-from ftrain.launch.worker.agent_link import NextGeneration, RankCannotPark, RankParked, RankWaits
+from ftrain.launch.worker.agent_link import (
+    NextGeneration,
+    RankCannotPark,
+    RankParked,
+    RankSpike,
+    RankWaits,
+)
 from ftrain.launch.worker.messages import FDS_PER_RANK, Forked, ForkRequest, RankSpec
 from ftrain.launch.worker.rank_main import RankError
 
@@ -256,6 +262,11 @@ class RankRunner:
         elif isinstance(message, RankParked):  # behind the errors that are being read
             parked = partial(self._rank_parked, group, rank)
             self._error_files.call(lambda: message.earliest_step, parked)
+        elif isinstance(message, RankSpike):
+            spike = message.spike
+            text = f"spike at step {spike.step} on rank {rank.rank}: {spike}"
+            more = {"rank": rank.rank, "update_steps": message.update_steps}
+            self._coordinator.notify("spike", text, **asdict(spike), **more)
         elif isinstance(message, RankCannotPark):
             if self._machine.report.can_park:
                 self._notify("info", f"rank {rank.rank} can't roll back in place: {message.why}")

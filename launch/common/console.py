@@ -17,7 +17,7 @@ from typing import TextIO
 from ftrain.comms.protocol.messages import Notice
 
 _ERASE = "\r\x1b[K"
-_WARNINGS = ("incident", "warning", "repair", "verdict", "quarantine", "numerics")
+_WARNINGS = ("incident", "warning", "repair", "verdict", "quarantine", "numerics", "spike")
 _STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31"}
 
 

@@ -228,6 +228,23 @@ class NumericsEvent(TextEvent, frozen=True, kw_only=True, tag="numerics"):
     data: Decision
 
 
+class SpikeData(Struct, frozen=True, kw_only=True):
+    """Payload of :class:`SpikeEvent`."""
+
+    step: int
+    rank: int
+    series: str
+    value: float
+    median: float
+    update_steps: int = 1
+
+
+class SpikeEvent(TextEvent, frozen=True, kw_only=True, tag="spike"):
+    """The loss or the gradient norm has jumped."""
+
+    data: SpikeData
+
+
 # ---- checkpoints
 
 

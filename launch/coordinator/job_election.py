@@ -68,7 +68,10 @@ class JobTerm:
         hard, known = self.stored.hard, (self.stored.published, recovery.state.published)
         published = max(filter(None, known), default=None)
         skips = recovery.state.skips.union(hard.replay.skips if hard is not None else ())
-        recovery.record(withdrawn=self.stored.withdrawn, published=published, skips=skips)
+        rewinds = max(recovery.state.rewinds, hard.replay.rewinds if hard else (), key=len)
+        recovery.record(
+            withdrawn=self.stored.withdrawn, published=published, skips=skips, rewinds=rewinds
+        )
         if self.stored.has_begun or local is None:
             return hard
         return hard if hard is not None and hard.epoch >= local.epoch else local

@@ -28,6 +28,7 @@ from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.disk_faults import before_write
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.membership.protocol.records import MembershipHard
+from ftrain.comms.membership.protocol.replay import Rewind
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.reporting.summary import RunSummary
@@ -116,6 +117,7 @@ class RecoveryState:
     withdrawn: frozenset[VersionId] = frozenset()  # captured wrongly, though their digests match
     published: VersionKey | None = None  # the last checkpoint, to notice when it is missing
     skips: frozenset[Skip] = frozenset()
+    rewinds: tuple[Rewind, ...] = ()
 
 
 class RecoveryStore:
@@ -150,15 +152,17 @@ class RecoveryStore:
         withdrawn: Collection[VersionId] = (),
         published: VersionKey | None = None,
         skips: Collection[Skip] | None = None,
+        rewinds: tuple[Rewind, ...] | None = None,
     ) -> None:
-        """Add to the state, or replace its ``skips``, and sync it; after a failure :meth:`retry`
-        tries again."""
+        """Add to the state, or replace its ``skips`` or ``rewinds``, and sync it; after a failure
+        :meth:`retry` tries again."""
         with self._lock:
             old = self.state
             self.state = RecoveryState(
                 old.withdrawn.union(withdrawn),
                 published or old.published,
                 old.skips if skips is None else frozenset(skips),
+                old.rewinds if rewinds is None else rewinds,
             )
             if self.state == old and not self.problem:
                 return

@@ -16,6 +16,7 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.local import LocalSocket, close_all, connect_local
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.messages import TELEMETRY_FD
+from ftrain.recovery.protocol.spikes import Spike
 
 _CONNECT_S = 30.0
 
@@ -23,6 +24,14 @@ _CONNECT_S = 30.0
 @dataclass(frozen=True, slots=True)
 class RankWaits:
     """The rank has written its error file, and waits at a step boundary instead of exiting."""
+
+
+@dataclass(frozen=True, slots=True)
+class RankSpike:
+    """A spike has begun, and the rank trains on."""
+
+    spike: Spike
+    update_steps: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +56,7 @@ class NextGeneration:
     error_file: str
 
 
-wire.register(RankWaits, RankCannotPark, RankParked, NextGeneration)
+wire.register(RankWaits, RankSpike, RankCannotPark, RankParked, NextGeneration)
 
 
 class AgentLink:
@@ -71,6 +80,10 @@ class AgentLink:
         """Report a failure without exiting; returns whether the agent was told."""
         self._describe(error, self.error_file)
         return os.path.exists(self.error_file) and self._send(RankWaits())
+
+    def report_spike(self, spike: Spike, update_steps: int) -> None:
+        """Tell the coordinator, through the agent."""
+        self._send(RankSpike(spike, update_steps))
 
     def park(self, earliest_step: int) -> RankEnvironment:
         """Wait for the next generation, and take over its variables and log files."""

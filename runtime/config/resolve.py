@@ -263,6 +263,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "detection.user_warn_s": (lambda v: v > 0, "more than 0"),
     "detection.suspect_steps": _at_least(0),
     "numerics.skips_max": _at_least(0),
+    "numerics.rewinds_max": _at_least(0),
     "detection.slow_ratio": (lambda v: v > 1, "more than 1"),
     "detection.stragglers": (lambda v: v in ("report", "swap"), "report or swap"),
     "detection.digest_every_steps": _at_least(0),
@@ -315,6 +316,8 @@ def _check_ranges(config: FtrainConfig) -> None:
             place_name(config.checkpoint.remote)
         except ConfigError as error:
             raise ConfigError(f"checkpoint.remote: {error}") from None
+    if config.numerics.rewinds_max and not config.checkpoint.enabled:
+        raise ConfigError("numerics=rewind goes back to a checkpoint: leave checkpoint=off out")
     _check_recovery(config)
     _check_elastic(config)
     _check_fleet(config)

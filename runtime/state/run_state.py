@@ -33,6 +33,8 @@ class RunState:
         self.data = data
         self.total_steps = total_steps
         self.loss = loss or LossWatch(0)  # each generation has its own
+        self.spikes: Callable[[], dict[str, Any]] = dict  # returns the spike detector's state
+        self.restored_spikes: Mapping[str, Any] = {}
         self.ddp = Layouts(training.models.values())
         self.hooks = HookStates(self.ddp.modules)
         self._check = ValueCheck()
@@ -58,6 +60,7 @@ class RunState:
             "buckets": self.ddp.orders,
             "step": self.step,
             "odd_loss": self.loss.odd(self.step),
+            "spikes": self.spikes(),
             "world": [self.training.rank, self.training.world_size],
             "fleet": fleet,
             "hooks": self.hooks.state(),
@@ -86,6 +89,7 @@ class RunState:
             return
         self._load_own(small, None if rank < small["world"][1] else rank)
         self.data.load(small["data"])
+        self.restored_spikes = small.get("spikes", {})
         self._load_position(small)
         same_ranks = small["world"] == [rank, self.training.world_size]
         if rank == 0 and self.training.hyperparameters.message:

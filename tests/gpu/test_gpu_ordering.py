@@ -22,6 +22,7 @@ NOT_CAPTURE = (
     "runtime/diagnosis/",
     "runtime/monitor/step_counter.py",
     "runtime/numerics/buffers.py",
+    "runtime/numerics/spikes.py",
     "runtime/pipeline/batch_check.py",
 )
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}

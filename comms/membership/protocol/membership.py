@@ -76,7 +76,14 @@ from ftrain.comms.membership.protocol.records import (
     end_on_purpose,
     follow_ruling,
 )
-from ftrain.comms.membership.protocol.replay import Action, Nodes, ReplayRules, ReplayState, Ruling
+from ftrain.comms.membership.protocol.replay import (
+    Action,
+    Nodes,
+    ReplayRules,
+    ReplayState,
+    Rewind,
+    Ruling,
+)
 from ftrain.comms.membership.protocol.roster import (
     AT_REST,
     Roster,
@@ -113,7 +120,7 @@ class Membership:
     every other (the modification time of job.json serves).  What ``hard`` says besides the epoch
     and the newest durable version is forgotten when it belongs to another launch.
     ``now_ticks`` is the time of this process's start, on a clock that they all share.
-    ``skips`` are those of earlier launches.
+    ``skips`` and ``rewinds`` are those of earlier launches.
 
     Receives :class:`NodeReport`, :class:`NodeGone` and :class:`StopRequest`; sends a
     :class:`Directive` to node numbers; its effects are :class:`Form`, :class:`PlanHandover`,
@@ -142,6 +149,7 @@ class Membership:
         drain_ticks: int = -1,
         replays: ReplayRules | None = None,
         skips: Collection[Skip] = (),
+        rewinds: tuple[Rewind, ...] = (),
     ) -> None:
         self._nodes = nodes
         self._max_restarts = max_restarts
@@ -151,7 +159,8 @@ class Membership:
         self._roster = Roster(nodes + spares, lease_ticks)
         self._hard = MembershipHard.of_launch(hard, launch)
         if self._hard is not hard:
-            self._hard = replace(self._hard, replay=ReplayState(skips=tuple(sorted(skips))))
+            earlier = ReplayState(skips=tuple(sorted(skips)), rewinds=rewinds)
+            self._hard = replace(self._hard, replay=earlier)
         self._replays, self._stored = replays, hard
         self._messages: list[tuple[Address, object]] = []
         self._effects: list[object] = []

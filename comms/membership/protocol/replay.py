@@ -23,6 +23,7 @@ class Action(StrEnum):
     TRANSIENT = "transient"  # the replay was clean
     NODE = "node"  # it was clean on the spare: the node stays in quarantine
     SKIP = "skip"
+    REWIND = "rewind"  # go back, and leave out the batches around the step
     STOP = "stop"
 
 
@@ -57,11 +58,36 @@ class Replay:
     replaced: int = -1  # the node that gave its place to a spare for this replay
 
 
+@dataclass(frozen=True, slots=True)
+class Rewind:
+    """The steps that a rewind left out, and how often that range was widened."""
+
+    skip: Skip
+    update_steps: int = 1
+    widenings: int = 0
+
+    @property
+    def end(self) -> int:
+        """The first step after the range."""
+        return self.skip.step + self.skip.count
+
+
+@dataclass(frozen=True, slots=True)
+class GoingBack:
+    """What the history of generation ``epoch`` has after ``step`` is unsound."""
+
+    epoch: int
+    step: int
+    reason: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayState:
-    """What must survive the coordinator.  Only ``skips`` outlive the launch."""
+    """What must survive the coordinator.  Only ``skips`` and ``rewinds`` outlive the launch."""
 
     skips: tuple[Skip, ...] = ()  # all of the run's, in order
+    rewinds: tuple[Rewind, ...] = ()  # likewise
+    going_back: GoingBack | None = None  # the newest of this launch
     heard: FailedStep | None = None  # of the generation that is ending; not judged yet
     replay: Replay | None = None
     replayed: tuple[int, ...] = ()  # the step of each recent replay
