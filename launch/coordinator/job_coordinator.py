@@ -72,6 +72,7 @@ from ftrain.launch.common.events import (
     MemoryEvent,
     RunningEvent,
     SaveEvent,
+    SpikeEvent,
     TotalStepsEvent,
     UnrecoveredEvent,
     WarningEvent,
@@ -95,6 +96,7 @@ from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.progress import LastStep, Progress
 from ftrain.launch.coordinator.repair import ReplicaRepair
+from ftrain.launch.coordinator.rewinds import RewindCheckpoints, is_known
 from ftrain.launch.coordinator.stalls import report_stalls
 from ftrain.launch.coordinator.state import HardStore, RecoveryStore, begin_with
 from ftrain.launch.coordinator.steering import (
@@ -116,6 +118,7 @@ from ftrain.launch.reporting.summary import SummarizingLog
 from ftrain.recovery.injection.coordinator_hold import write_pid
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.restore_policy import RestorePolicy
+from ftrain.recovery.protocol.rewind import RunExtent
 
 TICK_S = 0.05
 _RESEND_TICKS = 5
@@ -173,6 +176,7 @@ class Coordinator:
             copies=self._uploads,
             on_published=self._on_published,
         )
+        self._rewinds = self._make_rewinds()
         self._store_requests = StoreRequests(self._guard.send)
         self._diagnosis, self._repair = self._make_diagnosis()
         self._agents = AgentChannels()
@@ -224,9 +228,22 @@ class Coordinator:
             quarantine=quarantine_policy(config.detection, TICK_S, config.launch.replace_timeout_s),
             now_ticks=round(time.time() / TICK_S),
             drain_ticks=drain_ticks(job, TICK_S),
-            replays=NumericsRules(config.numerics, in_fleet=bool(config.fleet.coordinator)),
+            replays=NumericsRules(
+                config.numerics,
+                in_fleet=bool(config.fleet.coordinator),
+                extent=lambda: RunExtent(self._rewinds.oldest, self._progress.total_steps),
+            ),
             skips=self._recovery.state.skips,
+            rewinds=self._recovery.state.rewinds,
         )
+
+    def _make_rewinds(self) -> RewindCheckpoints:
+        enabled, state = bool(self._job.config.numerics.rewinds_max), self._machine.hard.replay
+        store, bad = self._checkpoint_store, self._policy.bad_versions
+        rewinds = RewindCheckpoints(store, bad, state.rewinds, enabled=enabled)
+        rewinds.follow(state, self._checkpoints)
+        rewinds.pin(self._checkpoints)
+        return rewinds
 
     def _make_diagnosis(self) -> tuple[JobDiagnosis, ReplicaRepair]:
         send, show = self._guard.send, self._notifier.show
@@ -339,6 +356,9 @@ class Coordinator:
         if self._phase is not Phase.RUNNING or before is Phase.RECOVERING:
             return
         self._progress.begin()
+        if self._rewinds.needs_checkpoint and self._takes_snapshots:
+            self._save_requested = True
+            self._schedule_batch()
         if self._account.running_s == 0 and self._machine.hard.formation is not None:
             reports = self._machine.member_reports()
             first_step = min((report.phases.began_step for report in reports), default=0)
@@ -348,7 +368,8 @@ class Coordinator:
 
     def _persist(self, hard: MembershipHard) -> None:
         """Called in the driver's thread."""
-        self._recovery.record(skips=hard.replay.skips)
+        self._rewinds.follow(hard.replay, self._checkpoints)
+        self._recovery.record(skips=hard.replay.skips, rewinds=hard.replay.rewinds)
         if self._term is not None:
             self._term.save(hard, self._recovery.state)
         problem = self._store.save(hard) or self._recovery.problem
@@ -491,6 +512,7 @@ class Coordinator:
     def _on_published(self, key: VersionKey) -> None:
         """Called in the thread that published or discovered a checkpoint."""
         self._recovery.record(published=key)
+        self._rewinds.pin(self._checkpoints)
         if self._uploads is not None:
             self._loop.call_soon_threadsafe(self._uploads.published, key[1])
 
@@ -628,8 +650,13 @@ class Coordinator:
 
     def _on_notice(self, notice: Notice, node: int) -> None:
         written_before = self._events.summary.written
+        event = parse_event({"kind": notice.kind, "data": notice.data})
+        if isinstance(event, SpikeEvent):
+            self._rewinds.update_steps = event.data.update_steps
+            if is_known(event.data, self._account.diagnosis.spikes):
+                return
         self._notifier.announce(notice, node)
-        match parse_event({"kind": notice.kind, "data": notice.data}):
+        match event:
             case TotalStepsEvent(data=data):
                 self._progress.total_steps = data.total_steps
             case WithdrawnEvent(data=version):

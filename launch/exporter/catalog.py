@@ -28,6 +28,7 @@ HELP = {
     "recovery_phase_seconds_total": "Time spent in each phase of recovery.",
     "verdicts_total": "Verdicts of diagnosis, by type of problem.",
     "numerics_decisions_total": "Decisions about failed steps, by action.",
+    "spikes_total": "Spikes of the loss or the gradient norm.",
     "lost_samples": "Samples in the batches that this launch has decided to skip.",
     "stragglers": "Ranks and links that are slow now.",
     "rank_slow": "1 for each rank that is slow now.",

@@ -248,6 +248,7 @@ def _diagnosis_samples(found: DiagnosisSummary, now_s: float) -> Iterator[Sample
     yield from (("verdicts_total", {"syndrome": name}, n) for name, n in counts.items())
     actions = Counter(event.data.action for event in found.decisions)
     yield from (("numerics_decisions_total", {"action": a.value}, actions[a]) for a in Action)
+    yield "spikes_total", {}, len(found.spikes)
     yield "lost_samples", {}, sum(found.skipped.values())
     slow = [finding.event for finding in found.stragglers]
     links = {link for verdict in slow for link in verdict.links}

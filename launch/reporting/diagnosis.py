@@ -20,6 +20,7 @@ from ftrain.launch.common.events import (
     ProbeEvent,
     QuarantineEvent,
     SlowdownEvent,
+    SpikeEvent,
     VerdictEvent,
 )
 
@@ -74,6 +75,7 @@ class DiagnosisSummary:
     probe: ProbeEvent | None = None  # the newest
     lost_s: float = 0.0  # to stragglers
     decisions: list[NumericsEvent] = field(default_factory=list)  # about failed steps
+    spikes: list[SpikeEvent] = field(default_factory=list)
     skipped: dict[Skip, int] = field(default_factory=dict)  # samples lost in each
     _slow: dict[_Key, Finding] = field(default_factory=dict)  # the newest for each culprit
 
@@ -96,6 +98,8 @@ class DiagnosisSummary:
                 self._add_slowdown(event)
             case ProbeEvent():
                 self.probe = event
+            case SpikeEvent():
+                self.spikes.append(event)
             case NumericsEvent(data=decision):
                 self.decisions.append(event)
                 if decision.skip is not None:
@@ -123,12 +127,14 @@ class DiagnosisSummary:
             released = {stay.node: stay.released_s is not None for stay in self.quarantines}
             nodes = [f"node {n}{' (released)' if over else ''}" for n, over in released.items()]
             rows["quarantined"] = _listed(nodes)
+        if self.spikes:
+            rows["spikes"] = _named("step", [event.data.step for event in self.spikes])
         if self.decisions:
             actions = Counter(event.data.action for event in self.decisions)
             rows["numerics"] = ", ".join(f"{count} × {name}" for name, count in actions.items())
         if self.skipped:
-            steps = [step for s in self.skipped for step in range(s.step, s.step + s.count)]
-            rows["skipped"] = _named("step", steps)
+            steps = {step for s in self.skipped for step in range(s.step, s.step + s.count)}
+            rows["skipped"] = _named("step", sorted(steps))
             rows["samples lost"] = str(sum(self.skipped.values()))
         return rows
 
@@ -232,6 +238,8 @@ def report_lines(diagnosis: DiagnosisSummary) -> Iterator[str]:
         yield f"verdict: {verdict_text(finding)}"
         if places := script_lines(finding.event.stacks):
             yield f"  {one_line(places)}"
+    for spike in diagnosis.spikes:
+        yield one_line(spike.text)
     for decision in diagnosis.decisions:
         yield f"numerics: {one_line(decision.text)}"
     for stay in diagnosis.quarantines:

@@ -8,13 +8,15 @@ fails again, and is clean on a spare    the node             continue; the node 
 fails again, also on a spare if any     the batch or model   skip it if the budget allows, or stop
 ======================================  ===================  ===================================
 
+A lasting spike is not replayed.  It leads to a rewind (rewind.py), as do bad batches in a row.
+
 Only the step's own result moves a replay on.  Any other failure leaves the state as it is, so the
 next generation replays the same step.  Every replay and every skip counts towards a limit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -22,14 +24,23 @@ from ftrain.comms.membership.protocol.replay import (
     Action,
     Decision,
     FailedStep,
+    GoingBack,
     Nodes,
     Replay,
     ReplayState,
     Ruling,
 )
 from ftrain.comms.membership.protocol.roster import Trouble, is_consequence, ranks_to_nodes
-from ftrain.comms.protocol.messages import FailureKind, NodePlace, RankFailure, RestorePlan, Skip
+from ftrain.comms.protocol.messages import (
+    FailedUpdate,
+    FailureKind,
+    NodePlace,
+    RankFailure,
+    RestorePlan,
+    Skip,
+)
 from ftrain.configs.schema import NumericsConfig
+from ftrain.recovery.protocol import rewind
 
 SKIP_WINDOW_STEPS = 1000  # in which `numerics.skips_max` holds
 SKIPS_IN_ROW_MAX = 2
@@ -49,6 +60,7 @@ class NumericsRules:
 
     config: NumericsConfig
     in_fleet: bool = False
+    extent: Callable[[], rewind.RunExtent] = rewind.RunExtent
 
     def hear(
         self,
@@ -100,7 +112,7 @@ class NumericsRules:
     def _replays(self, failure: RankFailure, state: ReplayState) -> bool:
         if not self.config.enabled or failure.step < 0:
             return False
-        if failure.kind == FailureKind.NON_FINITE:
+        if failure.kind in (FailureKind.NON_FINITE, FailureKind.SPIKE):
             return True
         skippable = self.config.skips_max > 0 and not self.in_fleet and failure.update is not None
         return skippable and failure.kind in _RAISED and not is_consequence(failure)
@@ -109,6 +121,10 @@ class NumericsRules:
         if self.in_fleet:
             why = "failed, and a replica group can't replay or skip a step"
             return _stop(state, failed, why, "Run again: if the step fails again, fix its batch")
+        if failed.failure.kind == FailureKind.SPIKE:
+            if state.replay is not None and state.replay.replaced not in (-1, *nodes.members):
+                nodes.quarantine.take_back(state.replay.replaced, "a spike came before its failure")
+            return self._rewind(state, failed, failed.step, "begins a lasting spike")
         replay, origin = state.replay, failed.origin
         again = replay is not None and _is_same(replay.failed, failed)
         on_spare = replay is not None and replay.replaced not in (-1, *nodes.members)
@@ -152,6 +168,9 @@ class NumericsRules:
             )
         row = state.row if state.row and skip.step <= _end(state.row[-1]) else ()
         recent = sum(0 <= skip.step - one.step < SKIP_WINDOW_STEPS for one in state.skips)
+        if len(row) >= SKIPS_IN_ROW_MAX and self.config.rewinds_max:
+            why = f"is the last of {len(row) + 1} batches in a row that fail"
+            return self._rewind(replace(state, row=row), failed, row[0].step, why)
         if len(row) >= SKIPS_IN_ROW_MAX:  # these batches were not at fault
             state = replace(state, skips=tuple(one for one in state.skips if one not in row))
             why = (
@@ -182,6 +201,37 @@ class NumericsRules:
         return _ruling(
             state, Action.SKIP, failed, text, confirmed=confirmed, skip=skip, samples_lost=samples
         )
+
+    def _rewind(self, state: ReplayState, failed: FailedStep, onset: int, why: str) -> Ruling:
+        """Go back before ``onset``, or stop there if the budget is used up."""
+        update = failed.failure.update or FailedUpdate(Skip(failed.step), 0)
+        size, limit = update.steps.count, self.config.rewinds_max
+        planned = rewind.plan_rewind(state.rewinds, onset, size, self.extent())
+        row = state.row if failed.failure.kind != FailureKind.SPIKE else ()
+        state = replace(state, replay=None, replayed=(), row=(), check_until=-1)
+        if planned is None:
+            ways = "Launch without numerics=rewind to continue from the newest state"
+            return _withdraw(state, failed, f"{why}, and no checkpoint is older", ways, row)
+        skip, reason = planned.skip, f"step {failed.step} {why}"
+        if rewind.used_budget(state.rewinds, onset, size) >= limit:
+            if earlier := rewind.recurring(state.rewinds, onset, size):
+                row = tuple(one for one in state.skips if skip.step <= one.step < planned.end)
+            back = min(earlier.skip.step, onset) if earlier else skip.step
+            state = replace(state, going_back=GoingBack(failed.epoch, back, reason))
+            why += f", and numerics.rewinds_max={limit} is used up"
+            ways = "Lower the learning rate, fix the data or the script, or raise that limit"
+            return _withdraw(state, failed, why, ways, row)
+        steps = range(skip.step, planned.end)
+        new = sum(not any(one.step <= step < _end(one) for one in state.skips) for step in steps)
+        state = replace(
+            state,
+            skips=tuple(sorted({*state.skips, skip})),
+            rewinds=(*state.rewinds, planned),
+            going_back=GoingBack(failed.epoch, skip.step, reason),
+        )
+        text = f"{why}: rewinding to leave out steps {skip.step} to {planned.end - 1} on all ranks"
+        lost = new * update.samples // size
+        return _ruling(state, Action.REWIND, failed, text, skip=skip, samples_lost=lost)
 
 
 def with_replay(plan: RestorePlan, state: ReplayState) -> RestorePlan:
@@ -218,6 +268,14 @@ def _joined(known: FailedStep | None, new: FailedStep) -> FailedStep:
         return known
     origins = tuple(sorted({*known.origins, *new.origins}))[:2]  # none, one or several
     return replace(new if origins and not known.origins else known, origins=origins)
+
+
+def _withdraw(
+    state: ReplayState, failed: FailedStep, why: str, ways: str, skips: tuple[Skip, ...]
+) -> Ruling:
+    """Stop, and take back ``skips``, which did not help."""
+    state = replace(state, skips=tuple(one for one in state.skips if one not in skips))
+    return _stop(state, failed, why, ways, withdrawn=skips)
 
 
 def _stop(state: ReplayState, failed: FailedStep, why: str, ways: str, **more: Any) -> Ruling:

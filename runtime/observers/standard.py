@@ -20,6 +20,7 @@ from ftrain.runtime.monitor.step_trace import StepTrace
 from ftrain.runtime.monitor.uneven import JoinWatch
 from ftrain.runtime.numerics.faults import NumericalFaultObserver
 from ftrain.runtime.numerics.non_finite import NonFiniteObserver
+from ftrain.runtime.numerics.spikes import SpikeObserver
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.pipeline.stage import StageState
 
@@ -41,7 +42,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         _JoinObserver(lifecycle),
         _DiagnosisObserver(lifecycle),
         _ProgressObserver(lifecycle),
-        *([NonFiniteObserver(lifecycle)] if numerics.enabled else []),
+        *([NonFiniteObserver(lifecycle), SpikeObserver(lifecycle)] if numerics.enabled else []),
         *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),
         _FaultObserver(lifecycle),
         *([NumericalFaultObserver(lifecycle, context)] if context is not None else []),

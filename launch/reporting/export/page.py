@@ -22,6 +22,7 @@ from ftrain.launch.common.events import (
     ProblemEvent,
     RepairEvent,
     ResizeEvent,
+    SpikeEvent,
     TracebackEvent,
     WithdrawnEvent,
 )
@@ -39,6 +40,7 @@ _EVIDENCE_CHARS_MAX = 2000  # of one value
 _Message = (
     ProblemEvent
     | NumericsEvent
+    | SpikeEvent
     | TracebackEvent
     | CopyFailedEvent
     | RepairEvent

@@ -1,0 +1,5 @@
+defaults:
+  - skip
+  - _self_
+
+rewinds_max: 3
