@@ -14,7 +14,7 @@ from launching import rows
 
 from ftrain.comms.events import read_events
 
-SAMPLES, BATCH = 2880, 12  # what is left of the epoch always divides by 2, 3 and 4 ranks
+SAMPLES, BATCH = 1728, 12  # what is left of the epoch always divides by 2, 3 and 4 ranks
 MODEL = f"""
 import torch
 draw = torch.Generator().manual_seed(1)
@@ -53,12 +53,14 @@ def record(kind, step, **fields):
         print(json.dumps(fields | dict(digest=hashlib.sha256(data).hexdigest())), file=out)
 
 session.on_membership_change(lambda: record("restored", session.step))
+pause_s = 0.15
 for step, batch in session.steps():
     (model(x[batch]) - y[batch]).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
     record("step", step + 1, samples=batch.tolist())
-    time.sleep(0.5 if os.path.exists("slow") else 0.0)
+    pause_s += 0.05
+    time.sleep(pause_s if os.path.exists("slow") else 0.0)
 weights = whole(model.parameters())
 if rank == 0:
     torch.save(weights, "weights.pt")

@@ -60,12 +60,16 @@ class ShardedRun:
         width: int = 64,
         pause_s: float = 0.0,
         timeout_s: float = 120,
+        plain: bool = False,
     ) -> None:
+        """``plain``: the cheapest run with the same losses, on one node and without saving."""
         folder.mkdir()
         (folder / "train.py").write_text(SOURCE)
         self.folder, self.nodes, self.steps = folder, nodes, steps
         command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--run-dir", "run"]
         place = [f"--local-nodes={nodes}", "--nproc-per-node=1"]
+        if plain:
+            place = [f"--nproc-per-node={nodes}", "snapshot=off", "checkpoint=off"]
         script = ["train.py", str(steps), str(width), str(pause_s)]
         done = subprocess.run(
             [*command, *place, *options, *script],

@@ -60,11 +60,11 @@ def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
         require_exact(tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_path):  # noqa: F811
     (tmp_path / "train.py").write_text(SOURCE)
     line = [f"--rdzv-endpoint={free_endpoint()}", "--rdzv-conf=last_call_timeout=1"]
-    line += ["launch.drain=true", *PATIENT[1:], "detection.node_lease_s=15"]
+    line += ["launch.drain=true", *PATIENT[1:], "detection.node_lease_s=6"]
     pod = {"PET_NNODES": "1:3", "LAYOUT": "fsdp"}
     first = host(*line, **pod)
     wait_for(lambda: steps_at(tmp_path, 1), 150)
@@ -83,11 +83,11 @@ def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_
     require_exact(tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "fsdp")
     faults = f"faults.schedule=[{kill(0, 3)},{{kind:coordinator,at_step:6}},{kill(1, 9)}]"
-    options = ("--local-nodes=2:3", "launch.last_call_s=2", "launch.join_timeout_s=20", *PATIENT)
+    options = ("--local-nodes=2:3", "launch.last_call_s=2", "launch.join_timeout_s=10", *PATIENT)
     with launched(tmp_path, SOURCE, *options, "detection.node_lease_s=10", faults) as launch:
         assert launch.wait(170) == 75
         assert sizes(tmp_path) == [(0, 3), (3, 2)]
@@ -102,7 +102,7 @@ def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_pa
     require_exact(tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_state_that_cannot_be_resharded_waits_for_its_size(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "apart")  # no DDP: each rank trains a model of its own
     options = ("--local-nodes=1:2", "launch.last_call_s=2", *PATIENT, node_down(1, 4))
@@ -141,7 +141,7 @@ def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
     assert sizes(tmp_path)[-2:] == [(2, 1), (1, 2)]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_without_snapshots_growth_still_recomputes_nothing(tmp_path):
     options = ("--local-nodes=1:2", "launch.last_call_s=1", "snapshot=off", *PATIENT)
     options += ("checkpoint.durable_every_steps=3", node_down(1, 5))

@@ -44,26 +44,26 @@ def saved(launch: Launch) -> list[int]:
     return sorted(int(manifest.stem) for manifest in found)
 
 
-@pytest.mark.soak
 def test_a_stop_without_snapshots_in_memory_saves(tmp_path: Path) -> None:
-    with launched(tmp_path, script("200"), *TWO, "snapshot=off") as launch:
+    with launched(tmp_path, script("100000"), *TWO, "snapshot=off") as launch:
         wait_for(lambda: launch.steps)
         launch.popen.send_signal(signal.SIGTERM)
         assert launch.wait() == 75, launch.shown
         (step,) = saved(launch)
         assert f"with step {step} saved" in launch.shown
         assert "trained" not in launch.shown
-    again = Launch(tmp_path, *TWO, "snapshot=off")
-    assert again.wait() == 0, again.shown
-    assert again.shown.count("trained to step 200") == 2
-    assert saved(again) == [step, 200]
+    with launched(tmp_path, script(str(step + 5)), *TWO, "snapshot=off") as again:
+        assert again.wait() == 0, again.shown
+    assert again.shown.count(f"trained to step {step + 5}") == 2
+    assert saved(again) == [step, step + 5]
 
 
 @pytest.mark.parametrize(
     "number",
     [
         signal.SIGTERM,
-        *(pytest.param(n, marks=pytest.mark.soak) for n in (signal.SIGUSR1, signal.SIGINT)),
+        signal.SIGINT,
+        pytest.param(signal.SIGUSR1, marks=pytest.mark.soak),  # test_preemption.py sends it
     ],
 )
 def test_a_stop_signal_to_every_process_saves(tmp_path: Path, number: signal.Signals) -> None:
@@ -91,9 +91,7 @@ def test_a_wish_to_save_without_snapshots_in_memory_is_done_by_the_ranks(tmp_pat
         assert "no checkpoint" not in launch.shown
 
 
-@pytest.mark.parametrize(
-    "snapshot", [pytest.param("snapshot.every_steps=4", marks=pytest.mark.soak), "snapshot=off"]
-)
+@pytest.mark.parametrize("snapshot", ["snapshot.every_steps=4", "snapshot=off"])
 def test_the_end_of_the_data_is_durable(tmp_path: Path, snapshot: str) -> None:
     with launched(tmp_path, script(), *TWO, snapshot) as launch:
         assert launch.wait() == 0, launch.shown

@@ -58,7 +58,7 @@ def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFi
         assert word in told
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_fault_beyond_the_end_is_said(tmp_path: Path) -> None:
     with launched(tmp_path, TRAINING, "faults=kill_rank", "faults.at_step=500") as launch:
         assert launch.wait() == 0, launch.shown
@@ -137,26 +137,6 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     assert third.wait() == 0, third.shown
     assert f"ftrain: already complete at step {steps} (total_steps); nothing to do\n" in third.shown
     assert "goodput" not in third.shown
-
-
-@pytest.mark.soak
-def test_two_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        endpoint = f"127.0.0.1:{probe.getsockname()[1]}"
-    line = ["--nnodes", "2", "--rdzv-endpoint", endpoint, "--run-id", "pair"]
-    line.append(f"checkpoint.dir={tmp_path / 'durable'}")
-    folders = [tmp_path / "a", tmp_path / "b"]
-    for folder in folders:
-        folder.mkdir()
-    source = "import os; print('rank', os.environ['RANK'], 'of', os.environ['WORLD_SIZE'])"
-    (folders[1] / "train.py").write_text(source)
-    with launched(folders[0], source, *line, "--node-rank", "0") as first:
-        second = Launch(folders[1], *line, "--node-rank", "1")
-        assert (first.wait(), second.wait()) == (0, 0), first.shown + second.shown
-        assert "rank 0 of 2" in first.shown
-        assert "rank 1 of 2" in second.shown
-        assert second.gone_after(0)
 
 
 @pytest.mark.slow

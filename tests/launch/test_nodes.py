@@ -141,7 +141,6 @@ def test_killed_ranks_come_back_and_say_so(tmp_path: Path, launches: list[Launch
     assert summary["incidents"] == 3
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 def test_helpers_may_die(tmp_path: Path, launches: list[Launch]) -> None:
     """Worker server, snapshot manager and coordinator: the ranks go on, restarts still work."""
@@ -171,7 +170,6 @@ def test_helpers_may_die(tmp_path: Path, launches: list[Launch]) -> None:
     assert len(launch.events("incident")) == 1
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 def test_dead_agent_is_a_dead_node(tmp_path: Path, launches: list[Launch]) -> None:
     launch = Launch(tmp_path, "--max-restarts=9", str(STEPPER), nodes=2, ranks=1)
@@ -184,7 +182,9 @@ def test_dead_agent_is_a_dead_node(tmp_path: Path, launches: list[Launch]) -> No
     after = launch.running(1)
     assert after.incarnation > victim.incarnation
     assert launch.running(0).agent_pid == other.agent_pid
+    pids = launch.everything()
     assert launch.finish() == 0, launch.text
+    assert all(gone(pid) for pid in pids)
     assert "node 1 was lost: SIGKILL. Restarted from the beginning" in launch.text
 
 

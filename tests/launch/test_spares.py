@@ -34,6 +34,8 @@ for step, _ in session.steps():
     optimizer.zero_grad()
     session.log(loss=loss)
     time.sleep(0.05)
+    if (step, os.environ["TORCHELASTIC_RESTART_COUNT"]) in ((5, "0"), (9, "1")):
+        time.sleep(600)  # until the injector kills a node
     while step in HOLDS and not os.path.exists(f"go-on-{step}"):
         time.sleep(0.02)
 weights = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
@@ -86,51 +88,45 @@ def stepped(launch: Launch, nodes: tuple[int, int]) -> None:
     wait_for(waiting, 40)
 
 
-@pytest.mark.soak
 def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     size = ("--local-nodes=2", "--nproc-per-node=1", "detection.node_lease_s=15")
     (tmp_path / "calm").mkdir()
-    with launched(tmp_path / "calm", source(60), *size) as calm:
+    plain = source(14).replace("sleep(600)", "sleep(0)")
+    with launched(tmp_path / "calm", plain, "--nproc-per-node=2", "snapshot=off") as calm:
         assert calm.wait() == 0
-    # The second blow is for whoever has rank 1 then: the node that took it over.
-    faults = "faults.schedule=[{kind:node,at_step:15,node:1},{kind:node,at_step:35,rank:1}]"
+    # First the spare, which disturbs nobody. Last the node that has taken over rank 1.
+    kills = ("at_step:3,node:2", "at_step:5,node:1", "at_step:9,rank:1")
+    faults = f"faults.schedule=[{','.join(f'{{kind:node,{kill}}}' for kill in kills)}]"
     (tmp_path / "rough").mkdir()
-    with launched(tmp_path / "rough", source(60, 10, 30, 50), *size, "--spares=1", faults) as rough:
+    with launched(
+        tmp_path / "rough", source(14, 2, 4, 8, 12), *size, "--spares=1", faults
+    ) as rough:
         stepped(rough, (0, 1))
-        (rough.folder / "go-on-10").touch()
+        (rough.folder / "go-on-2").touch()
+        log = rough.run_dir / "faults.jsonl"
+        wait_for(lambda: any(event.get("outcome") == "ended" for event in read_events(log)))
+        stepped(rough, (0, 1))
+        assert events(rough, "incident") == []
+        (rough.folder / "go-on-4").touch()
         stepped(rough, (0, 2))  # node 1 was started again and waits
         capsys.readouterr()
         assert main(["status", str(rough.run_dir)]) == 0
         assert "waits as a spare" in capsys.readouterr().out
-        (rough.folder / "go-on-30").touch()
+        (rough.folder / "go-on-8").touch()
         stepped(rough, (0, 1))
-        (rough.folder / "go-on-50").touch()
+        (rough.folder / "go-on-12").touch()
         assert rough.wait() == 0
     assert seats(rough) == [[0, 1], [0, 2], [0, 1]]
     incidents = events(rough, "incident")
     assert [incident["steps_recomputed"] <= 1 for incident in incidents] == [True, True]
     assert "node 2 takes the place of node 1" in rough.shown
     struck = read_events(rough.run_dir / "faults.jsonl")
-    assert [each["node"] for each in struck if each["kind"] == "fault_end"] == [1, 2]
+    assert [each["node"] for each in struck if each["kind"] == "fault_end"] == [2, 1, 2]
     assert losses(rough) == losses(calm)
     assert weights(rough) == weights(calm)
     assert len(weights(calm)) == 1
-
-
-@pytest.mark.soak
-def test_a_spare_that_is_lost_disturbs_nobody(tmp_path: Path) -> None:
-    size = ("--local-nodes=2", "--nproc-per-node=1", "--spares=1", "detection.node_lease_s=15")
-    fault = "faults.schedule=[{kind:node,at_step:5,node:2}]"
-    with launched(tmp_path, source(30, 4), *size, fault) as launch:
-        stepped(launch, (0, 1))
-        (launch.folder / "go-on-4").touch()
-        assert launch.wait() == 0
-    assert seats(launch) == [[0, 1]]
-    assert events(launch, "incident") == []
-    struck = read_events(launch.run_dir / "faults.jsonl")
-    assert [(e["node"], e["outcome"]) for e in struck if "outcome" in e] == [(2, "ended")]
 
 
 @pytest.mark.parametrize("options", [("--spares=1",), ("--spares=1", "--nnodes=1")])

@@ -16,6 +16,7 @@ from ftrain.comms.events import read_events
 from ftrain.recovery.node_file import read_node_files
 
 LEASE_S = 3
+STALL_S = 11  # longer than every timeout below, and than an agent waits for its ranks to stop
 OPTIONS = (
     *("--local-nodes", "2", f"detection.node_lease_s={LEASE_S}", "checkpoint.durable_every_s=1"),
     *("detection.user_warn_s=3", "detection.user_stall_s=5", "detection.stop_timeout_s=5"),
@@ -84,7 +85,7 @@ def test_training_continues_and_nothing_is_lost(tmp_path: Path) -> None:
             assert list(map(int, printed))[:saved] == list(range(saved))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_ranks_that_write_their_own_checkpoint_are_not_blamed(tmp_path: Path) -> None:
     options = (*OPTIONS, "snapshot=off", f"checkpoint.dir={tmp_path}/shared/checkpoints")
     with (
@@ -93,7 +94,7 @@ def test_ranks_that_write_their_own_checkpoint_are_not_blamed(tmp_path: Path) ->
     ):
         wait_for(lambda: events(launch, "published"), 120)
         with frozen():
-            time.sleep(5 * LEASE_S)
+            time.sleep(STALL_S)
             published = len(events(launch, "published"))
         wait_for(lambda: len(events(launch, "published")) > published)
         stop(launch)
@@ -102,7 +103,7 @@ def test_ranks_that_write_their_own_checkpoint_are_not_blamed(tmp_path: Path) ->
         assert "no progress" not in launch.shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_recovery_waits_for_the_file_system_and_loses_no_node(tmp_path: Path) -> None:
     with (
         freezable_disk(tmp_path / "run") as frozen,
@@ -114,7 +115,7 @@ def test_a_recovery_waits_for_the_file_system_and_loses_no_node(tmp_path: Path) 
         with frozen():
             os.kill(node.worker_server_pid, signal.SIGKILL)  # its agent rewrites the node file
             os.kill(node.ranks[0].pid, signal.SIGKILL)
-            time.sleep(5 * LEASE_S)
+            time.sleep(STALL_S)
             assert len(events(launch, "formation")) == 1
         wait_for(lambda: events(launch, "incident"), 90)
         assert control_processes(launch) == before
