@@ -75,7 +75,7 @@ class StepLifecycle:
         self.closed = False
         self.on_stop: Callable[[], None] | None = None  # may raise, also inside optimizer.step()
         self.on_membership_change: list[Callable[[], None]] = []
-        self.before_skip: Callable[[], None] | None = None  # for a loop that counts steps itself
+        self.enters_skips = False  # the loop passes over a skipped step's batches itself
         self.skips = Skips(run.data)
         self.overlap_closures = False  # the loop runs forward and backward in step(closure=…)
         self.flush_records = False  # each step waits until its record is written
@@ -206,6 +206,13 @@ class StepLifecycle:
         if not self.rollback.request(error):
             raise error
 
+    @recorded
+    def check_state(self) -> None:
+        """On all ranks, before the live state is saved or evaluated: NumericsError if it is bad."""
+        if self.stage in (Stage.IN_STEP, Stage.BETWEEN_STEPS):
+            for call in self._on.check_state:
+                call()
+
     def _rolled_back(self, *, last: bool, stopping: bool = False) -> bool:
         """Roll back if an observer finds the state bad; ``last``: no step follows."""
         for call in self._on.numerics_error:
@@ -263,15 +270,24 @@ class StepLifecycle:
         Returns False if all steps are done, ``draw`` raised StopIteration, or the run has stopped.
         """
         while self._begin_step(draw):
-            if not self._skipping:
+            if self._skipping:
+                self.warn(self.skips.notice(self.run.step))
+            if not self._skipping or self.enters_skips:
                 return True
-            if self.before_skip is not None:
-                self.before_skip()
-            self.warn(self.skips.notice(self.run.step))
             self.end_step()
             if self.stage is not Stage.BETWEEN_STEPS:
                 break
         return False
+
+    @property
+    def skipping(self) -> bool:
+        """Whether the current step is left out, which a loop sees only with ``enters_skips``."""
+        return self._skipping and self.stage is Stage.IN_STEP
+
+    @property
+    def updated(self) -> bool:
+        """Whether an optimizer has stepped in a step that is still open."""
+        return self.stepped and self.stage is Stage.IN_STEP
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
         self.start()

@@ -18,6 +18,9 @@ class Skips:
     def __init__(self, data: DataPosition) -> None:
         self._data = data
         self.update_steps = 0  # of a typical update; 0: none is known
+        # For a loop with data of its own: a step's batches, and a batch's samples on all ranks.
+        self.batches_of: Callable[[int], int] = lambda step: 1
+        self.batch_samples: Callable[[], int] = data.group_batch
         self.begin((), 0, 1)
 
     def begin(self, planned: Sequence[Skip], step: int, accumulate: int) -> None:
@@ -62,6 +65,10 @@ class Skips:
         self._open, self._drawn = not discard, True
         return batch
 
+    def open_step(self) -> None:
+        """A further batch of the step is drawn, and an exception may be due to it."""
+        self._open = True
+
     def close_step(self) -> None:
         """The optimizer has written, or the step's body is over: the batch has done no harm."""
         self._open = False
@@ -84,7 +91,12 @@ class Skips:
         if steps is None:
             start = min(step, self._start)
             steps = Skip(start, max(step + 1 - start, self.update_steps or self._accumulate))
-        return FailedUpdate(steps, steps.count * self._data.group_batch())
+        batches = self.batches_in(steps.step, steps.step + steps.count)
+        return FailedUpdate(steps, batches * self.batch_samples())
+
+    def batches_in(self, start: int, end: int) -> int:
+        """How many batches the steps of the update between these boundaries have."""
+        return (end - start) * self.batches_of(end - 1)
 
     def raised_in(self, step: int) -> FailedUpdate | None:
         """The current update, if an exception now may be due to the batch of ``step``."""
@@ -92,4 +104,6 @@ class Skips:
             return None
         update, data = self.update_of(step), self._data
         batch = f"batch {data.index - self._drawn} of epoch {data.epoch}"
+        if self.batches_of(step) > 1:  # a framework may draw them all before it trains on any
+            batch += ", or an earlier one of its step"
         return FailedUpdate(update.steps, update.samples, batch)

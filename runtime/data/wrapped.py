@@ -63,6 +63,10 @@ class WrappedPosition(DataPosition):
         """Whether the epoch's iterator has ended."""
         return self._exhausted
 
+    def group_batch(self) -> int:
+        """See :meth:`DataPosition.group_batch`."""
+        return self._batch_size * self._world_size
+
     def state(self) -> dict[str, Any]:
         """See :meth:`DataPosition.state`."""
         state = super().state()

@@ -7,10 +7,15 @@ snapshot is never in the middle of one of them.
 A resumed process starts as a new one does, in the saved epoch.  The saved state is loaded twice:
 before the framework's start-up hooks, so that they see it, and again before the first batch, to
 undo what they did to it.
+
+The framework counts a skipped step like any other, so its step numbers stay those of the
+coordinator.  While :attr:`StepDriver.skipping`, the adapter keeps the batches from the model.
 """
 
 from __future__ import annotations
 
+import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from copy import deepcopy
@@ -19,7 +24,7 @@ from typing import Any, Protocol
 import torch
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.errors import SessionError
+from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
@@ -28,6 +33,7 @@ from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
+_STEPS_KEPT = 16  # a non-finite update is found a few steps later at most
 
 
 class FrameworkState(Protocol):
@@ -65,6 +71,11 @@ class StepDriver:
         self._unsaved = UnsavedAttributes(())
         self._ended: dict[str, Any] | None = None
         self._loss: Any = None
+        self.batches = 0  # that the current step has drawn
+        self._earlier_batches: deque[tuple[int, int]] = deque(maxlen=_STEPS_KEPT)  # by step
+        self._skipped = False  # the current step is left out, and has had all its batches
+        self._checked = 0  # optimizer steps at the last check of the state
+        self._bad_state: NumericsError | None = None
         self._after_update = ExitStack()
         self._model: Any = None
         self._modules: list[torch.nn.Module] = []
@@ -115,7 +126,9 @@ class StepDriver:
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)
-        lifecycle.before_skip = self._refuse_skip
+        lifecycle.enters_skips = True
+        lifecycle.skips.batches_of = self._batches_of
+        lifecycle.skips.batch_samples = lambda: self.position.group_batch() if self.position else 0
         if lifecycle.run.random is None:  # a new run, or imported weights
             self.saved = None
             lifecycle.start_counting_at(step)
@@ -206,14 +219,15 @@ class StepDriver:
         lifecycle, position = self.lifecycle, self.position
         assert position is not None
         try:
-            if lifecycle.stage is Stage.IN_STEP and not lifecycle.stepped:
+            if lifecycle.stage is Stage.IN_STEP and not self._step_done:
                 self._proceed()
-                batch = position.next_in_epoch()
+                batch = lifecycle.skips.draw(position.next_in_epoch, discard=self.skipping)
             else:
                 batch = self._begin_step(position)
         except StopIteration:
             self.pause()
             raise
+        self.batches += 1
         lifecycle.run.data.epoch, lifecycle.run.data.index = position.epoch, position.offset
         return batch
 
@@ -228,11 +242,37 @@ class StepDriver:
             raise StopIteration
         return lifecycle.batch
 
-    def _refuse_skip(self) -> None:
-        raise SessionError(
-            f"step {self.lifecycle.run.step} is to be skipped, which ftrain.attach() can't do: "
-            "remove the batch from the data, or use ftrain.Session in your own loop"
-        )
+    @property
+    def _step_done(self) -> bool:
+        return self.lifecycle.stepped or self._skipped
+
+    def _batches_of(self, step: int) -> int:
+        """Of an unfinished step, the number is a guess."""
+        whole = 0 if self._step_done or self.position is None else self.position.multiple
+        return dict(self._earlier_batches).get(step, max(self.batches, whole))
+
+    @property
+    def skipping(self) -> bool:
+        """Whether the newest batch belongs to a step that is left out."""
+        return self.lifecycle.skipping
+
+    def end_skip(self) -> None:
+        """The step that is left out has had its last batch, where the optimizer would step."""
+        self._skipped = True
+        self.pause()
+
+    def checked(self, call: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        """Have the framework save or evaluate, or raise NumericsError if the state is not finite.
+
+        A snapshot would find that a step later, when the framework has replaced its checkpoints.
+        """
+        if self._bad_state is not None:  # a callback saves because of this very error
+            raise self._bad_state
+        lifecycle = self._lifecycle
+        if lifecycle is not None and self._checked != lifecycle.optimizer_steps:
+            self._checked = lifecycle.optimizer_steps
+            lifecycle.check_state()
+        return call(*arguments, **named)
 
     def before_batch(self) -> None:
         """The framework is about to train on a batch."""
@@ -242,6 +282,8 @@ class StepDriver:
                 "ftrain.attach() can't resume it: use ftrain.Session in that loop"
             )
         self._proceed()  # a stream may have ended in the middle of the step
+        if not (self.skipping or self._step_done):
+            self.lifecycle.skips.open_step()
 
     def add_loss(self, loss: Any) -> None:
         """``loss`` is the newest batch's share of the step's."""
@@ -251,6 +293,7 @@ class StepDriver:
     def pause(self) -> None:
         """Until the next batch, code may take long and may swap the weights."""
         self._proceed()
+        self.lifecycle.skips.close_step()  # an exception from here on is not due to a batch
         self.lifecycle.generation.backend.drain()
         self._after_update.enter_context(self.lifecycle.in_phase(Phase.DECLARED))
 
@@ -258,7 +301,7 @@ class StepDriver:
         """Training has ended: save the last step, before the framework changes the weights."""
         self._ended = {"limits": self.limits, "epoch_done": epoch_done}
         lifecycle = self.lifecycle
-        if lifecycle.stepped:
+        if self._step_done:
             self._end_step()
         self._proceed()
         lifecycle.abandon_step()
@@ -267,6 +310,8 @@ class StepDriver:
 
     def close(self) -> None:
         """The training call is returning or raising."""
+        if isinstance(error := sys.exc_info()[1], NumericsError):
+            self._bad_state = error
         self._proceed()
         if self._lifecycle is not None:
             self._session.close()
@@ -277,7 +322,9 @@ class StepDriver:
     def _end_step(self) -> None:
         self._proceed()
         if self.lifecycle.stage is Stage.IN_STEP:
+            self._earlier_batches.append((self.lifecycle.run.step, self.batches))
             loss, self._loss = self._loss, None
+            self.batches, self._skipped = 0, False
             if loss is not None:
                 self._session.log(loss=loss)
             self.lifecycle.end_step()

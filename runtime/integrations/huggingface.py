@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader
 
 from ftrain.comms.errors import SessionError, StateError
@@ -43,6 +44,7 @@ class HuggingFaceAdapter:
         self._epoch_offset = 0  # Trainer's loop counts from 0 in a resumed run too
         self._steps_in_epoch = 0
         self._patches = Patches()
+        self._no_update = Patches()  # at the end of a skipped step
         _require_supported(trainer, self._module.Trainer)
         Patches().wrap(trainer, "train", self._train)
 
@@ -61,9 +63,12 @@ class HuggingFaceAdapter:
             resume_from_checkpoint = None
         with self._patches as patches:
             patches.callback(driver.close)
+            patches.callback(self._no_update.close)
             patches.wrap(trainer.callback_handler, "on_train_begin", self._on_train_begin)
             patches.wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
             patches.wrap(trainer, "training_step", self._training_step)
+            patches.wrap(trainer, "_evaluate", driver.checked)
+            patches.wrap(trainer, "_save_checkpoint", driver.checked)
             patches.wrap(trainer, "_run_epoch", self._run_epoch)
             patches.wrap(trainer, "_finalize_training", self._finalize_training)
             if more or resume_from_checkpoint is not None:
@@ -205,12 +210,34 @@ class HuggingFaceAdapter:
 
     def _training_step(self, training_step: _Call, *arguments: Any, **named: Any) -> Any:
         self._driver.before_batch()
+        if self._driver.skipping:
+            if self._trainer.accelerator.sync_gradients:
+                self._leave_out_update()
+            return torch.zeros_like(self._trainer._tr_loss)
         loss = training_step(*arguments, **named)
         self._driver.add_loss(loss)
         return loss
 
+    def _leave_out_update(self) -> None:
+        """Turn off what Trainer does between a step's last batch and ``on_step_end``."""
+        trainer, wrap = self._trainer, self._no_update.wrap
+        for owner, name in (
+            (trainer, "_clip_grad_norm"),
+            (trainer, "_get_grad_norm"),
+            (trainer.optimizer, "step"),
+            (trainer.lr_scheduler, "step"),
+        ):
+            wrap(owner, name, lambda *_, **__: None)
+        for name in ("on_pre_optimizer_step", "on_optimizer_step"):
+            wrap(trainer.callback_handler, name, lambda *_, **__: trainer.control)
+
     def _on_step_end(self, hook: _Call, *arguments: Any, **named: Any) -> Any:
-        self._driver.pause()
+        if self._driver.skipping:
+            self._no_update.close()
+            self._trainer._globalstep_last_logged += 1  # the logged loss is a mean over the others
+            self._driver.end_skip()
+        else:
+            self._driver.pause()
         return hook(*arguments, **named)
 
     def _finalize_training(self, finalize: _Call, trial: Any, samples: int, start: float) -> Any:

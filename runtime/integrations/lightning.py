@@ -33,6 +33,10 @@ _REFUSED_CALLBACKS = (
 )
 
 
+class _SkippedBatch(Exception):
+    """Leaves the epoch loop's ``advance()`` before any hook has seen the batch."""
+
+
 class LightningAdapter:
     """Raises SessionError if the trainer's settings are not supported."""
 
@@ -53,6 +57,8 @@ class LightningAdapter:
             patches.wrap(loop, "run", self._run)
             patches.wrap(loop, "on_run_start", self._on_run_start)
             patches.wrap(loop, "on_run_end", self._on_run_end)
+            patches.wrap(trainer, "save_checkpoint", driver.checked)
+            patches.wrap(epoch_loop, "advance", self._advance)
             patches.wrap(epoch_loop.automatic_optimization, "run", self._optimize)
             patches.wrap(epoch_loop.manual_optimization, "run", self._optimize)
             patches.wrap(epoch_loop.val_loop, "run", self._validate)
@@ -135,18 +141,41 @@ class LightningAdapter:
         self._driver.finish(epoch_done=epoch_loop._num_ready_batches_reached())
         on_run_end()
 
+    def _advance(self, advance: _Call, fetcher: Any) -> None:
+        with suppress(_SkippedBatch):
+            advance(fetcher)
+            return
+        self._count_skipped_batch(fetcher.done)
+
+    def _count_skipped_batch(self, last_of_epoch: bool) -> None:
+        """As Lightning does for a batch that is None, but ``global_step`` advances too."""
+        loop, driver = self._trainer.fit_loop.epoch_loop, self._driver
+        loop.batch_progress.increment_by(1, is_last_batch=last_of_epoch)
+        loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+        if last := loop._num_ready_batches_reached():
+            loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+        if not self._trainer.lightning_module.automatic_optimization:
+            if last or driver.batches >= self._progress.step_batches:
+                driver.end_skip()
+        elif not loop._should_accumulate():
+            loop.automatic_optimization.optim_progress.optimizer.step.increment_ready()
+            loop.automatic_optimization.optim_progress.optimizer.step.increment_completed()
+            driver.end_skip()
+
     def _optimize(self, optimize: _Call, *arguments: Any, **named: Any) -> Any:
         self._driver.before_batch()
         outputs = optimize(*arguments, **named)
         self._driver.add_loss(outputs.get("loss") if isinstance(outputs, dict) else None)
         if self._driver.lifecycle.stepped:
+            self._progress.step_batches = max(self._progress.step_batches, self._driver.batches)
             self._driver.pause()
         return outputs
 
     def _validate(self, validate: _Call) -> Any:
-        if not self._trainer.sanity_checking:
-            self._driver.pause()
-        return validate()
+        if self._trainer.sanity_checking:
+            return validate()
+        self._driver.pause()
+        return self._driver.checked(validate)
 
     # ---- data
 
@@ -178,6 +207,7 @@ class LightningAdapter:
             driver.position.sets_epoch = False
         elif driver.saved is not None:
             return fetcher  # the replay is about to make a new iterator
+        driver.position.multiple = trainer.accumulate_grad_batches
         driver.position.open_epoch(trainer.current_epoch)
         driver.position.prefetches = fetcher.length is None
         return fetcher
@@ -187,7 +217,10 @@ class LightningAdapter:
         if driver.saved is not None:
             self._resume()
         self._progress.epoch = self._trainer.current_epoch
-        return driver.next_batch(), self._trainer.fit_loop.batch_idx + 1, 0
+        batch = driver.next_batch()
+        if driver.skipping:
+            raise _SkippedBatch
+        return batch, self._trainer.fit_loop.batch_idx + 1, 0
 
     def _resume(self) -> None:
         trainer, driver = self._trainer, self._driver

@@ -27,6 +27,7 @@ class FitProgress:
         self._trainer, self._package = trainer, package
         self.epoch = 0  # of the newest batch that was asked for
         self.loader_epoch = 0  # in which the training loader was created
+        self.step_batches = 1  # the most that a step has had
         self._metrics = LoggedMetrics(trainer, package)
         self._loaded: dict[str, Any] = {}
         # Lightning fills in the others' folders when fit() begins.
@@ -40,6 +41,7 @@ class FitProgress:
         return {
             "epoch": self.epoch,
             "loader_epoch": max(0, loop._last_train_dl_reload_epoch),
+            "step_batches": self.step_batches,
             "counters": {name: dict(_numbers(one)) for name, one in self._counters(loop, "fit")},
             "batches_that_stepped": loop.epoch_loop._batches_that_stepped,
             "fetched": fetcher.fetched if fetcher is not None else 0,
@@ -59,6 +61,7 @@ class FitProgress:
         """Load what :meth:`save` returned."""
         trainer, self._loaded = self._trainer, saved
         self.epoch, self.loader_epoch = saved["epoch"], saved["loader_epoch"]
+        self.step_batches = saved.get("step_batches", 1)
         for name, counter in self._counters(trainer.fit_loop, "fit"):
             vars(counter).update(saved["counters"].get(name, {}))
         trainer.fit_loop.epoch_loop._batches_that_stepped = saved["batches_that_stepped"]

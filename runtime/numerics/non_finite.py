@@ -70,14 +70,26 @@ class NonFiniteObserver(StepObserver):
     def before_snapshot(self) -> None:
         """Remember the update, in case its snapshot is refused."""
         if self._lifecycle.stepped:
-            step, ledger = self._run.step, self._lifecycle.ledger
-            self._sound = max(self._sound, self._verified)
-            if self._generation.backend.scans_snapshots:
-                self._sound = max(self._sound, self._page[Word.KEPT_STEP])
-            self._updates.append(
-                _Update(self._updated, step, self._sound, ledger, self._local.take())
-            )
-            self._updated = step
+            self._add_update(self._run.step, self._lifecycle.ledger)
+
+    def _add_update(self, end: int, ledger: dict[str, Any]) -> None:
+        self._sound = max(self._sound, self._verified)
+        if self._generation.backend.scans_snapshots:
+            self._sound = max(self._sound, self._page[Word.KEPT_STEP])
+        self._updates.append(_Update(self._updated, end, self._sound, ledger, self._local.take()))
+        self._updated = end
+
+    def check_state(self) -> None:
+        """Check the live state, which may have the update of a step that is not counted yet."""
+        if self._check is None:
+            return
+        lifecycle, run = self._lifecycle, self._run
+        boundary = run.step + lifecycle.updated
+        found = self._find(boundary, together=lifecycle.in_lockstep and self._is_sharded())
+        if found is not None:
+            if lifecycle.updated:
+                self._add_update(boundary, run.data.ledger())
+            raise self._error(min(found[0], self._updated), found[1])
 
     def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
         """Check the live state at the end and in a replay; otherwise look for an alarm."""
@@ -115,23 +127,27 @@ class NonFiniteObserver(StepObserver):
 
     def _verify(self, *, together: bool) -> NumericsError | None:
         """Check the live state; ``together``: a collective, after which all ranks have an error."""
+        if self._verified == self._run.step:
+            return self._known_error()
+        if (found := self._find(self._run.step, together=together)) is None:
+            self._verified = self._run.step
+            return None
+        return self._error(min(found[0], self._updated), found[1])
+
+    def _find(self, boundary: int, *, together: bool) -> tuple[int, BadTensor | str] | None:
+        """The first boundary that is known to be bad, and why; ``boundary``: the live state's."""
         assert self._check is not None
         run = self._run
-        if self._verified == run.step:
-            return self._known_error()
         with self._lifecycle.in_phase(Phase.UNTRACKED):
             bad = self._check.first_bad(run.training.layout().tensors)
             if bad is not None:  # an earlier snapshot may have had it already
                 self._generation.backend.drain()
-            step, bad = self._check.alarm or (run.step, bad)
+            step, bad = self._check.alarm or (boundary, bad)
             # The earliest step, and the lowest rank that knows of it.
             size = run.training.world_size
-            mine = (run.step + 1) * size if bad is None else step * size + run.training.rank
+            mine = (boundary + 1) * size if bad is None else step * size + run.training.rank
             step, rank = divmod(-Agreement().most([-mine])[0] if together else mine, size)
-        if step > run.step:
-            self._verified = run.step
-            return None
-        return self._error(min(step, self._updated), bad or f"the values are in rank {rank}'s part")
+        return None if step > boundary else (step, bad or f"the values are in rank {rank}'s part")
 
     def _is_sharded(self) -> bool:
         """Whether other ranks may have parameters that this one lacks."""
@@ -149,7 +165,8 @@ class NonFiniteObserver(StepObserver):
         text = f"{when} made the training state non-finite on rank {rank}: {bad}"
         if update is not None and exact:
             own = "were not finite" if origin else "were finite"
-            text += f"; this rank's own loss and gradients {own} ({_samples(update)})"
+            count = self._lifecycle.skips.batches_in(update.start, update.end)
+            text += f"; this rank's own loss and gradients {own} ({_samples(update.ledger, count)})"
         return NumericsError(text, FailureKind.NON_FINITE, step, origin=origin)
 
     def _warn(self, text: str) -> None:
@@ -162,8 +179,7 @@ def unreported() -> NumericsError | None:
     return _unreported
 
 
-def _samples(update: _Update) -> str:
-    ledger, count = update.ledger, update.end - update.start
+def _samples(ledger: dict[str, Any], count: int) -> str:
     if "index" not in ledger:
         return "the Session has no data"
     text = f"batch {ledger['index']} of epoch {ledger['epoch']}"

@@ -60,6 +60,9 @@ class StepObserver:
     def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
         """``optimizer.step()`` has written."""
 
+    def check_state(self) -> None:
+        """A framework is about to save or evaluate the live state: raise if it is bad."""
+
     def body_ended(self) -> None:
         """The loop's body has ended.  The replica strategy may still decline to count it."""
 

@@ -2,7 +2,7 @@
 
 import accelerate
 import torch
-from framework_job import OPTIONS, WITH_FTRAIN, Cursor, Stream, at, report
+from framework_job import LEFT_OUT, OPTIONS, WITH_FTRAIN, Cursor, Stream, at, report
 from torch.utils.data import DataLoader
 
 import ftrain
@@ -45,7 +45,9 @@ state.setdefault("batches", 0)
 state.setdefault("validation", [])
 for epoch in session.epochs(3) if WITH_FTRAIN else range(3):
     model.train()
-    for _, batch in session.steps() if WITH_FTRAIN else enumerate(loader):
+    for step, batch in session.steps() if WITH_FTRAIN else enumerate(loader, 13 * epoch):
+        if step in LEFT_OUT:
+            continue
         at("batch", state["batches"])
         state["batches"] += 1
         with accelerator.accumulate(model):

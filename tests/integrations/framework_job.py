@@ -13,13 +13,17 @@ OPTIONS = json.loads(Path("options.json").read_text())
 RANK = int(os.environ["RANK"])
 LOADS = []
 WITH_FTRAIN = sys.argv[1:] != ["plain"]
+LEFT_OUT = () if WITH_FTRAIN else OPTIONS.get("left_out", ())  # what ftrain is expected to skip
 
 
 def at(place, number):
-    """Rank 1 is killed the first time that it reaches a place in the option ``kills``."""
+    """Rank 1 is killed the first time that it reaches a place in the option ``kills``, and raises
+    every time at one in ``raises``."""
     marker = Path(f"reached-{place}-{number}")
     if not WITH_FTRAIN or RANK != 1 or marker.exists():
         return
+    if [place, number] in OPTIONS.get("raises", ()):
+        raise ValueError("label out of range")
     if [place, number] in OPTIONS.get("kills", ()):
         marker.touch()
         os.kill(os.getpid(), signal.SIGKILL)

@@ -88,6 +88,35 @@ def killed(folder, script, kills, *tokens, ranks=2, **options):
         return _results(folder, ranks)
 
 
+def with_bad_batches(folder, script, *tokens, faults=(), code=0, **options):
+    """The decisions about failed steps in one launch, and what it showed."""
+    _prepare(folder, script, options)
+    before = len(rows(folder / "run" / "events.jsonl"))
+    schedule = ",".join(f"{{kind:{kind},at_step:{step},rank:1}}" for kind, step in faults)
+    tokens = ("--nproc-per-node=2", "launch.threads_per_rank=1", *tokens)
+    source = (HERE / script).read_text()
+    with launched(folder, source, *tokens, f"faults.schedule=[{schedule}]") as launch:
+        assert launch.wait(280) == code
+        events = rows(launch.run_dir / "events.jsonl")[before:]
+        return [one["data"] for one in events if one["kind"] == "numerics"], launch.shown
+
+
+def actions(decisions):
+    return [(one["action"], one["step"]) for one in decisions]
+
+
+def roll_back(folder, step, skip):
+    arguments = ["checkpoints", "rollback", str(folder / "run"), f"--step={step}", f"--skip={skip}"]
+    subprocess.run([sys.executable, "-m", "ftrain.launch.cli", *arguments], check=True)
+
+
+def assert_same_but(folder, expected, *keys):
+    """The results of the run in ``folder`` are the expected ones, apart from these keys."""
+    for found, wanted in zip(_results(folder), expected, strict=True):
+        assert found | dict.fromkeys(keys) == wanted | dict.fromkeys(keys)
+    return found
+
+
 def preloaded(folder, script, kills, *tokens, **options):
     """As :func:`killed`, but the fork server imports the framework itself."""
     only_torch = os.environ.get("WARM_START_LIBRARIES", "").partition(";")[0]

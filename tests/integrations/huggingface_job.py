@@ -4,7 +4,7 @@ import os
 
 import torch
 import transformers
-from framework_job import LOADS, OPTIONS, WITH_FTRAIN, Stream, at, note_samples, report
+from framework_job import LEFT_OUT, LOADS, OPTIONS, WITH_FTRAIN, Stream, at, note_samples, report
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
@@ -43,6 +43,15 @@ class Temperature(TrainerCallback, ExportableState):
 
 
 class Subclass(Trainer):
+    def training_step(self, *arguments, **more):
+        if LEFT_OUT:  # no gradients, and no step of the scaler or the scheduler
+            left_out, optimizer = self.state.global_step in LEFT_OUT, self.optimizer
+            optimizer._is_overflow = optimizer.optimizer.overflow = left_out
+            optimizer.scaler = None if left_out else self.accelerator.scaler
+            if left_out:
+                return torch.zeros(())
+        return super().training_step(*arguments, **more)
+
     def compute_loss(self, model, inputs, return_outputs=False, **more):
         if model.training:
             note_samples(self.state.global_step, inputs["input_ids"][:, 0].tolist())
@@ -123,6 +132,14 @@ trainer = Subclass(
     eval_dataset=rows[:8],
     callbacks=[temperature],
 )
+if OPTIONS.get("scaler"):  # as under fp16 on a GPU; the first steps overflow
+    trainer.accelerator.scaler = torch.amp.GradScaler("cpu", 2.0**127, backoff_factor=2.0**-4)
+
+    def unscale():
+        if (scaler := trainer.optimizer.scaler) is not None:
+            scaler.unscale_(trainer.optimizer.optimizer)
+
+    trainer.accelerator.unscale_gradients = unscale
 if WITH_FTRAIN:
     ftrain.attach(trainer)
 resume = OPTIONS.get("resume")
@@ -139,6 +156,8 @@ report(
     model,
     steps=trainer.state.global_step,
     temperature=temperature.value,
+    rate=trainer.optimizer.param_groups[0]["lr"],
+    scale=trainer.accelerator.scaler and trainer.accelerator.scaler.get_scale(),
     loss=result.training_loss,
     best=[trainer.state.best_metric, trainer.state.best_model_checkpoint],
     log=[

@@ -6,6 +6,7 @@ import lightning
 import torch
 import torchmetrics
 from framework_job import (
+    LEFT_OUT,
     LOADS,
     OPTIONS,
     RANK,
@@ -52,10 +53,16 @@ class Model(lightning.LightningModule):
 
             fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
 
+    def on_before_batch_transfer(self, batch, _):
+        """Lightning leaves out a batch that is None."""
+        step = self.trainer.fit_loop.epoch_loop._batches_that_stepped
+        return None if self.trainer.training and step in LEFT_OUT else batch
+
     def training_step(self, batch, index):
         batch = torch.cat(batch) if isinstance(batch, list) else batch
         note_samples(self.global_step, batch[:, 0].long().tolist())
         at("batch", self.seen)
+        at("step", self.trainer.fit_loop.epoch_loop._batches_that_stepped)
         self.seen += 1
         loss = (self.net(batch) - batch / 50).square().mean() / temperature.value
         loss = loss * (1 + self.seen / 100)
@@ -136,7 +143,8 @@ class Temperature(lightning.Callback):
 lightning.seed_everything(0)
 rows = torch.rand(52, 8) / 2
 rows[:, 0] += torch.arange(52)  # 13 batches a rank: 6 whole steps and a short one
-temperature, best = Temperature(), callbacks.ModelCheckpoint(monitor="val_loss", save_last=True)
+temperature = Temperature()
+best = callbacks.ModelCheckpoint(monitor="val_loss", save_last=True, **OPTIONS.get("saving", {}))
 chosen = [temperature, best]
 if OPTIONS.get("early_stopping"):
     chosen.append(callbacks.EarlyStopping("val_loss", min_delta=100, patience=2))
@@ -154,6 +162,9 @@ arguments = {
     "log_every_n_steps": 3,
     "enable_model_summary": False,
 }
+if OPTIONS.get("scaler"):  # the first steps overflow
+    scaler = torch.amp.GradScaler("cpu", 2.0**24, backoff_factor=2.0**-6)
+    arguments["plugins"] = lightning.pytorch.plugins.MixedPrecision("16-mixed", "cpu", scaler)
 model = Model()
 trainer = lightning.Trainer(**arguments | OPTIONS.get("arguments", {}), callbacks=chosen)
 if WITH_FTRAIN:
@@ -166,6 +177,7 @@ report(
     epoch=trainer.current_epoch,
     temperature=temperature.value,
     epochs=model.epochs,
+    scale=OPTIONS.get("scaler") and scaler.get_scale(),
     rates=[group["lr"] for one in trainer.optimizers for group in one.param_groups],
     best=[float(best.best_model_score), os.path.exists(best.best_model_path)],
 )
