@@ -62,6 +62,7 @@ def main() -> None:
     parser.add_argument("--alone-in-store", action="store_true")
     parser.add_argument("--hold-at", type=int, default=-1)
     parser.add_argument("--save-at", type=int, nargs="*", default=[])
+    parser.add_argument("--pause-s", type=float, default=0.0)
     args = parser.parse_args()
     dist.init_process_group("gloo")
     torch.manual_seed(0)
@@ -74,6 +75,7 @@ def main() -> None:
         if step == 0:
             busy(args.first_s)  # compiles, say
         leave(step, args)
+        time.sleep(args.pause_s)
         x = torch.randn(64, args.width, generator=torch.Generator().manual_seed(step))
         loss = model(x).pow(2).mean()
         loss.backward()

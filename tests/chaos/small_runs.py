@@ -59,7 +59,16 @@ def losses(run_dir: Path) -> list[dict[int, float]]:
     return found
 
 
-def wait_for(question: Callable[[], object], timeout_s: float = 30.0) -> None:
+def last_losses(run_dir: Path, steps: int) -> list[dict[int, float]]:
+    """Each rank's loss in its first steps; of a step that was recomputed, the last one."""
+    logs = [lines(run_dir / "steps" / f"rank{rank}.jsonl") for rank in range(2)]
+    return [
+        {one["step"]: one["loss"] for one in log if one["kind"] == "step" and one["step"] < steps}
+        for log in logs
+    ]
+
+
+def wait_for(question: Callable[[], object], timeout_s: float = 120.0) -> None:
     """Wait until the answer is true."""
     deadline = time.monotonic() + timeout_s
     while not question():

@@ -50,14 +50,6 @@ def damage(path: Path, what: str = "data", chunk: int = 0) -> None:
         image[places[what]] ^= 1
 
 
-@pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[int, float]]:
-    """The losses of a run in which nothing happens, by rank."""
-    run_dir = tmp_path_factory.mktemp("undisturbed") / "run"
-    run(run_dir, ["--nproc-per-node", "2"], ["--steps", "40"])
-    return losses(run_dir)
-
-
 def test_a_version_damaged_in_memory_gives_way_to_an_older_one(
     tmp_path: Path, undisturbed: list[dict[int, float]]
 ) -> None:
@@ -99,9 +91,7 @@ def share(rank: int, node: int) -> str:
     return f"rank {rank}'s share of step {HELD_AT} in the memory of node {node}"
 
 
-@pytest.mark.parametrize(
-    "what", ["data", *(pytest.param(w, marks=pytest.mark.soak) for w in ("small", "index"))]
-)
+@pytest.mark.parametrize("what", ["data", "index", pytest.param("small", marks=pytest.mark.soak)])
 def test_a_damaged_copy_is_repaired_from_another_nodes(
     tmp_path: Path, undisturbed: list[dict[int, float]], what: str
 ) -> None:
@@ -119,7 +109,6 @@ def test_a_damaged_copy_is_repaired_from_another_nodes(
     assert losses(run_dir) == undisturbed
 
 
-@pytest.mark.soak
 def test_copies_that_are_all_damaged_in_other_places_repair_each_other(
     tmp_path: Path, undisturbed: list[dict[int, float]]
 ) -> None:
@@ -140,7 +129,6 @@ def test_copies_that_are_all_damaged_in_other_places_repair_each_other(
     assert losses(run_dir) == undisturbed
 
 
-@pytest.mark.soak
 def test_memory_that_is_all_damaged_gives_way_to_a_durable_version(
     tmp_path: Path, undisturbed: list[dict[int, float]]
 ) -> None:
@@ -161,7 +149,6 @@ def test_memory_that_is_all_damaged_gives_way_to_a_durable_version(
     assert losses(run_dir) == undisturbed
 
 
-@pytest.mark.soak
 def test_a_damaged_durable_version_gives_way_and_another_model_does_not(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     options = ["--nproc-per-node", "2"]
@@ -226,7 +213,6 @@ def test_a_version_that_a_write_outside_the_optimizer_may_have_hit_is_not_restor
     assert ([version.step for version in state.withdrawn], state.published) == ([20], (2, 30))
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "also",
     [[], pytest.param(["coordinator"], marks=pytest.mark.soak)],

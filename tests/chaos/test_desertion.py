@@ -5,25 +5,26 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from small_runs import events, run
+from small_runs import events, last_losses, run
 
 pytestmark = pytest.mark.slow
 
 SENTENCE = "it ended with code 0 while others wait for it in a collective"
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("rank", [0, 1])
-def test_a_collective_skipped_on_another_node_is_a_desync(tmp_path: Path, rank: int) -> None:
-    faults = ["faults.kind=skip_collective", "faults.at_step=30", f"faults.rank={rank}"]
-    nodes = ["--local-nodes", "2", "--nproc-per-node", "1"]
-    run(tmp_path / "run", [*nodes, *faults], ["--steps", "120"])
+@pytest.mark.parametrize("rank", [1, pytest.param(0, marks=pytest.mark.soak)])
+def test_a_collective_skipped_on_another_node_is_a_desync_and_is_undone(
+    tmp_path: Path, undisturbed: list[dict[int, float]], rank: int
+) -> None:
+    faults = ["faults.kind=skip_collective", "faults.at_step=10", f"faults.rank={rank}"]
+    layout = ["--local-nodes=2", "--nproc-per-node=1"]
+    run(tmp_path / "run", [*layout, *faults], ["--steps", "100"])
     (incident,) = events(tmp_path / "run", "incident")
     assert [(f["rank"], f["kind"]) for f in incident["failures"]] == [(rank, "desync")]
     assert "collectives up to step" in incident["cause"]
+    assert last_losses(tmp_path / "run", 40) == undisturbed
 
 
-@pytest.mark.soak
 def test_a_rank_that_leaves_is_named_when_connections_break(tmp_path: Path) -> None:
     """Each time anew: the job ends, and says why."""
     leaving = ["--steps", "60", "--leave-at", "10", "--leave-again"]
@@ -35,10 +36,9 @@ def test_a_rank_that_leaves_is_named_when_connections_break(tmp_path: Path) -> N
     assert "2 failures in a row" in end["text"]
 
 
-@pytest.mark.soak
 def test_a_rank_that_leaves_is_named_when_nothing_breaks(tmp_path: Path) -> None:
     """The other one waits for ever: only the watchdog can know."""
-    leaving = ["--steps", "60", "--leave-at", "10", "--alone-in-store"]
+    leaving = ["--steps", "20", "--leave-at", "10", "--alone-in-store"]
     run(tmp_path / "run", ["--nproc-per-node", "2"], leaving)
     (incident,) = events(tmp_path / "run", "incident")
     assert [f["rank"] for f in incident["failures"]] == [1]

@@ -93,7 +93,7 @@ class Job:
         self.process.wait()
 
     def _launch(self) -> subprocess.Popen[bytes]:
-        line = command(self.run_dir, OPTIONS, ["--steps", "1000000"])
+        line = command(self.run_dir, OPTIONS, ["--steps", "1000000", "--pause-s", "0.05"])
         with (self.run_dir.parent / "output").open("ab") as output:
             return subprocess.Popen(
                 line, cwd=self.run_dir.parent, stdout=output, stderr=output, stdin=output
@@ -172,7 +172,7 @@ def kill_at_points(run_dir: Path, points: int, seed: int) -> None:
     print(f"\n{points} SIGKILLs ({dict(struck)}): {len(job.published())} versions published")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_few_kills(tmp_path: Path) -> None:
     kill_at_points(tmp_path / "run", len(VICTIMS), 0)
 

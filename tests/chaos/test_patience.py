@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from chaos_runs import lines
-from small_runs import events, run
+from small_runs import events, last_losses, run
 
 LIMIT_S = 3.0  # detection.hang_s; ten steps of this job are shorter
 
@@ -24,12 +24,12 @@ def incidents(run_dir: Path) -> list[dict[str, Any]]:
     return events(run_dir, "incident")
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 def test_slow_user_code_is_left_alone(tmp_path: Path) -> None:
-    """Every slowness exceeds the limit of 3 s for a hang, none is declared."""
-    arguments = ["--first-s", "5", "--evaluate-s", "5", "--save-s", "4", "--steps", "60"]
-    assert incidents(launch(tmp_path, [], arguments, 100)) == []
+    """Each slow part exceeds the hang timeout, and none is declared."""
+    slow = ["--first-s", "2.5", "--evaluate-s", "2.5", "--save-s", "2.5"]
+    arguments = [*slow, "--steps", "24", "--every", "20"]
+    assert incidents(launch(tmp_path, ["detection.hang_s=1.5"], arguments, 100)) == []
 
 
 @pytest.mark.soak
@@ -52,17 +52,13 @@ def noticed_after(run_dir: Path) -> list[float]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param("sigstop", marks=pytest.mark.soak),
-        pytest.param("gil_hang", marks=pytest.mark.soak),
-        "skip_collective",
-    ],
-)
-def test_a_hang_is_noticed_within_its_limit(tmp_path: Path, kind: str) -> None:
-    run_dir = launch(tmp_path, [f"faults.kind={kind}", "faults.at_step=30"], ["--steps", "60"], 100)
+def test_a_skipped_collective_is_noticed_within_the_limit(
+    tmp_path: Path, undisturbed: list[dict[int, float]]
+) -> None:
+    fault = ["faults.kind=skip_collective", "faults.at_step=30"]
+    run_dir = launch(tmp_path, fault, ["--steps", "60"], 100)
     assert max(noticed_after(run_dir)) <= LIMIT_S
+    assert last_losses(run_dir, 40) == undisturbed
 
 
 @pytest.mark.soak
@@ -75,23 +71,3 @@ def test_ten_hangs_are_noticed_within_their_limit(tmp_path: Path, kind: str) -> 
     print(f"{kind}: noticed after {sorted(round(seconds, 2) for seconds in found)} s")
     assert len(found) == 10
     assert max(found) <= LIMIT_S
-
-
-@pytest.mark.soak
-@pytest.mark.slow
-@pytest.mark.parametrize("topology", [pytest.param(("1", "2"), marks=pytest.mark.soak), ("2", "1")])
-def test_a_version_with_a_left_out_collective_is_never_restored(
-    tmp_path: Path, topology: tuple[str, str]
-) -> None:
-    nodes, local = topology
-    overrides = ["--local-nodes", nodes, "--nproc-per-node", local]
-    clean = launch(tmp_path / "clean", overrides, ["--steps", "50"], 100)
-    fault = ["faults.kind=skip_collective", "faults.at_step=30"]
-    broken = launch(tmp_path / "broken", [*overrides, *fault], ["--steps", "50"], 100)
-    assert len(incidents(broken)) == 1
-    # The last record of a step counts: the steps after the fault were computed twice.
-    last = [
-        {r["step"]: r["loss"] for r in lines(d / "steps/rank1.jsonl") if r["kind"] == "step"}
-        for d in (clean, broken)
-    ]
-    assert last[0] == last[1]

@@ -63,7 +63,7 @@ def steps_saved(folder: Path) -> list[int]:
     return sorted(int(manifest.stem) for manifest in found)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_stop_of_one_rank_stops_all_at_one_boundary_and_the_next_run_goes_on(
     tmp_path: Path,
 ) -> None:
@@ -77,7 +77,7 @@ def test_a_stop_of_one_rank_stops_all_at_one_boundary_and_the_next_run_goes_on(
     assert steps_saved(tmp_path) == [step, 300]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_ranks_ask_each_other_about_once_in_a_second_and_a_wish_of_one_is_heard(
     tmp_path: Path,
 ) -> None:

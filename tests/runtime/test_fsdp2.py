@@ -40,11 +40,11 @@ def run(rank, folder):
 
 
 if __name__ == "__main__":
-    mp.spawn(run, (sys.argv[1],), nprocs=2)
+    mp.start_processes(run, (sys.argv[1],), nprocs=2, start_method="fork")
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_an_evaluation_after_the_first_step_does_not_hide_the_shards(tmp_path: Path) -> None:
     script = tmp_path / "job.py"
     script.write_text(SCRIPT)

@@ -72,7 +72,6 @@ def go_through(folder: Path, stations: list[tuple[str, int]], steps_each: int = 
         last = found
 
 
-@pytest.mark.soak
 @pytest.mark.slow
 def test_a_run_goes_through_layouts_and_numbers_of_ranks(tmp_path: Path) -> None:
     stations = [("ddp", 2), ("fsdp", 3), ("tp", 4), ("plain", 1), ("ddp", 3), ("fsdp", 2)]

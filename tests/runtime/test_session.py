@@ -91,7 +91,7 @@ def test_a_killed_run_goes_on_from_its_saved_version(
 
 @pytest.mark.parametrize(
     "number",
-    [signal.SIGTERM, signal.SIGINT, pytest.param(signal.SIGUSR1, marks=pytest.mark.soak)],
+    [signal.SIGTERM, signal.SIGINT, pytest.param(signal.SIGUSR1, marks=pytest.mark.slow)],
 )
 def test_a_signal_saves_and_the_next_run_goes_on(
     tmp_path: Path, undisturbed: dict[int, float], number: signal.Signals
@@ -313,7 +313,7 @@ def test_the_end_of_the_data_is_saved(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "leave", ["break", pytest.param("raise ValueError", marks=pytest.mark.soak)]
+    "leave", ["break", pytest.param("raise ValueError", marks=pytest.mark.slow)]
 )
 def test_nothing_is_saved_of_a_loop_that_was_left(tmp_path: Path, leave: str) -> None:
     """The body may have changed anything before it was left."""

@@ -66,16 +66,10 @@ def test_stages_recover_from_memory_and_export(tmp_path):
     assert_export_equals_plain_pytorch(tmp_path, 2)
 
 
-@pytest.mark.soak
-def test_stages_resume_from_disk_with_as_many_ranks_only(tmp_path):
-    launch(tmp_path, "--nproc-per-node 2", steps=7)
-    assert "launch with 2 ranks" in launch(tmp_path, "--nproc-per-node 1", code=2)
-    assert "step 7" in launch(tmp_path, "--nproc-per-node 2 snapshot=off")
-    assert_export_equals_plain_pytorch(tmp_path, 2)
-
-
-@pytest.mark.soak
-def test_a_lost_stage_is_rebuilt_from_parity(tmp_path):
-    options = "--local-nodes 3 --spares 1 faults=kill_node faults.node=1 faults.at_step=30"
+@pytest.mark.slow
+def test_stages_recover_from_parity_and_from_disk_with_as_many_ranks_only(tmp_path):
+    options = "--local-nodes 3 faults=kill_node faults.node=1 faults.at_step=30"
     assert "from parity" in launch(tmp_path, options, steps=34, pause_s=0.15)
+    assert "launch with 3 ranks" in launch(tmp_path, "--nproc-per-node 1", steps=40, code=2)
+    assert "step 34" in launch(tmp_path, "--nproc-per-node 3 snapshot=off", steps=40)
     assert_export_equals_plain_pytorch(tmp_path, 3)

@@ -50,17 +50,12 @@ def undisturbed(folder: Path) -> list[dict[int, float]]:
     return expected
 
 
-@pytest.mark.soak
-def test_moments_that_are_spread_over_ranks_are_put_back(tmp_path: Path) -> None:
+def test_sharded_optimizer_state_is_restored_with_as_many_ranks_only(tmp_path: Path) -> None:
     expected = undisturbed(tmp_path / "a")
     from_memory = launch(tmp_path / "b", KILL="1")
     assert "died: SIGKILL. Restarted from memory" in from_memory.stderr, from_memory.stderr
     assert losses(tmp_path / "b") == expected
 
-
-@pytest.mark.soak
-def test_so_they_are_from_files_and_other_numbers_of_ranks_are_refused(tmp_path: Path) -> None:
-    expected = undisturbed(tmp_path / "a")
     ended = launch(tmp_path / "c", 2, "--max-restarts", "0", END="10")
     assert ended.returncode == 1, ended.stderr
     assert "resharding to 3" in (other := launch(tmp_path / "c", 3)).stderr

@@ -110,7 +110,7 @@ def test_nobody_waits_for_a_skipped_snapshot_and_the_last_one_waits_for_a_slot(t
         assert last.result(60) is not None
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_parity_that_never_succeeds_does_not_stop_snapshots_for_good(tmp_path):
     with ParityNodes(tmp_path, 2, sizes=[20_000] * 2, **budget(2.6)) as world:
         world.join()

@@ -149,7 +149,7 @@ def check_counts(counts: Counter[str], trials: int) -> None:
         assert counts[what] >= share * trials, what
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_damage_on_top_of_a_loss_gives_no_wrong_byte() -> None:
     check_counts(run_trials(500, seed=1), 500)
 
