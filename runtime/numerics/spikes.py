@@ -85,6 +85,8 @@ class SpikeObserver(StepObserver):
     def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
         if self._detector is None or stopping:  # the snapshot has what is undecided
             return None
+        if not (last or self._lifecycle.stepped):  # a new process learns an update's length first
+            return None
         if last and self._waiting:
             with self._lifecycle.in_phase(Phase.UNTRACKED):
                 self._judge(keep=0)

@@ -99,6 +99,9 @@ def test_metrics_have_bounded_labels(tmp_path):
             events.VerdictEvent(syndrome='from a later release"}'),
             events.VerdictEvent(syndrome="communication_slow", ranks=(201, 202)),
             MANY_LINKS,
+            events.SpikeEvent(
+                data=events.SpikeData(step=9, rank=0, series="loss", value=9, median=1)
+            ),
             *(quarantine(1), quarantine(2), quarantine(2, released=True)),
         ):
             events.write_event(log, event)
@@ -119,6 +122,7 @@ def test_metrics_have_bounded_labels(tmp_path):
     assert series("link_delay_seconds")["0 70"] == math.inf  # receiver, sender
     assert series("link_delay_seconds")["78 79"] == 0.6398
     assert (series("quarantined_nodes"), series("node_quarantined")) == ({"": 1}, {"1": 1})
+    assert series("spikes_total") == {"": 1}
     assert series("exporter_errors_total") == {"": 0}
 
 
