@@ -177,7 +177,7 @@ def uploader_of(launch: Launch, agent: int) -> int:
     return next((p for p in map(int, children) if "remote.worker" in commands.get(p, "")), 0)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
     s3: S3Server, tmp_path: Path
 ) -> None:
@@ -193,7 +193,7 @@ def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
 
     with gateway(s3, "bucket/run", hold) as uri:
         options = ["--local-nodes", "3", f"checkpoint.remote={uri}", "checkpoint.keep_last=100"]
-        options += ["checkpoint.durable_every_steps=5", "checkpoint.remote_every_steps=5"]
+        options += ["checkpoint.durable_every_steps=3", "checkpoint.remote_every_steps=3"]
         with launched(tmp_path, TRAINING.replace("TOTAL", "4000"), *options) as launch:
             wait_for(lambda: len({line for line in requests if "held" in line}) == 3, 150)
             agents = [node.agent_pid for node in read_node_files(launch.run_dir)]

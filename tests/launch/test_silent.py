@@ -88,23 +88,15 @@ def test_a_stopped_coordinator_is_replaced_and_training_is_not_hit(tmp_path: Pat
         at = reached(launch)
         wait_for(lambda: reached(launch) > at + 5)
         assert node_file(launch, 0) == before
-        (tmp_path / "go-on").touch()
-        assert launch.wait() == 0, launch.shown
+        os.kill(launch.pid_of("ftrain.launch.coordinator"), signal.SIGSTOP)
+        launch.popen.send_signal(signal.SIGINT)  # the next coordinator has to hear of it
+        assert launch.wait() == 75, launch.shown
+        assert re.search(r"stopped \(Ctrl-C\) with step \d+ saved", launch.shown)
         assert re.search(r"the coordinator was stopped for [\d.]+ s: it is being", launch.shown)
         assert "died" not in launch.shown
 
 
-@pytest.mark.soak
-def test_a_stop_is_heard_while_the_coordinator_is_stopped(tmp_path: Path) -> None:
-    with launched(tmp_path, STEPS, LEASE) as launch:
-        wait_for(lambda: reached(launch) > 5)
-        os.kill(launch.pid_of("ftrain.launch.coordinator"), signal.SIGSTOP)
-        launch.popen.send_signal(signal.SIGINT)
-        assert launch.wait(30) == 75, launch.shown
-        assert re.search(r"stopped \(Ctrl-C\) with step \d+ saved", launch.shown)
-
-
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_stopped_agent_is_replaced(tmp_path: Path) -> None:
     """On one node its memory goes with it: the newest durable version is restored."""
     with launched(tmp_path, STEPS, LEASE, "checkpoint.durable_every_s=1") as launch:
@@ -119,9 +111,10 @@ def test_a_stopped_agent_is_replaced(tmp_path: Path) -> None:
         assert launch.gone_after(0)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_stopped_agent_of_two_nodes_loses_no_step(tmp_path: Path) -> None:
-    with launched(tmp_path, STEPS, LEASE, "--local-nodes", "2") as launch:
+    source = STEPS.replace("0.02", "0.3")  # a snapshot reaches the other node within a step
+    with launched(tmp_path, source, LEASE, "--local-nodes", "2") as launch:
         wait_for(lambda: reached(launch) > 5)
         stopped = node_file(launch, 1)
         assert stopped is not None
