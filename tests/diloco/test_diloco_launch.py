@@ -40,7 +40,7 @@ def test_a_killed_group_returns_and_all_end_with_the_same_weights(tmp_path):
     check_history(tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_sigterm_and_a_second_launch_give_the_uninterrupted_result(tmp_path):
     write_options(tmp_path, 50)
     with launched(tmp_path, SOURCE, *FLEET, "diloco=async", *OUTER) as launch:

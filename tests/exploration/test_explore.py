@@ -129,7 +129,7 @@ def test_a_trial_that_hangs_is_ended_and_counted(tmp_path):
     assert confirmed(result) == [set()]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "problem"),
     [("raise KeyError('oops')", "failed without any fault"), ("pass", "made 0 steps")],

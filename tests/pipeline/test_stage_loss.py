@@ -211,7 +211,7 @@ def test_every_fault_on_every_stage(tmp_path, tokens, node_levels):
         )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_replica_wins_until_all_replicas_of_a_stage_are_lost(tmp_path):
     faults = [fault("node", 1, 6), fault("node", 1, 16), fault("node", 4, 16)]
@@ -219,7 +219,7 @@ def test_a_replica_wins_until_all_replicas_of_a_stage_are_lost(tmp_path):
     assert (run.levels, run.rebuilt) == (["memory", "checkfree"], [1])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_fallback_covers_what_parity_cannot_also_with_a_node_lost_during_it(tmp_path):
     faults = [fault("node", 0, 12), fault("node", 2, 12), fault("node", 2, 12, "recovery")]

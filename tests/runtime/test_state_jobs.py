@@ -128,7 +128,7 @@ assert torch.equal(ahead.batch, plain.batch)
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_batch_that_grows_to_many_megabytes_outlives_its_node(tmp_path):
     options = "--local-nodes 2 --spares 1 faults=kill_node faults.node=1 faults.at_step=26"
     done = launch(tmp_path, GROWING, options)
