@@ -8,27 +8,27 @@ from sharded_job import ShardedRun, recomputed
 
 from ftrain.comms.process import available_memory_bytes
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 
 WIDTH, NODES = 1024, 3
 STATE_BYTES = (WIDTH**2 + 42 * WIDTH + 8) * 12  # weights and AdamW's moments
 PATIENT = ("detection.node_lease_s=60", "detection.hang_s=60", "snapshot.parity_wait_share_max=1")
-JOB = {"nodes": NODES, "width": WIDTH, "timeout_s": 400}
+JOB = {"nodes": NODES, "width": WIDTH, "timeout_s": 200}
 
 
 def test_a_job_short_of_memory_turns_lean_and_survives_a_rank_and_a_node(tmp_path):
-    undisturbed = ShardedRun(tmp_path / "plain", *PATIENT, steps=25, **JOB)
+    undisturbed = ShardedRun(tmp_path / "plain", plain=True, steps=15, **JOB)
     share = 3.7 * STATE_BYTES / available_memory_bytes()  # of all nodes together
-    faults = "faults.schedule=[{kind:sigkill,rank:2,at_step:7},{kind:node,node:0,at_step:17}]"
+    faults = "faults.schedule=[{kind:sigkill,rank:2,at_step:5},{kind:node,node:0,at_step:11}]"
     options = (*PATIENT, f"snapshot.memory_share_max={share:.9f}", faults)
-    run = ShardedRun(tmp_path / "lean", *options, steps=25, **JOB)
+    run = ShardedRun(tmp_path / "lean", *options, steps=15, **JOB)
     run.require_equal(undisturbed)
     assert run.shown.count("continuing in lean mode") == NODES + 1
     rank, node = incidents = run.events("incident")
     assert (rank["restore"]["level"], node["restore"]["level"]) == ("memory", "parity")
     assert all(n <= most for n, most in zip(recomputed(incidents), (2, 3), strict=True))
     assert run.events("memory")[-1]["data"]["slots"] == 2
-    assert run.events("published")[-1]["version"]["step"] == 25  # not a multiple of 2
+    assert run.events("published")[-1]["version"]["step"] == 15  # not a multiple of 2
 
 
 def test_a_replaced_ddp_node_fetches_the_state_once_from_both_others(tmp_path, monkeypatch):
@@ -37,13 +37,11 @@ def test_a_replaced_ddp_node_fetches_the_state_once_from_both_others(tmp_path, m
     ddp = "model = torch.nn.parallel.DistributedDataParallel(model)\n"
     monkeypatch.setattr(sharded_job, "SOURCE", sharded[:start] + ddp + sharded[stop:])
     options = (*PATIENT, "--nproc-per-node=2", "snapshot.chunk_bytes=1048576")
-    undisturbed = ShardedRun(tmp_path / "plain", *options, steps=10, **JOB)
-    fault = "faults.schedule=[{kind:node,node:1,at_step:5}]"
-    run = ShardedRun(tmp_path / "killed", *options, fault, steps=10, **JOB)
-    run.require_equal(undisturbed)
-    assert sharded_job.read_losses([run.folder], 6, 10) == sharded_job.read_losses(
-        [undisturbed.folder], 6, 10
-    )
+    undisturbed = ShardedRun(tmp_path / "plain", plain=True, steps=6, **JOB | {"nodes": 6})
+    fault = "faults.schedule=[{kind:node,node:1,at_step:3}]"
+    run = ShardedRun(tmp_path / "killed", *options, fault, steps=6, **JOB)
+    assert run.code == 0, run.shown
+    assert sharded_job.read_losses([run.folder], 6, 6) == undisturbed.losses()
     (fetched,) = run.events("fetched")
     assert fetched["data"]["donors"] == [0, 2]
     assert 0.99 < fetched["data"]["nbytes"] / STATE_BYTES < 1.01

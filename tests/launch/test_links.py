@@ -135,7 +135,6 @@ def with_server(job: JobSpec, scenario: Callable[[Forking], Awaitable[None]]) ->
     asyncio.run(run())
 
 
-@pytest.mark.soak
 def test_a_request_waits_for_the_next_server_and_not_for_ever_for_one_that_hangs(
     tmp_path: Path,
 ) -> None:

@@ -141,7 +141,7 @@ def test_prometheus_scrapes_a_fleet_on_one_port(tmp_path):
         assert scraped(port, "fleet_sent_bytes_total", group="0")[0] > 10 * 64 * 64 * 4
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_hang_is_lost_time_and_a_failing_exporter_does_not_disturb_training(tmp_path):
     port = free_port()
     with launched(tmp_path, SCRIPT, "--local-nodes=2", f"metrics.port={port}") as launch:

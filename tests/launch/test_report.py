@@ -337,7 +337,7 @@ def test_a_real_job_while_it_runs_and_after_it_is_killed(tmp_path, capsys, show)
     assert not texts(browser, "img, a[*|href]")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_real_fleet(tmp_path, capsys, show):
     fault = ("faults=kill_rank", "faults.group=1", "faults.at_step=5")
     with launched(tmp_path, SCRIPT, "--replica-groups=2", *fault) as fleet:

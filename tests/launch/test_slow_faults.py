@@ -43,7 +43,7 @@ FAULTS = (
 )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_each_fault_does_what_its_record_says(tmp_path):
     try:
         check_link_control("cut_link", cut=True)
@@ -56,16 +56,16 @@ def test_each_fault_does_what_its_record_says(tmp_path):
         assert [each["kind"] for each in faults.values()] == ["fault_end"] * len(FAULTS)
 
     def first_step(fault):
-        """Seconds before and in the fault's first step, on its rank."""
+        """Seconds of the fault's first step on its rank, which include loading the batch."""
         records = read_events(launch.run_dir / "steps" / f"rank{fault['rank']}.jsonl")
         steps = {each["step"]: each for each in records if each["kind"] == "step"}
         before, step = steps[fault["step"] - 1], steps[fault["step"]]
         assert before["t_ns"] < fault["struck_ns"] < step["t_ns"]
-        return (step["t_ns"] - before["t_ns"]) / 1e9 - step["step_s"], step["step_s"]
+        return step["step_s"]
 
-    assert first_step(faults["slow_rank"])[1] >= min(0.6, faults["slow_rank"]["added_s"])
-    assert first_step(faults["slow_loader"])[0] >= min(0.6, faults["slow_loader"]["added_s"])
-    assert first_step(faults["hung_loader"])[0] >= 0.5
+    assert first_step(faults["slow_rank"]) >= min(0.6, faults["slow_rank"]["added_s"])
+    assert first_step(faults["slow_loader"]) >= min(0.6, faults["slow_loader"]["added_s"])
+    assert first_step(faults["hung_loader"]) >= 0.5
 
     records = read_events(launch.run_dir / "steps" / "rank0.jsonl")
     ends_ns = [each["t_ns"] for each in records if each["kind"] == "step"]

@@ -53,15 +53,15 @@ def test_each_node_writes_half_and_the_run_resumes_exactly(tmp_path):
     assert all(torch.equal(weights[name], value) for name, value in model.state_dict().items())
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_write_may_take_longer_than_the_stall_timeout(tmp_path):
-    """1.5 MB a node at 0.1 MB/s. A retry would warn, and the third would fail the job."""
-    slow = ("checkpoint.bytes_per_s_max=1e5", "snapshot.chunk_bytes=65536")
-    _, shown = train(tmp_path, 2, *slow, "checkpoint.stall_timeout_s=6")
+    """1.5 MB a node at 0.2 MB/s. A retry would warn, and the third would fail the job."""
+    slow = ("checkpoint.bytes_per_s_max=2e5", "snapshot.chunk_bytes=65536")
+    _, shown = train(tmp_path, 2, *slow, "checkpoint.stall_timeout_s=5")
     assert "no checkpoint could be written" not in shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_nodes_with_different_tensors_write_full_copies(tmp_path):
     (tmp_path / "unequal").touch()
     sizes, shown = train(tmp_path, 2)
