@@ -139,6 +139,7 @@ class NumericsConfig:
     """``numerics``: what is done about non-finite updates, loss spikes and corruption."""
 
     enabled: bool = True
+    audit_every_steps: int = 0  # one step in so many runs twice; 0: none
     skips_max: int = 0  # bad batches that are left out within 1000 steps; the next ends the job
     rewinds_max: int = 0  # likewise, of lasting spikes; 0: they are only reported
 

@@ -343,6 +343,9 @@ class StepLifecycle:
             call()
         if not self.strategy.end_step():
             return
+        if any(call() for call in on.repeats_update):
+            self.logged = {}
+            return
         run.step += 1
         self._steps_done += not self._skipping
         self.skips.counted(run.step, stepped=self.stepped, skipped=self._skipping)

@@ -11,7 +11,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -20,9 +20,11 @@ from ftrain.comms.environment import verify_plan
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
 from ftrain.runtime import entry
+from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.loop_variables import LoopVariables
+from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.training_state import TrainingState
 
 if TYPE_CHECKING:
@@ -154,6 +156,26 @@ class Rollback:
         except Exception as error:  # the script must not see it, nor the snapshot be blamed
             failure = RuntimeError(f"the rollback in place failed: {type(error).__name__}: {error}")
             launcher.fail(failure.with_traceback(error.__traceback__))
+
+    def can_return_to(self, step: int) -> bool:
+        """Whether :meth:`return_to` is exact now, for the snapshot of boundary ``step``."""
+        if self.obstacle() or self._obstacle_at_boundary():
+            return False
+        return step >= self._earliest_step and self._unsaved_flags() == self._flags
+
+    def return_to(self, restore: Callable[[], dict[str, Any]]) -> None:
+        """Go back within the generation, to what ``restore`` loads; every rank has to call it."""
+        run, user = self._run, dict(self._run.user)
+        StreamEvents(gpus_of(self._parameters)).synchronize()
+        self._discard()
+        run.discard_step()
+        loss, run.loss = run.loss, LossWatch(0)  # the snapshot is not under suspicion
+        small = restore()
+        run.load(small, lambda _: None)
+        run.user.update(self._held.merged(user, run.user))
+        run.hooks.start(self._lifecycle.warn)
+        set_random_state(small["random"])
+        run.loss, run.random = loss, None
 
     def _discard(self) -> None:
         """Drop what the loop has left behind, and a new process would not have."""

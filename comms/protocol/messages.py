@@ -292,6 +292,7 @@ class RestorePlan:
     nearest: tuple[tuple[int, tuple[int, ...]], ...] = ()  # large jobs: node, sources to ask first
     skips: tuple[Skip, ...] = ()  # all of the run's
     replay_until: int = -1  # up to and including this step, each is checked before the next begins
+    audits: bool = True  # False: this launch has found that its steps can't be audited
 
     def nearest_to(self, node: int) -> tuple[int, ...]:
         """The few sources that hold the small state and the tensors of the ranks of ``node``."""

@@ -51,6 +51,7 @@ from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.worker.agent_link import (
     NextGeneration,
+    RankAudit,
     RankCannotPark,
     RankParked,
     RankSpike,
@@ -267,6 +268,8 @@ class RankRunner:
             text = f"spike at step {spike.step} on rank {rank.rank}: {spike}"
             more = {"rank": rank.rank, "update_steps": message.update_steps}
             self._coordinator.notify("spike", text, **asdict(spike), **more)
+        elif isinstance(message, RankAudit):
+            self._coordinator.notify("audit", str(message.verdict), **asdict(message.verdict))
         elif isinstance(message, RankCannotPark):
             if self._machine.report.can_park:
                 self._notify("info", f"rank {rank.rank} can't roll back in place: {message.why}")

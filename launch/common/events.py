@@ -18,6 +18,7 @@ from msgspec import Struct, field
 from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.membership.protocol.replay import Decision
 from ftrain.comms.protocol.messages import Formation, Notice, RankFailure, RestorePlan, VersionId
+from ftrain.recovery.protocol.audit import Verdict
 
 EVENTS_FILE = "events.jsonl"
 
@@ -243,6 +244,12 @@ class SpikeEvent(TextEvent, frozen=True, kw_only=True, tag="spike"):
     """The loss or the gradient norm has jumped."""
 
     data: SpikeData
+
+
+class AuditEvent(TextEvent, frozen=True, kw_only=True, tag="audit"):
+    """A step was run twice or three times, or can't be."""
+
+    data: Verdict
 
 
 # ---- checkpoints

@@ -63,6 +63,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.protocol.pacing import batch_interval_s
 from ftrain.launch.common.events import (
     EVENTS_FILE,
+    AuditEvent,
     CopiedEvent,
     CopyFailedEvent,
     Event,
@@ -116,6 +117,7 @@ from ftrain.launch.reporting.incidents import (
 from ftrain.launch.reporting.protection import write_sample
 from ftrain.launch.reporting.summary import SummarizingLog
 from ftrain.recovery.injection.coordinator_hold import write_pid
+from ftrain.recovery.protocol.audit import Outcome
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.restore_policy import RestorePolicy
 from ftrain.recovery.protocol.rewind import RunExtent
@@ -428,6 +430,7 @@ class Coordinator:
             return
         restore = decision.plan
         restore = replace(restore, skips=tuple(sorted({*restore.skips, *self._checkpoints.skips})))
+        restore = replace(restore, audits=not self._account.diagnosis.audits_ended)
         self._repair.began(effect.epoch, restore)
         await self._begin_fence(effect.epoch, restore.parent)
         recorded.set()
@@ -659,6 +662,11 @@ class Coordinator:
         match event:
             case TotalStepsEvent(data=data):
                 self._progress.total_steps = data.total_steps
+            case AuditEvent(data=verdict) if verdict.outcome is not Outcome.EQUAL:
+                self._notifier.show(Notice("warning", notice.text, {}), node)
+                if verdict.node >= 0:
+                    cause = f"an audit found silent corruption in step {verdict.step}"
+                    self._input(self._machine.strike, verdict.node, verdict.epoch, cause)
             case WithdrawnEvent(data=version):
                 self._withdraw([version])
             case MemoryEvent() if written_before is not None:

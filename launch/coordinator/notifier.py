@@ -18,7 +18,16 @@ from ftrain.launch.common.events import (
 _BACKLOG_MAX = 200  # notices kept while nobody watches
 _BROADCAST_HOSTS_MAX = 16  # with more, what every node says would flood every terminal
 _FLUSH_S = 3.0  # supervisors end the launch 5 s after their agents have exited
-_LOG_ONLY_KINDS = ("phase", "total_steps", "save", "withdrawn", "written", "parity", "fetched")
+_LOG_ONLY_KINDS = (
+    "audit",
+    "phase",
+    "total_steps",
+    "save",
+    "withdrawn",
+    "written",
+    "parity",
+    "fetched",
+)
 
 
 class Notifier:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from ftrain.comms.protocol.messages import Skip
 from ftrain.launch.common.events import (
+    AuditEvent,
     EndEvent,
     Event,
     FormationEvent,
@@ -23,6 +24,7 @@ from ftrain.launch.common.events import (
     SpikeEvent,
     VerdictEvent,
 )
+from ftrain.recovery.protocol.audit import Outcome
 
 SYNDROMES = {
     "communication_hang": "communication hang",
@@ -77,6 +79,9 @@ class DiagnosisSummary:
     decisions: list[NumericsEvent] = field(default_factory=list)  # about failed steps
     spikes: list[SpikeEvent] = field(default_factory=list)
     skipped: dict[Skip, int] = field(default_factory=dict)  # samples lost in each
+    audits_equal: int = 0
+    audit_findings: list[AuditEvent] = field(default_factory=list)  # the other outcomes
+    audit_s: float = 0.0
     _slow: dict[_Key, Finding] = field(default_factory=dict)  # the newest for each culprit
 
     @property
@@ -88,6 +93,11 @@ class DiagnosisSummary:
     def quarantined(self) -> list[Quarantine]:
         """The stays that are not over."""
         return [stay for stay in self.quarantines if stay.released_s is None]
+
+    @property
+    def audits_ended(self) -> bool:
+        """Whether an audit has turned the later ones off."""
+        return any(event.data.outcome.ends_audits for event in self.audit_findings)
 
     def add(self, event: Event) -> None:
         """Fold in the next event of the launch."""
@@ -106,6 +116,12 @@ class DiagnosisSummary:
                     self.skipped[decision.skip] = decision.samples_lost
                 for skip in decision.withdrawn:
                     self.skipped.pop(skip, None)
+            case AuditEvent(data=verdict):
+                self.audit_s += verdict.seconds
+                if verdict.outcome is Outcome.EQUAL:
+                    self.audits_equal += 1
+                else:
+                    self.audit_findings.append(event)
             case QuarantineEvent():
                 self._add_quarantine(event)
             case FormationEvent() | LaunchEvent() | EndEvent():
@@ -132,6 +148,10 @@ class DiagnosisSummary:
         if self.decisions:
             actions = Counter(event.data.action for event in self.decisions)
             rows["numerics"] = ", ".join(f"{count} × {name}" for name, count in actions.items())
+        if self.audits_equal or self.audit_findings:
+            outcomes = Counter(event.data.outcome for event in self.audit_findings)
+            found = "".join(f", {count} {name}" for name, count in outcomes.items())
+            rows["audits"] = f"{self.audits_equal} equal{found} ({self.audit_s:.2f} s)"
         if self.skipped:
             steps = {step for s in self.skipped for step in range(s.step, s.step + s.count)}
             rows["skipped"] = _named("step", sorted(steps))
@@ -242,6 +262,8 @@ def report_lines(diagnosis: DiagnosisSummary) -> Iterator[str]:
         yield one_line(spike.text)
     for decision in diagnosis.decisions:
         yield f"numerics: {one_line(decision.text)}"
+    for audit in diagnosis.audit_findings:
+        yield one_line(audit.text)
     for stay in diagnosis.quarantines:
         released = "" if stay.released_s is None else " (released since)"
         yield f"node {stay.node} was quarantined: {one_line(stay.cause)}{released}"

@@ -23,6 +23,7 @@ from ftrain.launch.common.checkpoint_location import versions_folder
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     StepRecord,
+    TextEvent,
     read_records,
 )
 from ftrain.launch.common.formatting import age_text, count_text, end_text, table_text
@@ -148,12 +149,14 @@ class DiagnosisStatus:
         """The state at Unix time ``now_s``; a run that is over has no stragglers."""
         slow = found.stragglers if running else []
         others = [one for one in found.findings if not any(one is each for each in slow)]
+        numerics: list[TextEvent] = [*found.decisions, *found.audit_findings]
+        numerics.sort(key=lambda event: event.wall_s)
         return cls(
             len(found.findings),
             tuple(VerdictStatus.of(one, now_s) for one in slow),
             tuple(VerdictStatus.of(one, now_s) for one in others[-_VERDICTS_SHOWN:]),
             {stay.node: stay.cause for stay in found.quarantined},
-            tuple(one_line(event.text) for event in found.decisions[-_VERDICTS_SHOWN:]),
+            tuple(one_line(event.text) for event in numerics[-_VERDICTS_SHOWN:]),
             sum(found.skipped.values()),
         )
 

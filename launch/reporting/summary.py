@@ -109,6 +109,7 @@ class Account:
             "start": (self.running_s or now_s) - self.began_s - restart_before_s,
             "restart": self.restart_s + restarting_s,
             "recompute": self.recompute_s
+            + self.diagnosis.audit_s
             + (self.steps_recomputed - self.steps_timed) * self.step_s,
             "detection": self.detection_s,
             "stragglers": self.diagnosis.lost_s,

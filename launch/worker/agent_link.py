@@ -16,6 +16,7 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.local import LocalSocket, close_all, connect_local
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.messages import TELEMETRY_FD
+from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.spikes import Spike
 
 _CONNECT_S = 30.0
@@ -32,6 +33,13 @@ class RankSpike:
 
     spike: Spike
     update_steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class RankAudit:
+    """An audit has ended, and the rank trains on."""
+
+    verdict: Verdict
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +64,7 @@ class NextGeneration:
     error_file: str
 
 
-wire.register(RankWaits, RankSpike, RankCannotPark, RankParked, NextGeneration)
+wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
 
 
 class AgentLink:
@@ -84,6 +92,10 @@ class AgentLink:
     def report_spike(self, spike: Spike, update_steps: int) -> None:
         """Tell the coordinator, through the agent."""
         self._send(RankSpike(spike, update_steps))
+
+    def report_audit(self, verdict: Verdict) -> None:
+        """Tell the coordinator, through the agent."""
+        self._send(RankAudit(verdict))
 
     def park(self, earliest_step: int) -> RankEnvironment:
         """Wait for the next generation, and take over its variables and log files."""

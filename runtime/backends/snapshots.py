@@ -163,6 +163,26 @@ class SnapshotBackend:
         finally:
             self._topology = state.adopted_topology or self._topology
 
+    def holds(self, step: int) -> bool:
+        """Whether all ranks of this node have sealed boundary ``step`` of this generation."""
+        version, context = VersionId(self.epoch, step), self._context
+        try:
+            whole = [image for image in self._open(version) if image.whole]
+        except PeerLostError:
+            return False
+        images = readable(context, version, whole, context.node)
+        sealed = {one.identity.rank for one in images if not isinstance(one, CorruptionError)}
+        del whole, images
+        self._client.release(version)
+        return sealed.issuperset(self._group.local_ranks)
+
+    def reload(self, state: TrainingState, step: int) -> dict[str, Any]:
+        """As :meth:`restore`, for a snapshot that this node :meth:`holds`."""
+        self.barrier()
+        version = VersionId(self.epoch, step)
+        plan = RestorePlan(RestoreLevel.MEMORY, version, sources=(self._context.node,))
+        return self._restore_from_memory(state, plan, version)
+
     def _restore_from_files(self, state: TrainingState, plan: RestorePlan) -> dict[str, Any]:
         version = stated_version(Path(plan.path))  # the coordinator has checked the files' sizes
         config = self._context.config.checkpoint

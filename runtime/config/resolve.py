@@ -262,6 +262,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "detection.user_stall_s": (lambda v: v > 0, "more than 0"),
     "detection.user_warn_s": (lambda v: v > 0, "more than 0"),
     "detection.suspect_steps": _at_least(0),
+    "numerics.audit_every_steps": _at_least(0),
     "numerics.skips_max": _at_least(0),
     "numerics.rewinds_max": _at_least(0),
     "detection.slow_ratio": (lambda v: v > 1, "more than 1"),
@@ -318,6 +319,10 @@ def _check_ranges(config: FtrainConfig) -> None:
             raise ConfigError(f"checkpoint.remote: {error}") from None
     if config.numerics.rewinds_max and not config.checkpoint.enabled:
         raise ConfigError("numerics=rewind goes back to a checkpoint: leave checkpoint=off out")
+    if config.numerics.audit_every_steps and not config.snapshot.enabled:
+        raise ConfigError(
+            "numerics.audit_every_steps repeats a step from its snapshot: leave snapshot=off out"
+        )
     _check_recovery(config)
     _check_elastic(config)
     _check_fleet(config)

@@ -61,7 +61,7 @@ class StepTrace:
 
     def _write(self, step: int, after: bool, first: list[tuple[Component, str, str]]) -> None:
         run, rank = self._run, self._run.training.rank
-        digests = (*first, *((kind, name, digest(value)) for kind, name, value in self._state()))
+        digests = (*first, *((kind, name, digest(value)) for kind, name, value in _state(run)))
         record = TraceRecord(
             step, self._point, rank, after, run.data.epoch, self._resumed_at, digests
         )
@@ -69,23 +69,34 @@ class StepTrace:
         with Path(self._plan.directory, f"rank{rank}.jsonl").open("ab") as file:
             file.write(b"\n" + msgspec.json.encode(record))  # a kill may have torn the last line
 
-    def _state(self) -> Iterator[tuple[Component, str, Any]]:
-        """Likely causes come before their effects."""
-        training = self._run.training
-        tensors, small = training.describe()
-        for name, groups in small["groups"].items():
-            for index, group in enumerate(groups):
-                for key, value in group.items():
-                    yield Component.HYPERPARAMETER, f"{name}.param_groups[{index}][{key!r}]", value
-        for tensor in tensors:
-            yield Component.TENSOR, tensor.name, tensor.tensor
-        for name, model in training.models.items():
-            for key, buffer in model.named_buffers():
-                yield Component.BUFFER, f"{name}/{key}", buffer
-        for name, value in (*small["objects"].items(), *small["extra"].items()):
-            yield Component.OBJECT, name, value
-        for key, value in self._run.user.items():
-            yield Component.USER, f"session.state[{key!r}]", value
+
+def computed_digests(run: RunState) -> dict[str, str]:
+    """Digests of this rank's hyperparameters, tensors and buffers by name; waits for the GPU.
+
+    A deterministic step gives the same ones in any process.  RNG state, ``session.state`` and the
+    objects' other values are left out, because timers and loggers change them.
+    """
+    computed = (Component.HYPERPARAMETER, Component.TENSOR, Component.BUFFER)
+    return {name: digest(value) for kind, name, value in _state(run) if kind in computed}
+
+
+def _state(run: RunState) -> Iterator[tuple[Component, str, Any]]:
+    """Likely causes come before their effects."""
+    training = run.training
+    tensors, small = training.describe()
+    for name, groups in small["groups"].items():
+        for index, group in enumerate(groups):
+            for key, value in group.items():
+                yield Component.HYPERPARAMETER, f"{name}.param_groups[{index}][{key!r}]", value
+    for tensor in tensors:
+        yield Component.TENSOR, tensor.name, tensor.tensor
+    for name, model in training.models.items():
+        for key, buffer in model.named_buffers():
+            yield Component.BUFFER, f"{name}/{key}", buffer
+    for name, value in (*small["objects"].items(), *small["extra"].items()):
+        yield Component.OBJECT, name, value
+    for key, value in run.user.items():
+        yield Component.USER, f"session.state[{key!r}]", value
 
 
 def _random_digests() -> dict[str, str]:

@@ -66,6 +66,10 @@ class StepObserver:
     def body_ended(self) -> None:
         """The loop's body has ended.  The replica strategy may still decline to count it."""
 
+    def repeats_update(self) -> bool:
+        """True: the step is not counted, and the state is back at the start of its update."""
+        return False
+
     def step_counted(self) -> None:
         """``run.step`` includes the step, which has no record yet."""
 

@@ -18,6 +18,7 @@ from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.monitor.step_counter import stop_counting
 from ftrain.runtime.monitor.step_trace import StepTrace
 from ftrain.runtime.monitor.uneven import JoinWatch
+from ftrain.runtime.numerics.audit import AuditObserver
 from ftrain.runtime.numerics.faults import NumericalFaultObserver
 from ftrain.runtime.numerics.non_finite import NonFiniteObserver
 from ftrain.runtime.numerics.spikes import SpikeObserver
@@ -44,6 +45,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         _ProgressObserver(lifecycle),
         *([NonFiniteObserver(lifecycle), SpikeObserver(lifecycle)] if numerics.enabled else []),
         *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),
+        *([AuditObserver(lifecycle)] if numerics.audit_every_steps else []),
         _FaultObserver(lifecycle),
         *([NumericalFaultObserver(lifecycle, context)] if context is not None else []),
     ]

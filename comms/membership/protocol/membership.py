@@ -365,6 +365,13 @@ class Membership:
             self._advance()
         return refusal
 
+    def strike(self, node: int, epoch: int, cause: str) -> None:
+        """Count a fault that the ranks have repaired; after its last one the node is replaced."""
+        last = self._quarantine.on_last_strike(node)
+        self._quarantine.strike(node, epoch)
+        if last:
+            self.request_swap(node, epoch, cause)
+
     def _can_save(self, *, kept: bool) -> bool:
         busy = self._checkpoint.busy(self._reached, preempt=kept)
         idle = self._phase is Phase.RUNNING and not (busy or self._wait_ticks)

@@ -16,6 +16,7 @@ import numpy as np
 from plotly.offline import get_plotlyjs
 
 from ftrain.launch.common.events import (
+    AuditEvent,
     CopyFailedEvent,
     FleetEvent,
     NumericsEvent,
@@ -32,6 +33,7 @@ from ftrain.launch.reporting.export import charts, heat_map
 from ftrain.launch.reporting.export.output import replacing
 from ftrain.launch.reporting.history import RunHistory, goodput, time_spent
 from ftrain.launch.reporting.incidents import PHASE_NAMES
+from ftrain.recovery.protocol.audit import Outcome
 
 ROWS_MAX = 500  # of each list
 VALUES_MAX = 50
@@ -41,6 +43,7 @@ _Message = (
     ProblemEvent
     | NumericsEvent
     | SpikeEvent
+    | AuditEvent
     | TracebackEvent
     | CopyFailedEvent
     | RepairEvent
@@ -75,6 +78,7 @@ def _content(run: RunHistory) -> dict[str, Any]:
     recomputed = [one.steps_recomputed for one in recovered]
     logs = [("fleet", run.fleet_events), *((job.name, job.events) for job in jobs)]
     messages = [(who, event) for who, log in logs for event in log if isinstance(event, _Message)]
+    messages = [(who, event) for who, event in messages if not _is_passed_audit(event)]
     messages.sort(key=lambda pair: pair[1].wall_s)
     step_s = np.concatenate([job.steps.step_s for job in jobs])
     memory_lag, disk_lag = charts.lag_charts(run)
@@ -167,3 +171,7 @@ def _duration(seconds: float | None) -> str:
 
 def _date(wall_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(wall_s))
+
+
+def _is_passed_audit(event: object) -> bool:
+    return isinstance(event, AuditEvent) and event.data.outcome is Outcome.EQUAL
