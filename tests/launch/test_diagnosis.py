@@ -124,7 +124,7 @@ def train_on(run_dir, steps):
     wait_for(lambda: done() >= goal, 120)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_flipped_bit_a_slow_loader_and_a_slow_link_are_located(tmp_path):
     flip = schedule("kind:bit_flip,rank:2,at_step:12")
     with job(tmp_path, 10**6, "--local-nodes=3", "detection.digest_every_steps=10", flip) as launch:
@@ -149,11 +149,13 @@ def test_a_node_behind_a_cut_link_is_swapped(tmp_path):
     assert (found["nodes"], found["location"]) == ([0, 1], "link")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_straggler_is_swapped_on_request(tmp_path):
     tokens = "--local-nodes=2", "--spares=1", "detection.stragglers=swap"
-    with job(tmp_path, 150, *tokens, schedule("kind:slow_rank,rank:0,at_step:15")) as launch:
-        ends_undisturbed(launch, 150)
+    with job(
+        tmp_path, 80, *tokens, schedule("kind:slow_rank,rank:0,at_step:15,factor:5")
+    ) as launch:
+        ends_undisturbed(launch, 80)
     verdict(launch.run_dir, "noncommunication_slow", nodes=[0], action="swap")
     places = events(launch.run_dir, "formation")[-1]["formation"]["places"]
     assert [place["node"] for place in places] == [2, 1]

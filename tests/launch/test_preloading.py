@@ -267,7 +267,7 @@ def test_edited_script_gets_new_imports(tmp_path, monkeypatch):
     assert shown.count("train.py was edited") == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_import_that_kills_the_server_is_left_to_the_ranks(tmp_path, monkeypatch):
     script = SCRIPT.replace("RESTARTS", "0").replace("import by_rank", "import crashing, by_rank")
     found, shown = launch(tmp_path, monkeypatch, script)
@@ -275,7 +275,7 @@ def test_import_that_kills_the_server_is_left_to_the_ranks(tmp_path, monkeypatch
     assert "`import crashing` is not preloaded, because it ended the fork server" in shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_preloading_can_be_switched_off(tmp_path, monkeypatch):
     script = SCRIPT.replace("RESTARTS", "0")
     found, shown = launch(tmp_path, monkeypatch, script, "launch.preload_imports=false")
