@@ -22,6 +22,8 @@ import pytest
 from ftrain.launch.worker.fork_server import PRELOADED
 
 FORKED = multiprocessing.get_context("forkserver")
+# With what ZeRO imports when an engine is created, which takes each rank two seconds.
+DEEPSPEED = ("deepspeed", "deepspeed.runtime.zero.muon.muon_optimizer")
 _ALSO = (
     "pytest",
     "ftrain.launch.worker.fork_server",

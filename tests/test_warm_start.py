@@ -22,6 +22,7 @@ same = {
     "argv": sys.argv, "path": sys.path, "name": __name__, "parent": os.getppid(),
     "folder": os.getcwd(), "value": os.environ["OF_THE_TEST"], "threads": torch.get_num_threads(),
     "descriptors": os.listdir("/proc/self/fd"), "thread": threading.get_native_id() - os.getpid(),
+    "executable": sys.executable,
     "sum": torch.randn(999, generator=torch.Generator().manual_seed(0)).sum().item(),
 }
 own = [random.random(), numpy.random.rand(), torch.rand(1).item(), time.time()]

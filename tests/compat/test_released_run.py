@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import stored_job
 import torch
-from forked_script import imported, python
+from forked_script import DEEPSPEED, imported, python
 from store_run import (
     HOST,
     JOB,
@@ -120,8 +120,8 @@ def test_a_dcp_checkpoint_resumes(stored, tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="deepspeed is not installed")
 @pytest.mark.parametrize("kind", ["deepspeed", "zero_session"])
-def test_a_deepspeed_tag_and_a_session_on_the_inner_optimizer_resume(kind, tmp_path):
-    with imported("deepspeed", **ONE_CPU_RANK):  # once for all releases: it takes seconds
+def test_a_deepspeed_tag_and_a_session_on_the_inner_optimizer_resume(kind, tmp_path, warm_imports):
+    with warm_imports(*DEEPSPEED), imported(*DEEPSPEED, **ONE_CPU_RANK):
         for release in sorted(RELEASES.iterdir()):
             folder = tmp_path / release.name
             unpack(release / kind, folder)

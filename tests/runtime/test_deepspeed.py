@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from forked_script import FORKED, imported
+from forked_script import DEEPSPEED, FORKED, imported
 from forked_script import run as run_script
 
 from ftrain.comms.errors import CorruptionError, RestoreError
@@ -108,8 +108,8 @@ class Run:
 def warm(warm_imports) -> Iterator[None]:
     """The process that the ranks are forked from: importing DeepSpeed takes seconds."""
     with (
-        warm_imports("deepspeed"),
-        imported("deepspeed", "ftrain.runtime.deepspeed", DS_ACCELERATOR="cpu"),
+        warm_imports(*DEEPSPEED),
+        imported(*DEEPSPEED, "ftrain.runtime.deepspeed", DS_ACCELERATOR="cpu"),
     ):
         yield
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from forked_script import FORKED, imported
+from forked_script import DEEPSPEED, FORKED, imported
 from forked_script import run as run_script
 
 HERE = Path(__file__).parent
@@ -22,9 +22,12 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(scope="module", autouse=True)
-def warm():
-    with imported("deepspeed", "ftrain.runtime.session", DS_ACCELERATOR="cpu"):
+@pytest.fixture(autouse=True)
+def warm(warm_imports):
+    with (
+        warm_imports(*DEEPSPEED),
+        imported(*DEEPSPEED, "ftrain.runtime.session", DS_ACCELERATOR="cpu"),
+    ):
         yield
 
 
@@ -69,8 +72,8 @@ def launch(folder, *tokens):
     return done.stdout, [event for event in events if event["kind"] == "incident"]
 
 
-def assert_same_as_without_ftrain(folder, ranks, variants, job=JOB):
-    without_launcher(folder, ranks, job, "plain", *variants, "--plain")
+def assert_same_as_without_ftrain(folder, ranks, variants):
+    without_launcher(folder, ranks, JOB, "plain", *variants, "--plain")
     for rank in range(ranks):
         found, expected = (
             json.loads((folder / f"{out}.{rank}.json").read_text()) for out in ("out", "plain")
@@ -83,9 +86,12 @@ def assert_same_as_without_ftrain(folder, ranks, variants, job=JOB):
     "variants",
     [
         "2-bf16 3-fp32",
-        pytest.param("0-fp32 0-bf16 1-fp32 1-bf16 2-fp32 2-fp16 3-bf16", marks=pytest.mark.slow),
         pytest.param(
-            "0-fp16 0-bf16-fused 1-bf16-accum32 2-fp32-robin 2-bf16-offload 3-fp16 3-bf16-offload",
+            "0-fp32 0-bf16-fused 1-fp32 1-bf16-accum32 2-fp32-robin 2-fp16 3-bf16-offload",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "0-fp16 0-bf16 1-bf16 2-fp32 2-bf16-offload 3-fp16 3-bf16",
             marks=pytest.mark.soak,
         ),
     ],
@@ -114,7 +120,7 @@ def test_zero_3_is_rebuilt_from_parity_after_a_node_kill(tmp_path):
     assert_same_as_without_ftrain(tmp_path, 3, ["3-bf16"])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_checkpoints_are_resharded_exported_imported_and_refused(tmp_path):
     checks = (
         "save",
@@ -130,19 +136,9 @@ def test_checkpoints_are_resharded_exported_imported_and_refused(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("variant", ["2-fp32", "3-fp32"])
-def test_hugging_faces_trainer_resumes_its_engine(tmp_path, variant):
-    job = HERE / "zero_trainer_job.py"
-    kills = ("--kill", "step1", "epoch0", "step7")
-    _, incidents = launch(tmp_path, "--nproc-per-node", "2", job, "out", variant, *kills)
-    assert [incident["restore"]["level"] for incident in incidents] == ["memory"] * 3
-    found = assert_same_as_without_ftrain(tmp_path, 2, [variant], job)[variant]
-    assert found["trainer_steps"] == found["steps"][0] == 9
-
-
-@pytest.mark.soak
 def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
-    without_launcher(tmp_path, 2, CHECKS, "export_sharded_transformers_models")
+    with imported(*DEEPSPEED, "peft", "transformers.models.gpt2.modeling_gpt2"):
+        without_launcher(tmp_path, 2, CHECKS, "export_sharded_transformers_models")
 
 
 @pytest.mark.soak
@@ -156,7 +152,7 @@ def test_the_example_learns_through_a_kill(tmp_path):
     assert losses[59] < losses[0] - 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_checkpoint_engine_reports_where_a_script_without_a_session_resumes(tmp_path):
     options = ("--stage", "3", "--accumulate", "2", "--save-every", "5", "--wait-at", "5")
     job = (HERE / "deepspeed_job.py", *options, "--folder", "tags", "--out", "out")

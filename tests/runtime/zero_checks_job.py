@@ -110,7 +110,8 @@ def stop_and_resume():
 
     def start():
         engine = make_engine("3-bf16")
-        config = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": {"stage": 3}}
+        zero = {"stage": 3, "reduce_bucket_size": 1000}
+        config = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": zero}
         teacher = deepspeed.initialize(model=Model(), config=config)[0]
         loader = engine.deepspeed_io(
             torch.arange(40) % 11, pin_memory=False, num_local_io_workers=0

@@ -30,6 +30,9 @@ def _imports_torch(command):
 def _layers(command):
     """The modules of each image on which the next one is built."""
     libraries = os.environ["WARM_START_LIBRARIES"].split(";")
+    if command[:1] == ["-c"]:  # only the server of tests/forked_script.py
+        is_server = command[1].startswith("from multiprocessing.forkserver import main")
+        return libraries if is_server and "'pytest'" in command[1] else []
     if command[:1] != ["-m"]:
         return libraries if _imports_torch(command) else []
     if command[1] == "torch.distributed.run":

@@ -8,13 +8,15 @@ import zlib
 import process_image
 
 HERE = os.path.dirname(os.path.abspath(__file__))
+_NOT_TORCHS = ("DS_", "HF_", "TRANSFORMERS_")
 # What libraries read while they are imported. Each combination of values has its own images.
 _READ_AT_IMPORT = (
     *("OMP_", "MKL_", "GLIBC_", "MALLOC_", "LD_", "LANG", "LC_", "HOME", "TMPDIR", "PYTHON"),
-    *("TORCH", "PYTORCH", "CUDA_", "DS_", "HF_", "TRANSFORMERS_"),
+    *("TORCH", "PYTORCH", "CUDA_", *_NOT_TORCHS),
 )
 _READ_LATER = ("TORCHELASTIC_", "TORCH_NCCL_", "TORCHINDUCTOR_CACHE_DIR", "PYTHONPATH")
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
+_NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
 _STORE = "--store"
 
 
@@ -34,11 +36,14 @@ def become(options, layers, command):
 
 
 def _load(path, command):
-    process_image.load(path, repr((command, sys.orig_argv, sys.path, dict(os.environ))))
+    own = command, sys.executable, sys.orig_argv, sys.path, dict(os.environ)
+    process_image.load(path, repr(own))
 
 
 def _image(options, variables, layers):
     """The path of an image that is up to date. A failure to build it is remembered."""
+    if len(layers) == 1:
+        variables = {k: v for k, v in variables.items() if not k.startswith(_NOT_TORCHS)}
     packages = os.path.join(sys.prefix, "lib", "python{}.{}".format(*sys.version_info))
     installed = os.stat(os.path.join(packages, "site-packages")).st_mtime_ns
     folder = os.path.join(sys.prefix, "warm-start", str(installed))
@@ -78,7 +83,7 @@ def _build(path, base, options, variables, modules):
     program = f"__import__('warm_interpreter').main({path!r}, {base!r}, {modules!r})"
     built = subprocess.run(
         [sys.executable, *options, "-c", program],
-        env=variables | inherited | _ONE_THREAD,
+        env=variables | inherited | _ONE_THREAD | _NO_CUDA_DRIVER,
         cwd=folder,
         input=b"",
         capture_output=True,
@@ -125,7 +130,7 @@ def _import(names):
 
 def _take_over(message, set_by_imports):
     """Make the stored interpreter that of this process; returns the command to run."""
-    command, sys.orig_argv, sys.path[:], variables = eval(message, {})
+    command, sys.executable, sys.orig_argv, sys.path[:], variables = eval(message, {})
     os.environ.clear()
     os.environ.update(set_by_imports | variables)
     sys.path_importer_cache.clear()
@@ -148,6 +153,11 @@ def _run(command):
         if not hasattr(sys.modules.get(command[1]), "__path__"):
             sys.modules.pop(command[1], None)  # it runs as __main__
         runpy._run_module_as_main(command[1])
+        return
+    if command[0] == "-c":
+        sys.argv = ["-c", *command[2:]]
+        sys.path[:0] = [] if sys.flags.safe_path else [""]
+        exec(command[1], vars(sys.modules["__main__"]))
         return
     sys.argv, script = command, os.path.abspath(command[0])
     sys.path[:0] = [] if sys.flags.safe_path else [os.path.dirname(os.path.realpath(script))]
