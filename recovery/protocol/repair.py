@@ -1,8 +1,9 @@
 """Decides what follows when replicas differ: go back to their last agreement, report, or stop.
 
 Replicas that differ in the first comparisons of a launch do so on purpose, and are only reported.
-Otherwise the job goes back.  If they differ again before they have agreed on that step, and no
-spare has taken the suspect's place, the script is the likely cause and the job stops.
+Otherwise the job goes back.  If they differ again before they have agreed on that step, the script
+is the likely cause.  Where no rank stands out, as under local SGD, training continues.  Where
+one does, the job stops, unless a spare has taken the suspect's place.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class RepairState:
     listens_from: int = 0  # digests of earlier generations no longer count
     agreed: int = -1  # the replicas were equal up to this step of the current history
     established: bool = False  # they were equal in the first comparisons
-    on_purpose: bool = False  # they were not
+    on_purpose: bool = False  # they were not, or they differ again and no rank stands out
     epoch: int = 0  # the generation of the newest verdict that is repaired
     step: int = 0  # the earliest at which they have differed without agreeing on it since
     tries: int = 0  # verdicts since then
@@ -36,7 +37,8 @@ class RepairState:
     @property
     def pin(self) -> int | None:
         """Retention must keep the newest checkpoint at or before this step."""
-        return None if self.on_purpose or self.agreed < 0 else self.agreed
+        always_differed = self.on_purpose and not self.established
+        return None if always_differed or self.agreed < 0 else self.agreed
 
     @property
     def going_back(self) -> bool:
@@ -67,7 +69,7 @@ class RepairState:
         """The replicas of ``epoch`` differ.  It is repaired if ``epoch`` then is the state's."""
         if not self._listens(epoch):
             return self
-        if not self.established:
+        if not self.established or (self.tries and verdict.location is not Location.RANK):
             return replace(self, on_purpose=True)
         return replace(
             self,

@@ -54,7 +54,7 @@ def test_a_node_that_corrupts_twice_is_quarantined(tmp_path):
 @pytest.mark.slow
 def test_a_script_that_corrupts_in_every_attempt_stops_with_the_sound_checkpoint(tmp_path, capsys):
     store = tmp_path / "store"
-    tokens = "--nproc-per-node=2", "checkpoint.durable_every_steps=10"
+    tokens = "--nproc-per-node=3", "checkpoint.durable_every_steps=10"
     tokens += "snapshot=off", f"checkpoint.remote=file://{store}", "checkpoint.remote_every_steps=1"
     with launched(tmp_path, DIVERGING.format(step=25), *tokens) as launch:
         assert launch.wait() == 1
@@ -67,6 +67,19 @@ def test_a_script_that_corrupts_in_every_attempt_stops_with_the_sound_checkpoint
     for command in ("status", "report"):
         main([command, str(launch.run_dir)])
         assert "unsound: replicas were last equal after 20 steps" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_script_that_changes_to_local_sgd_trains_to_its_end(tmp_path):
+    local = "(model if step < 15 else layer)(torch.ones(64) + dist.get_rank())"
+    source = DIVERGING.format(step=-1).replace("model(torch.ones(64))", local)
+    tokens = "--nproc-per-node=2", "checkpoint.every_steps=10", "checkpoint.keep_last=1"
+    with launched(tmp_path, source, *tokens) as launch:
+        assert launch.wait() == 0
+    assert [verdict["action"] for verdict in corruptions(launch.run_dir)] == ["restart", "report"]
+    kept = [version.step for version in DurableStore(launch.run_dir / "checkpoints").versions()]
+    assert kept[0] == 40
+    assert all(step < 20 for step in kept[1:])
 
 
 @pytest.mark.slow
