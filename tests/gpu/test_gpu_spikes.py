@@ -1,0 +1,41 @@
+"""A GPU's values reach the spike detector without a synchronisation, and survive a kill."""
+
+import pytest
+from launching import rows
+from resume_runs import TIMEOUT_S, events, launching
+
+SCRIPT = """
+import json, os, sys, torch, ftrain
+sys.path.insert(0, {tests!r})
+import gpu_controls
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4).cuda()
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+inputs = torch.ones(2, 4, device="cuda")
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=70)
+for step, _ in session.steps():
+    with open("counts.jsonl", "a") as file:
+        print(json.dumps({{"step": step, "count": gpu_controls.synchronizations()}}), file=file)
+    if step == 44 and not os.path.exists("killed"):  # the onset has not been read yet
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+    (model(inputs).square().mean() + 1).backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.emulated_only
+def test_a_spike_is_dated_and_rewound_without_a_synchronisation(tmp_path, request):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT.format(tests=str(request.path.parent)))
+    fault = "faults.schedule=[{kind:spike,at_step:40,factor:200}]"
+    with launching(tmp_path, script, fault, "numerics=rewind") as launch:
+        assert launch.wait(TIMEOUT_S) == 0
+    assert [event["data"]["step"] for event in events(launch, "spike")] == [41]
+    assert [event["data"]["skip"] for event in events(launch, "numerics")] == [
+        {"step": 31, "count": 30}
+    ]
+    assert len({row["count"] for row in rows(tmp_path / "counts.jsonl")[5:44]}) == 1
