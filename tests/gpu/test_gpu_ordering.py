@@ -24,6 +24,7 @@ NOT_CAPTURE = (
     "runtime/numerics/buffers.py",
     "runtime/numerics/spikes.py",
     "runtime/pipeline/batch_check.py",
+    "runtime/rollback.py",  # that its collectives have ended; the restore has a wait of its own
 )
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}
 ORDERING_CALLS |= {"StreamEvents", "thread_initializer"}
