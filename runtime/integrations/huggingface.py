@@ -234,7 +234,7 @@ class HuggingFaceAdapter:
     def _on_step_end(self, hook: _Call, *arguments: Any, **named: Any) -> Any:
         if self._driver.skipping:
             self._no_update.close()
-            self._trainer._globalstep_last_logged += 1  # the logged loss is a mean over the others
+            self._progress.leave_out_step()
             self._driver.end_skip()
         else:
             self._driver.pause()
@@ -245,6 +245,7 @@ class HuggingFaceAdapter:
         exhausted = driver.position is not None and driver.position.exhausted
         driver.finish(epoch_done=exhausted or self._batches_done() >= self._steps_in_epoch)
         self._patches.close()  # callbacks may save the arguments
+        self._progress.correct_total_loss()
         return finalize(trial, samples, self._progress.start_time(start))
 
 

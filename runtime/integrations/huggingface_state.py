@@ -40,6 +40,7 @@ class TrainerProgress:
         self.epoch = 0
         self.skipped = 0  # batches of this epoch that Trainer skipped for a checkpoint of its own
         self.random_from: str | None = None  # that checkpoint, until its RNG state is loaded
+        self.steps_left_out = 0
         self._log = _EncodedLog()
         self._earlier_s = 0.0  # that earlier processes trained for
         self._start_time: float | None = None
@@ -60,6 +61,7 @@ class TrainerProgress:
             "log": self._log.encode(trainer.state.log_history),
             "callbacks": {name: _state_of(one) for name, one in _stateful_callbacks(trainer)},
             "position": [self.epoch, self.skipped, self.random_from],
+            "steps_left_out": self.steps_left_out,
             "accumulation": trainer.args.gradient_accumulation_steps,
             "seconds": time.time() - (self._start_time or time.time()),
             "evaluation_workers": list(getattr(trainer, "_eval_dataloaders", ())),
@@ -76,7 +78,23 @@ class TrainerProgress:
             if name in saved["callbacks"]:
                 _load_into(callback, saved["callbacks"][name])
         self.epoch, self.skipped, self.random_from = saved["position"]
+        self.steps_left_out = saved.get("steps_left_out", 0)
         self._earlier_s, self._evaluation_workers = saved["seconds"], saved["evaluation_workers"]
+
+    def leave_out_step(self) -> None:
+        """Keep the newest step out of the means that Trainer reports as its loss."""
+        self._trainer._globalstep_last_logged += 1
+        self.steps_left_out += 1
+
+    def correct_total_loss(self) -> None:
+        """Training has ended, and Trainer will divide the sum of the losses by all steps."""
+        trainer = self._trainer
+        steps = trainer.state.global_step - getattr(trainer, "_initial_global_step", 0)
+        if 0 < self.steps_left_out < steps:
+            total = trainer._total_loss_scalar + trainer._tr_loss.item()
+            trainer._total_loss_scalar += (
+                total / (steps - self.steps_left_out) * self.steps_left_out
+            )
 
     def start_evaluation_workers(self) -> None:
         """Persistent workers draw a seed when they start, which the saved run has behind it."""

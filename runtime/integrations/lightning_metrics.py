@@ -8,7 +8,10 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-_LOG_ARGUMENTS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph")
+_LOG_ARGUMENTS = (
+    *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph"),
+    *("add_dataloader_idx", "metric_attribute"),
+)
 _NEWEST_VALUES = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
 
 
@@ -23,13 +26,15 @@ class LoggedMetrics:
     def save(self) -> dict[str, Any]:
         """The values at a step boundary."""
         connector = self._trainer._logger_connector
+        names = {id(one): name for name, one in self._metric_modules().items()}
         return {
             "newest": {name: dict(getattr(connector, name)) for name in _NEWEST_VALUES},
             "loop": [connector._first_loop_iter, connector._current_fx],
             "sums": {
-                key: _sum_of(one)
+                key: _sum_of(one) | {"module": names.get(id(one.value))}
                 for key, one in self._trainer.fit_loop.epoch_loop._results.items()
-                if one.is_tensor and one.meta.on_epoch and not one.has_reset
+                if one.meta.on_epoch and not one.has_reset
+                if one.is_tensor or id(one.value) in names
             },
             "modules": {name: _state_of(one) for name, one in self._metric_modules().items()},
         }
@@ -41,7 +46,8 @@ class LoggedMetrics:
         vars(connector).update(saved["newest"])
         connector._first_loop_iter, connector._current_fx = saved["loop"]
         for key, one in saved["sums"].items():
-            if key not in results and not one["own_group"]:
+            gone = one.get("module") not in (None, *self._metric_modules())
+            if key not in results and not (one["own_group"] or gone):
                 results[key] = self._new_sum(one)
             if key in results:
                 vars(results[key]).update(one["state"], has_reset=False, _computed=None)
@@ -53,7 +59,11 @@ class LoggedMetrics:
         """The entry that the ``self.log`` call would create, which need not come again."""
         meta = self._result._Metadata(**saved["arguments"])
         meta.sync = self._result._Sync(fn=self._trainer.strategy.reduce, **saved["sync"])
-        return self._result._ResultMetric(meta, is_tensor=True)
+        module = saved.get("module")
+        result = self._result._ResultMetric(meta, is_tensor=module is None)
+        if module is not None:  # Lightning computes and resets it through this entry
+            result.value = self._metric_modules()[module]
+        return result
 
     def _metric_modules(self) -> dict[str, Any]:
         if self._modules is None:
@@ -64,7 +74,7 @@ class LoggedMetrics:
 
 def _sum_of(result: Any) -> dict[str, Any]:
     meta = result.meta
-    arguments = {name: getattr(meta, name) for name in (*_LOG_ARGUMENTS, "add_dataloader_idx")}
+    arguments = {name: getattr(meta, name) for name in _LOG_ARGUMENTS}
     return {
         "arguments": arguments | {"reduce_fx": meta.reduce_fx.__name__},
         "sync": {"_should": meta.sync.should, "rank_zero_only": meta.sync.rank_zero_only},

@@ -113,7 +113,7 @@ def roll_back(folder, step, skip):
 def assert_same_but(folder, expected, *keys):
     """The results of the run in ``folder`` are the expected ones, apart from these keys."""
     for found, wanted in zip(_results(folder), expected, strict=True):
-        assert found | dict.fromkeys(keys) == wanted | dict.fromkeys(keys)
+        assert found | dict.fromkeys(keys) == wanted | dict.fromkeys(keys), (found, wanted)
     return found
 
 

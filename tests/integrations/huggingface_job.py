@@ -59,6 +59,8 @@ class Subclass(Trainer):
                 at("accumulation", self.state.global_step)
         loss, outputs = super().compute_loss(model, inputs, return_outputs=True, **more)
         loss = loss / temperature.value
+        if model.training and self.state.global_step in OPTIONS.get("overflows", ()):
+            loss.register_hook(lambda gradient: gradient * torch.inf)
         return (loss, outputs) if return_outputs else loss
 
     def _save_rng_state(self, output_dir):
@@ -132,8 +134,8 @@ trainer = Subclass(
     eval_dataset=rows[:8],
     callbacks=[temperature],
 )
-if OPTIONS.get("scaler"):  # as under fp16 on a GPU; the first steps overflow
-    trainer.accelerator.scaler = torch.amp.GradScaler("cpu", 2.0**127, backoff_factor=2.0**-4)
+if OPTIONS.get("overflows"):  # as under fp16 on a GPU
+    trainer.accelerator.scaler = torch.amp.GradScaler("cpu", 1024.0)
 
     def unscale():
         if (scaler := trainer.optimizer.scaler) is not None:

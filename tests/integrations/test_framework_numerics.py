@@ -1,0 +1,120 @@
+"""Non-finite updates and bad batches under Trainer, Lightning and Accelerate.
+
+An epoch has 13 batches, in 6 updates of two and a short one.  A batch has 2 samples on each rank.
+"""
+
+import pytest
+import safetensors.torch
+import torch
+from framework_runs import (
+    FRAMEWORKS,
+    actions,
+    assert_same_but,
+    plain,
+    roll_back,
+    with_bad_batches,
+)
+
+TRAINER, LIGHTNING = "huggingface_job.py", "lightning_job.py"
+SKIP = "numerics=skip"
+TRAINERS_LOG = ("log", "loss")  # in which the reference counts a step that it leaves out as 0
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _warm(warm_imports):
+    with warm_imports(*FRAMEWORKS):
+        yield
+
+
+def all_finite(tensors):
+    return all(tensor.isfinite().all() for tensor in tensors.values())
+
+
+def lost(decisions):
+    return {one["step"]: one["samples_lost"] for one in decisions if one["action"] == "skip"}
+
+
+def test_trainer_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):
+    run, options = tmp_path / "ftrain", {"arguments": {"save_total_limit": 1}}
+    faults = [("nan_once", 2), ("nan_batch", 9)]  # Trainer would save checkpoint-10 next
+    decisions, shown = with_bad_batches(run, TRAINER, faults=faults, code=1, **options)
+    assert actions(decisions) == [("replay", 2), ("transient", 2), ("replay", 9), ("stop", 9)]
+    assert "the 2 batches up to batch 5 of epoch 1" in shown
+    (saved,) = (run / "output").glob("checkpoint-*")
+    assert saved.name == "checkpoint-5"
+    assert all_finite(safetensors.torch.load_file(saved / "model.safetensors"))
+
+    roll_back(run, 9, "9:15")  # across the end of an epoch, and two evaluations
+    options["kills"] = [["accumulation", 15]]
+    decisions, _ = with_bad_batches(run, TRAINER, SKIP, faults=[("nan_batch", 20)], **options)
+    assert lost(decisions) == {20: 4}
+    expected = plain(tmp_path / "plain", TRAINER, left_out=[*range(9, 15), 20], **options)
+    found = assert_same_but(run, expected, *TRAINERS_LOG)
+    assert found["steps"] == 21
+    losses = {entry["step"]: entry["loss"] for entry in found["log"] if "loss" in entry}
+    assert list(losses) == [3, 6, 9, 18, 21]
+    diluted = [entry["loss"] for entry in expected[1]["log"] if "loss" in entry][-1]
+    assert losses[21] == pytest.approx(diluted * 3 / 2)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"overflows": [1, 4], "stream": True, "arguments": {"max_steps": 10}},
+        {"zero": 2, "arguments": {"max_steps": 10, "save_strategy": "no"}},
+    ],
+    ids=["loss scaling on a stream", "ZeRO-2"],
+)
+def test_trainer_skips_a_batch_that_raises(tmp_path, options):
+    run, raises = tmp_path / "ftrain", [["accumulation", 6]]
+    decisions, _ = with_bad_batches(run, TRAINER, SKIP, raises=raises, **options)
+    assert actions(decisions) == [("replay", 6), ("skip", 6)]
+    expected = plain(tmp_path / "plain", TRAINER, left_out=[6], **options)
+    found = assert_same_but(run, expected, *TRAINERS_LOG)
+    assert found["loss"] == pytest.approx(expected[1]["loss"] * 10 / 9)
+    assert "overflows" not in options or found["scale"] == 1024 / 4
+
+
+def test_lightning_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):
+    run, options = tmp_path / "ftrain", {"saving": {"save_on_exception": True}}
+    faults = [("nan_once", 2), ("nan_batch", 13)]  # validation and ModelCheckpoint would follow
+    decisions, _ = with_bad_batches(run, LIGHTNING, faults=faults, code=1, **options)
+    assert actions(decisions) == [("replay", 2), ("transient", 2), ("replay", 13), ("stop", 13)]
+    saved = list(run.glob("logs/**/*.ckpt"))
+    assert saved
+    for path in saved:
+        assert all_finite(torch.load(path, weights_only=True)["state_dict"])
+
+    roll_back(run, 13, "13:16")
+    options = {"kills": [["batch", 25]]}  # the first after those steps
+    decisions, _ = with_bad_batches(run, LIGHTNING, SKIP, faults=[("nan_batch", 18)], **options)
+    assert lost(decisions) == {18: 8}
+    expected = plain(tmp_path / "plain", LIGHTNING, left_out=[13, 14, 15, 18])
+    assert assert_same_but(run, expected, "steps")["steps"] == 21
+
+
+@pytest.mark.parametrize(
+    ("options", "step", "steps"),
+    [
+        ({"scaler": True, "one_cycle": True, "arguments": {"max_epochs": 1}}, 4, 7),
+        ({"manual": True, "stream": True, "arguments": {"max_epochs": 1}}, 9, 24),
+    ],
+    ids=["loss scaling", "manual optimization on a stream"],
+)
+def test_lightning_skips_a_batch_that_raises(tmp_path, options, step, steps):
+    run = tmp_path / "ftrain"
+    decisions, _ = with_bad_batches(run, LIGHTNING, SKIP, raises=[["step", step]], **options)
+    assert actions(decisions) == [("replay", step), ("skip", step)]
+    expected = plain(tmp_path / "plain", LIGHTNING, left_out=[step], **options)
+    found = assert_same_but(run, expected, "steps")
+    assert found["steps"] == steps
+    assert "scaler" not in options or found["scale"] < 2.0**24
+
+
+def test_an_accelerate_loop_skips_whole_updates(tmp_path):
+    run, faults = tmp_path / "ftrain", [("nan_batch", 4), ("nan_batch", 12)]
+    decisions, _ = with_bad_batches(run, "accelerate_job.py", SKIP, faults=faults)
+    assert lost(decisions) == {5: 8, 12: 4}
+    assert_same_but(run, plain(tmp_path / "plain", "accelerate_job.py", left_out=[4, 5, 12]))
