@@ -153,6 +153,7 @@ class FailedUpdate:
     steps: Skip  # several with gradient accumulation
     samples: int  # of all ranks
     batch: str = ""  # which one the rank raised on, in words
+    dropped: bool = False  # it was not finite, and the framework has left it out by itself
 
 
 @dataclass(frozen=True, slots=True)

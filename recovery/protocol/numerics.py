@@ -180,7 +180,9 @@ class NumericsRules:
             return _stop(state, failed, why, f"Fix the script, or {_BY_HAND}", withdrawn=row)
         if any(one.step <= failed.step < _end(one) for one in state.skips):
             return _stop(state, failed, "fails although it is skipped", "Fix the script")
-        if recent >= self.config.skips_max:
+        # Without ftrain, the framework would have left this update out and continued.
+        allowed = update is not None and update.dropped and not self.config.skips_max
+        if recent >= self.config.skips_max and not allowed:
             ways = "launch with numerics=skip to leave the batch out"
             if limit := self.config.skips_max:
                 why += f"; numerics.skips_max={limit} in {SKIP_WINDOW_STEPS} steps is used up"

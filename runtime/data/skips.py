@@ -31,6 +31,7 @@ class Skips:
         self._updates: deque[Skip] = deque(maxlen=_UPDATES_KEPT)
         self._open = False  # a failure now may be due to the batch
         self._drawn = False  # ... which the data has counted
+        self.dropped_step = -1  # whose non-finite update the framework has left out by itself
 
     def due(self, step: int) -> bool:
         """Whether ``step`` is left out."""
@@ -91,12 +92,12 @@ class Skips:
         if steps is None:
             start = min(step, self._start)
             steps = Skip(start, max(step + 1 - start, self.update_steps or self._accumulate))
-        batches = self.batches_in(steps.step, steps.step + steps.count)
-        return FailedUpdate(steps, batches * self.batch_samples())
+        samples = self.batches_in(steps) * self.batch_samples()
+        return FailedUpdate(steps, samples, dropped=step == self.dropped_step)
 
-    def batches_in(self, start: int, end: int) -> int:
-        """How many batches the steps of the update between these boundaries have."""
-        return (end - start) * self.batches_of(end - 1)
+    def batches_in(self, update: Skip) -> int:
+        """How many batches the steps of one update have."""
+        return update.count * self.batches_of(update.step)
 
     def raised_in(self, step: int) -> FailedUpdate | None:
         """The current update, if an exception now may be due to the batch of ``step``."""

@@ -29,9 +29,17 @@ class EngineStepHooks:
     def __init__(self, engine: Any) -> None:
         self._before: OrderedDict[int, _Hook] = OrderedDict()
         self._after: OrderedDict[int, _Hook] = OrderedDict()
-        self._update = engine._take_model_step
+        self._engine, self._update = engine, engine._take_model_step
         self._cancelled = False
         engine._take_model_step = self._step
+
+    @property
+    def dropped_update(self) -> bool:
+        """In a post-hook: the gradients were not finite, and no loss scale explains that."""
+        engine = self._engine
+        if self._cancelled or engine._step_applied:
+            return False
+        return not engine.fp16_enabled() and _grad_scaler(engine) is None
 
     def register_step_pre_hook(self, hook: _Hook) -> RemovableHandle:
         """Call ``hook(self)`` before each update."""

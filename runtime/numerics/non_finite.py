@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck
+from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck, Worst
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
@@ -57,6 +57,14 @@ class NonFiniteObserver(StepObserver):
         self._buffers = BufferWatch(run.training.models, self._warn)
         self._buffers.start(run.step)
         self._buffers.poll(wait=True)
+
+    def after_optimizer(self, optimizer: torch.optim.Optimizer, in_step: bool) -> None:
+        """An update that DeepSpeed drops is replayed too: a faulty node would drop them all."""
+        check, step = self._check, self._run.step
+        replayable = in_step and self._generation.backend.scans_snapshots
+        if check and not check.alarm and replayable and getattr(optimizer, "dropped_update", False):
+            check.alarm = step + 1, BadTensor("the averaged gradient", Worst.NAN)
+            self._lifecycle.skips.dropped_step = step
 
     def step_counted(self) -> None:
         """Check the buffers now and then."""
@@ -157,15 +165,18 @@ class NonFiniteObserver(StepObserver):
 
     def _error(self, boundary: int, bad: BadTensor | str) -> NumericsError:
         step, rank = max(0, boundary - 1), self._run.training.rank
+        skips = self._lifecycle.skips
         update = next((one for one in self._updates if one.end == boundary), None)
         exact = update is not None and update.sound >= update.start
         # After an unchecked update, every rank's loss may be NaN because the weights were.
         origin = update is not None and exact and any_not_finite(update.values)
         when = f"step {step}" if exact else f"step {step} or an earlier one"
         text = f"{when} made the training state non-finite on rank {rank}: {bad}"
+        if step == skips.dropped_step:
+            text = f"step {step} had non-finite gradients, so DeepSpeed dropped its update"
         if update is not None and exact:
             own = "were not finite" if origin else "were finite"
-            count = self._lifecycle.skips.batches_in(update.start, update.end)
+            count = skips.batches_in(skips.update_of(step).steps)
             text += f"; this rank's own loss and gradients {own} ({_samples(update.ledger, count)})"
         return NumericsError(text, FailureKind.NON_FINITE, step, origin=origin)
 

@@ -1,8 +1,12 @@
-"""A small job for the tests of non-finite updates: ``non_finite_job.py ddp|fsdp2|zero [OPTION]``.
+"""A small job for the tests of non-finite updates: ``non_finite_job.py KIND [OPTION]``.
+
+KIND is ddp, fsdp2, zero1, zero2 or zero3.  With "deepspeed STEP" it trains each ZeRO stage without
+ftrain and without that step.
 
 Each rank that gets past the loop appends its weights to weights.RANK.jsonl.
 """
 
+import gc
 import json
 import math
 import os
@@ -36,12 +40,15 @@ def parallel(kind):
 
         fully_shard(model)
     optimizer = torch.optim.SGD(model.parameters(), LR, momentum=0.5)
-    if kind == "zero":
+    if kind.startswith("zero"):
         import deepspeed
 
+        gc.freeze()  # deepspeed.initialize collects garbage many times
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it compiles for minutes
+        buckets = {"reduce_bucket_size": 1000, "allgather_bucket_size": 1000}
         config = {
             "train_micro_batch_size_per_gpu": 3,
-            "zero_optimization": {"stage": 2, "reduce_bucket_size": 1000},
+            "zero_optimization": {"stage": int(kind[-1]), **buckets},
             "zero_allow_untested_optimizer": True,
             "gradient_clipping": 0.0,
         }
@@ -54,10 +61,35 @@ def parallel(kind):
     return model, optimizer, lambda loss: (loss.backward(), optimizer.step(), optimizer.zero_grad())
 
 
+def write_weights(kind, model):
+    whole = [one.full_tensor() if kind == "fsdp2" else one for one in model.parameters()]
+    if kind == "zero3":
+        whole = list(map(sys.modules["deepspeed"].utils.safe_get_full_fp32_param, whole))
+    with open(f"weights.{dist.get_rank()}.jsonl", "a") as file:
+        file.write(json.dumps({"weights": weights(whole)}) + "\n")
+
+
+def without_ftrain(skipped):
+    for kind in ("zero1", "zero2", "zero3"):
+        model, _, update = parallel(kind)
+        for step in range(STEPS):
+            if step != skipped:
+                update(loss_of(model, step, dist.get_rank()))
+        write_weights(kind, model)
+
+
 def main(kind, option=""):
+    dist.init_process_group("gloo")
+    if kind == "deepspeed":
+        without_ftrain(int(option))
+    else:
+        with_ftrain(kind, option)
+    dist.destroy_process_group()
+
+
+def with_ftrain(kind, option):
     import ftrain
 
-    dist.init_process_group("gloo")
     rank = dist.get_rank()
     model, optimizer, update = parallel(kind)
     config = ["checkpoint.durable_every_steps=2"] if option == "standalone" else None
@@ -75,10 +107,7 @@ def main(kind, option=""):
         if step == damaged and rank == 1 and not os.path.exists("damaged"):
             open("damaged", "w").close()
             next(model.parameters()).detach().to_local()[0, 0] = math.nan  # no other rank has it
-    whole = [one.full_tensor() if kind == "fsdp2" else one for one in model.parameters()]
-    with open(f"weights.{rank}.jsonl", "a") as file:
-        file.write(json.dumps({"weights": weights(whole)}) + "\n")
-    dist.destroy_process_group()
+    write_weights(kind, model)
 
 
 if __name__ == "__main__":

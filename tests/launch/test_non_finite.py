@@ -3,6 +3,7 @@
 import math
 import subprocess
 import sys
+from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -16,14 +17,15 @@ from ftrain.comms.events import read_events
 
 slow = pytest.mark.slow
 needs_deepspeed = pytest.mark.skipif(find_spec("deepspeed") is None, reason="no deepspeed")
-ZERO = pytest.param("zero", marks=[slow, needs_deepspeed])
-KINDS = ["ddp", pytest.param("fsdp2", marks=slow), ZERO]
+KINDS = ["ddp", pytest.param("fsdp2", marks=slow)]
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+BAD_BATCH_AT = 9
 
 
 @pytest.fixture(autouse=True)
-def deepspeed_on_the_cpu(request, monkeypatch):
-    if "zero" in request.node.name:
-        monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+def _warm_deepspeed(request, warm_imports):
+    with warm_imports("deepspeed") if "zero" in request.node.name else nullcontext():
+        yield
 
 
 def source(*arguments):
@@ -79,6 +81,40 @@ def test_a_nan_gradient_is_traced_to_its_step_and_rank_and_leaves_no_trace(tmp_p
         assert seen_after_the_loop(tmp_path) == [plain()] * 2
 
 
+@pytest.fixture(scope="module")
+def plain_deepspeed(tmp_path_factory, warm_imports):
+    """The weights of ZeRO stages 1 to 3 without the bad batch."""
+    folder = tmp_path_factory.mktemp("deepspeed")
+    command = [*TORCHRUN, job.__file__, "deepspeed", str(BAD_BATCH_AT)]
+    with warm_imports("deepspeed"):
+        subprocess.run(command, cwd=folder, check=True, timeout=280)
+    return dict(enumerate(seen_after_the_loop(folder)[:3], start=1))
+
+
+@slow
+@needs_deepspeed
+@pytest.mark.parametrize("stage", [1, 2, 3])
+def test_under_zero_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain_deepspeed, stage):
+    """DeepSpeed drops a non-finite update by itself, so its batch is skipped by default."""
+    faults = schedule(
+        "nan_once,at_step:2,rank:0",
+        "nan_on_node,at_step:5,node:1",
+        f"nan_batch,at_step:{BAD_BATCH_AT},rank:1",
+    )
+    tokens = ["--local-nodes=2", "--spares=1", "detection.node_lease_s=60"]
+    tokens.append("numerics=default" if stage == 1 else "numerics=skip")
+    with launched(tmp_path, source(f"zero{stage}"), *tokens, faults) as launch:
+        assert launch.wait(280) == 0, launch.shown
+        events = read_events(launch.run_dir / "events.jsonl")
+        decisions = [e["data"] for e in events if e["kind"] == "numerics"]
+        assert [(one["action"], one["step"], one["rank"]) for one in decisions] == [
+            *[("replay", 2, 0), ("transient", 2, 0)],
+            *[("replay", 5, 1), ("spare", 5, 1), ("node", 5, 1)],
+            *[("replay", BAD_BATCH_AT, 1), ("skip", BAD_BATCH_AT, 1)],
+        ]
+        assert seen_after_the_loop(tmp_path) == [plain_deepspeed[stage]] * 2
+
+
 @slow
 def test_no_rank_leaves_the_loop_while_another_has_a_nan_shard(tmp_path):
     with launched(tmp_path, source("fsdp2", "last"), "--nproc-per-node", "2") as launch:
@@ -98,7 +134,7 @@ def test_a_script_that_gives_up_on_nan_weights_is_rolled_back_too(tmp_path, opti
 
 
 @slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [*KINDS, pytest.param("zero2", marks=needs_deepspeed)])
 def test_a_flipped_gradient_and_a_spike_change_the_update_as_documented(tmp_path, kind):
     faults = schedule("gradient_flip,at_step:3,rank:1", "spike,at_step:9,factor:1.5")
     with launched(
@@ -122,8 +158,7 @@ def test_numerics_off_saves_whatever_training_produces(tmp_path):
 
 @slow
 def test_under_torchrun_all_ranks_raise_and_the_earlier_checkpoints_stay(tmp_path):
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    command = [*torchrun, "--monitor-interval=2", job.__file__, "fsdp2", "standalone"]
+    command = [*TORCHRUN, "--monitor-interval=2", job.__file__, "fsdp2", "standalone"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert done.returncode == 1
     assert "non-finite on rank 0: the values are in rank 1's part" in done.stderr
