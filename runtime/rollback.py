@@ -164,9 +164,11 @@ class Rollback:
         return step >= self._earliest_step and self._unsaved_flags() == self._flags
 
     def return_to(self, restore: Callable[[], dict[str, Any]]) -> None:
-        """Go back within the generation, to what ``restore`` loads; every rank has to call it."""
+        """Go back within the generation, to what ``restore`` loads.
+
+        Every rank has to call it, after waiting for the step's work on its GPUs.
+        """
         run, user = self._run, dict(self._run.user)
-        StreamEvents(gpus_of(self._parameters)).synchronize()
         self._discard()
         run.discard_step()
         loss, run.loss = run.loss, LossWatch(0)  # the snapshot is not under suspicion

@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -75,6 +76,8 @@ def main(kind, option=""):
             kill_once("rank killed", os.getpid())
         if rank == 0 and option == "kills" and (step, again) == (3, True):
             kill_once("coordinator killed", int(Path("run/state/coordinator.pid").read_text()))
+        if option == "accumulate" and step == 10 and _seen[0] == 0:
+            time.sleep(120)  # until the swap kills it: a job that is finishing replaces no node
         loss = loss_of(model, batch)
         (loss * (1 + len(_seen)) if option == "noise" else loss).backward()
         if option != "accumulate" or step % 2:
