@@ -172,6 +172,14 @@ DIAGNOSIS = Feature(
     ),
     "slow ranks and hangs across nodes are not diagnosed",
 )
+SPIKE_VALUES = Feature(
+    "reading the unscaled loss and the gradient norm",
+    (
+        *_each("torch._C:_functions.MulBackward0.", "_saved_other _raw_saved_other"),
+        "torch.nn.utils.clip_grad:_clip_grads_with_norm_",
+    ),
+    "spikes are found only in the loss given to session.log",
+)
 WORKER_SIGNALS = Feature(
     "protecting DataLoader workers from stop signals",
     ("torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",),

@@ -8,7 +8,7 @@ is *lasting* if the loss is still mostly high after ``LASTING_UPDATES``.
 from __future__ import annotations
 
 import math
-from array import array
+import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass
 from typing import Any
@@ -44,11 +44,20 @@ def is_high(value: float, ordered: Sequence[float], ratio: float) -> bool:
     if value <= median or value <= decile + (_DECILE_RATIO - 1) * abs(decile):
         return False
     if ordered[0] > 0:
-        deviation = sorted(abs(math.log(one / median)) for one in ordered)[count // 2]
-        return math.log(value / median) > _DEVIATIONS * deviation
+        center = math.log(median)
+        deviation = sorted(abs(math.log(one) - center) for one in ordered)[count // 2]
+        return math.log(value) - center > _DEVIATIONS * deviation
     # There is no logarithm.  Such losses have long tails, so the whole range is the deviation.
     spread = ordered[-1] - ordered[0]
     return spread > 0 and value > ordered[-1] + 3 * spread
+
+
+def _pack(values: Sequence[float]) -> bytes:
+    return struct.pack(f"<{len(values)}d", *values)
+
+
+def _unpack(data: bytes) -> list[float]:
+    return list(struct.unpack(f"<{len(data) // 8}d", data))
 
 
 class SpikeDetector:
@@ -57,7 +66,7 @@ class SpikeDetector:
     def __init__(self, state: Mapping[str, Any] | None = None) -> None:
         """``state``: from :meth:`state`."""
         state = state or {}
-        self._windows = {name: array("d", data) for name, data in state.get("windows", {}).items()}
+        self._windows = {name: _unpack(data) for name, data in state.get("windows", {}).items()}
         self._floors: dict[str, float] = dict(state.get("floors", {}))
         self._held: list[dict[str, float]] = list(state.get("held", ()))  # high values, by update
         self._losses: list[bool | None] = list(state.get("losses", ()))  # whether each was high
@@ -67,7 +76,7 @@ class SpikeDetector:
     def state(self) -> dict[str, Any]:
         """Plain values for a snapshot, of 1 KiB per series."""
         return {
-            "windows": {name: window.tobytes() for name, window in self._windows.items()},
+            "windows": {name: _pack(window) for name, window in self._windows.items()},
             "floors": dict(self._floors),
             "held": list(self._held),
             "losses": list(self._losses),
@@ -102,7 +111,7 @@ class SpikeDetector:
         return began
 
     def _accept(self, name: str, value: float) -> None:
-        window = self._windows.setdefault(name, array("d"))
+        window = self._windows.setdefault(name, [])
         window.append(value)
         del window[:-WINDOW]
 

@@ -23,8 +23,7 @@ def set_listener(listener: Callable[[torch.Tensor], None] | None) -> None:
         # clip_grad_norm_ looks up the first at each call, however the script has imported it.
         places = (utils.clip_grad, "_clip_grads_with_norm_"), (utils, "clip_grads_with_norm_")
         for module, name in places:
-            if hasattr(module, name):
-                setattr(module, name, _with_listener(getattr(module, name)))
+            setattr(module, name, _with_listener(getattr(module, name)))
 
 
 def _with_listener(clip: Callable[..., None]) -> Callable[..., None]:

@@ -22,7 +22,7 @@ from ftrain.recovery.protocol.spikes import (
     Spike,
     SpikeDetector,
 )
-from ftrain.runtime import entry
+from ftrain.runtime import entry, torch_interfaces
 from ftrain.runtime.numerics import clipping
 from ftrain.runtime.numerics.backward import add_listener, remove_listener
 from ftrain.runtime.observers.base import StepObserver
@@ -59,6 +59,7 @@ class SpikeObserver(StepObserver):
     _detector: SpikeDetector | None = None  # once the loop has started
 
     def loop_started(self) -> None:
+        """Continue from the restored window."""
         environment, saved = self._generation.environment, self._run.restored_spikes
         numerics, fleet = environment.config.numerics, self._lifecycle.strategy.connected
         self._rewinds = bool(numerics.rewinds_max) and environment.context is not None and not fleet
@@ -67,13 +68,17 @@ class SpikeObserver(StepObserver):
         self._sums: dict[str, tuple[Any, int]] = {}  # of the current update, and of how many
         self._start = self._run.step
         self._run.spikes = self._state
-        add_listener(self._on_backward)
-        clipping.set_listener(lambda norm: self._add(GRADIENT_NORM, norm))
+        torch_interfaces.check([torch_interfaces.SPIKE_VALUES], self._lifecycle.warn)
+        if not torch_interfaces.missing(torch_interfaces.SPIKE_VALUES):
+            add_listener(self._on_backward)
+            clipping.set_listener(lambda norm: self._add(GRADIENT_NORM, norm))
 
     def step_counted(self) -> None:
+        """Take the logged loss."""
         self._add(LOSS, self._lifecycle.logged.get("loss"))
 
     def before_snapshot(self) -> None:
+        """Judge the update that has ended, or on a GPU an earlier one."""
         if not self._lifecycle.skips.between_updates(self._run.step):
             return
         if self._lifecycle.stepped:
@@ -83,6 +88,7 @@ class SpikeObserver(StepObserver):
         self._start, self._sums = self._run.step, {}
 
     def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
+        """A lasting spike, if the job rewinds."""
         if self._detector is None or stopping:  # the snapshot has what is undecided
             return None
         if not (last or self._lifecycle.stepped):  # a new process learns an update's length first
@@ -98,6 +104,7 @@ class SpikeObserver(StepObserver):
         return NumericsError(text, FailureKind.SPIKE, spike.step)
 
     def close(self) -> None:
+        """Remove the listeners."""
         remove_listener(self._on_backward)
         clipping.set_listener(None)
 
@@ -163,7 +170,8 @@ def unscaled(root: torch.Tensor) -> torch.Tensor:
         name = "" if node is None else node.name()
         if name not in ("MulBackward0", "DivBackward0") or node.next_functions[1][0] is not None:
             break
-        if name == "MulBackward0":
+        # Under activation checkpointing, reading the factor would run the forward pass again.
+        if name == "MulBackward0" and getattr(node._raw_saved_other, "unpack_hook", None) is None:
             loss = loss / abs(local_part(node._saved_other))
         node = node.next_functions[0][0]
     return loss

@@ -3,8 +3,10 @@
 import pytest
 import torch
 from torch.nn.utils import clip_grad_norm_
+from torch.utils.checkpoint import checkpoint
 
 import ftrain
+from ftrain.runtime.numerics import clipping
 from ftrain.runtime.numerics.spikes import unscaled
 
 
@@ -14,6 +16,29 @@ def test_a_scale_is_removed_from_the_loss():
     assert [float(unscaled(one)) for one in (loss, scaled, loss * 128.0)] == [-3] * 3
     assert float(unscaled(scaled / 2)) == -1.5
     assert float(unscaled(loss * loss)) == 9
+
+
+def test_a_checkpointed_forward_pass_is_not_run_again():
+    calls = []
+
+    def forward(weight):
+        calls.append(1)
+        return weight.sum() * torch.tensor(2.0)
+
+    unscaled(checkpoint(forward, torch.ones(2, requires_grad=True), use_reentrant=False))
+    assert len(calls) == 1
+
+
+@pytest.mark.slow
+def test_clipping_still_compiles_into_one_graph():
+    weight = torch.ones(4, requires_grad=True)
+    weight.grad = torch.ones(4)
+    clipping.set_listener(pytest.fail)
+    try:
+        torch.compile(lambda: clip_grad_norm_([weight], 1.0), backend="eager", fullgraph=True)()
+    finally:
+        clipping.set_listener(None)
+    assert float(weight.grad.norm()) == pytest.approx(1.0, abs=1e-4)
 
 
 def train(steps, *, config=(), log=False, loss_at=-1, gradient_at=-1):

@@ -13,9 +13,9 @@ from sim_schedule import CRASH_POINTS, Fault, Options, Schedule
 from ftrain.comms.membership.protocol import membership
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
-from ftrain.comms.protocol.messages import FailureKind, RankFailure, Skip
+from ftrain.comms.protocol.messages import FailureKind, RankFailure
 from ftrain.configs.schema import NumericsConfig
-from ftrain.recovery.protocol import numerics
+from ftrain.recovery.protocol import numerics, rewind
 from ftrain.recovery.protocol.plan import choose_restore
 
 # The bad steps, skips_max, and the outcome: exit code, skipped steps, quarantined nodes.
@@ -27,15 +27,32 @@ CASES = {
     "over budget": ({"batch": {3, 9}}, 1, (1, [3], [])),
     "damaged": ({"batch": set(range(6, 20))}, 9, (1, [], [])),
     "moving": ({"once": set(range(20)), "origin": False}, 9, (1, [], [])),
+    # With two rewinds, and the short ranges below.  A range counts by its first step.
+    "spike": ({"spikes": {6}}, 9, (0, [5], [])),
+    "spikes apart": ({"spikes": {3, 14}}, 9, (0, [2, 13], [])),
+    "recurring": ({"spikes": {6, 10}}, 9, (0, [3, 5], [])),
+    "incurable": ({"spikes": {3, 7, 14}}, 9, (1, [], [])),
+    "row": ({"batch": {6, 7, 8}, "spikes": set()}, 9, (0, [5, 6, 7], [])),
 }
 
 
-class NumericsCluster(Cluster):
-    """Node rank 1 computes NaN: ``once`` at a step, for a ``batch``, or for being on node 1."""
+@pytest.fixture(autouse=True)
+def short_ranges(monkeypatch):
+    for name, updates in {"BEFORE_ONSET": 1, "AFTER_ONSET": 3, "RECURS_WITHIN": 3}.items():
+        monkeypatch.setattr(rewind, name, updates)
 
-    def __init__(self, schedule, skips_max, once=(), batch=(), node_from=10**9, origin=True):
+
+class NumericsCluster(Cluster):
+    """Node rank 1 computes NaN: ``once`` at a step, for a ``batch``, or for being on node 1.
+    It reports each of ``spikes`` in the next step, unless that batch is skipped."""
+
+    def __init__(
+        self, schedule, skips_max, once=(), batch=(), node_from=10**9, origin=True, spikes=None
+    ):
         self.once, self.batch, self.node_from, self.origin = set(once), batch, node_from, origin
-        rules = numerics.NumericsRules(NumericsConfig(skips_max=skips_max))
+        self.spikes = spikes or ()
+        config = NumericsConfig(skips_max=skips_max, rewinds_max=0 if spikes is None else 2)
+        rules = numerics.NumericsRules(config)
         machines = Machines(
             membership=lambda **settings: Membership(**settings, replays=rules),
             choose_restore=lambda *a: numerics.with_replay(choose_restore(*a), self.form.replay),
@@ -43,16 +60,23 @@ class NumericsCluster(Cluster):
         super().__init__(schedule, machines)
         for epoch in range(100):  # a replay needs no strikes to set its node aside
             self.hardware.failed(1, -epoch)
+            self.hardware.failed(2, -epoch)  # the spare keeps the seat that it took
 
     def _form(self, machine, form):
         self.form = form
+        if form.replay.rewinds:
+            back, skip = self.disk.replay.going_back, form.replay.rewinds[-1].skip
+            demand(back is not None and back.step <= skip.step, f"{skip} is skipped too late")
+            demand(back.epoch < form.epoch, "the new generation is ruled out")
         super()._form(machine, form)
 
     def _step(self, node, rank, group):
         step = rank.boundary
-        trains = rank.in_step and Skip(step) not in node.formation.restore.skips
+        skipped = {s.step + n for s in node.formation.restore.skips for n in range(s.count)}
+        trains = rank.in_step and step not in skipped
+        spike = step - 1 in self.spikes and step - 1 not in skipped
         on_bad_node = node.number == 1 and step >= self.node_from
-        bad = step in self.once or step in self.batch or on_bad_node
+        bad = step in self.once or step in self.batch or on_bad_node or spike
         if not (trains and bad and rank.rank == 1):
             super()._step(node, rank, group)
         elif rank.capturing >= 0:
@@ -60,8 +84,8 @@ class NumericsCluster(Cluster):
         else:
             self.once.discard(step)
             rank.alive = False
-            kind = FailureKind.NON_FINITE
-            failure = RankFailure(1, kind, "NaN", self.now, step=step, origin=self.origin)
+            kind = FailureKind.SPIKE if spike else FailureKind.NON_FINITE
+            failure = RankFailure(1, kind, "bad", self.now, step=step - spike, origin=self.origin)
             node.member.rank_failed(rank.epoch, failure)
             node.driver.pump()
 
@@ -123,6 +147,11 @@ MUTANTS = {
     "no budget": ("over budget", numerics, "SKIP_WINDOW_STEPS", 0),
     "skips in a row": ("damaged", numerics, "SKIPS_IN_ROW_MAX", 100),
     "unbounded replays": ("moving", numerics, "REPLAYS_MAX", 100),
+    "no wider range": ("recurring", rewind, "recurring", lambda *_: None),
+    "always wider": ("spikes apart", rewind, "RECURS_WITHIN", 100),
+    "no rewind budget": ("incurable", rewind, "used_budget", lambda *_: 0),
+    "useless ranges stay": ("incurable", numerics, "_withdraw", lambda *a: numerics._stop(*a[:4])),
+    "skips without going back": ("spike", numerics, "GoingBack", lambda *_: None),
     "counted as a restart": ("transient", Membership, "_hear_failed_step", lambda *_: False),
     "not persisted": ("skipped", membership.MembershipHard, "of_launch", staticmethod(forgetting)),
 }
