@@ -72,13 +72,13 @@ def after_error(error: BaseException) -> None:
         linger(error)
 
 
-def numerics_error() -> NumericsError | None:
+def numerics_error(*, raised: bool = False) -> NumericsError | None:
     """After the script has ended, in any way: a non-finite update that it has not been told of."""
     if not _loaded:
         return None
     from ftrain.runtime.numerics.non_finite import unreported
 
-    return unreported()
+    return unreported(raised=raised)
 
 
 def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:

@@ -162,6 +162,9 @@ def _parser() -> Parser:
     rolling = add("rollback", _rollback, "make the next launch resume from a step", _ROLLBACK)
     rolling.add_argument("--step", required=True, **of_step)
     rolling.add_argument(
+        "--generation", type=int, metavar="G", help="which one, if several have that step"
+    )
+    rolling.add_argument(
         "--skip",
         action="append",
         default=[],
@@ -247,7 +250,7 @@ def _prune(found: argparse.Namespace) -> int:
 def _rollback(found: argparse.Namespace) -> int:
     from ftrain.launch.cli.rollback import rollback
 
-    _tell(rollback(found.place, found.step, found.skip), as_json=found.json)
+    _tell(rollback(found.place, found.step, found.skip, found.generation), as_json=found.json)
     return 0
 
 

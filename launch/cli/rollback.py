@@ -15,6 +15,7 @@ from ftrain.checkpoint.remote.fetch import fetch
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lock import hold, hold_versions
+from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import Skip
@@ -24,13 +25,16 @@ _RANGE = re.compile(r"([0-9]{1,18}):([0-9]{1,18})")
 _STOP_FIRST = "stop the job and roll back then"
 
 
-def rollback(place: str, step: int, ranges: Sequence[str]) -> dict[str, Any]:
+def rollback(
+    place: str, step: int, ranges: Sequence[str], generation: int | None = None
+) -> dict[str, Any]:
     """End the run's history at ``step``; returns what was done, with the lines in ``text``.
 
+    ``generation`` chooses among checkpoints of that step: the one that published it.
     One file is replaced in each store, so a crash leaves the run as it was or rolled back.
 
     Raises:
-        UsageError: there is no sound checkpoint of that step, or a range is wrong.
+        UsageError: there is not exactly one sound checkpoint of that step, or a range is wrong.
         RunDirectoryError: the job is running, or the directory can't be written.
         ObjectStoreError: ``place`` is a store that can't be used.
     """
@@ -48,7 +52,7 @@ def rollback(place: str, step: int, ranges: Sequence[str]) -> dict[str, Any]:
                     stores, surveys = [store, remote], [*surveys, survey]
             except ObjectStoreError as error:
                 notes.append(f"{error}; the next launch that reaches the store rolls it back too")
-        target = _choose(surveys, step, store.name, notes)
+        target = _choose(surveys, step, generation, store.name, notes)
         before = Marks()
         for one in stores:
             before = before.merged(one.marks())
@@ -66,12 +70,13 @@ def rollback(place: str, step: int, ranges: Sequence[str]) -> dict[str, Any]:
         notes += _copy_marks(marks, stores[1:])
     assert marks.rollback is not None
     aside = sorted({version.step for version in history if not marks.rollback.shows(version)})
+    newest = max((version.key for one in surveys for version in one.versions), default=target.key)
     dropped = [skip for skip in before.skips_from(step) if skip not in skips]
     return {
         "step": step,
         "set_aside": aside,
         "skips": [[skip.step, skip.step + skip.count] for skip in skips],
-        "text": [*_describe(place, step, aside, skips, dropped), *notes],
+        "text": [*_describe(place, step, aside, newest, skips, dropped), *notes],
     }
 
 
@@ -111,15 +116,25 @@ def _same_run(here: Survey[PublishedVersion], there: Survey[PublishedVersion]) -
 
 
 def _choose(
-    surveys: Sequence[Survey[PublishedVersion]], step: int, name: str, notes: Sequence[str]
+    surveys: Sequence[Survey[PublishedVersion]],
+    step: int,
+    generation: int | None,
+    name: str,
+    notes: Sequence[str],
 ) -> PublishedVersion:
-    """The checkpoint of ``step``: the history's before one that is set aside, local ones first."""
+    """The checkpoint of ``step``: a local one before its copy."""
     marked = [one for survey in surveys for one in survey.marked]
     unsound = {one.version.key: one for one in marked if one.mark.kind is MarkKind.UNSOUND}
-    aside = {one.version.key for one in marked}
     usable = [v for survey in surveys for v in _candidates(survey) if v.key not in unsound]
     if found := [version for version in usable if version.step == step]:
-        return max(found, key=lambda version: (version.key not in aside, version.key))
+        chosen = [version for version in found if generation in (None, version.fence)]
+        if len({version.version for version in chosen}) == 1:
+            return chosen[0]
+        numbers = " or ".join(map(str, sorted({version.fence for version in found})))
+        raise UsageError(
+            f"{name} has step {step} of generation {numbers}: choose one with --generation; "
+            "`ftrain checkpoints list` shows which are set aside"
+        )
     why = [str(one) for one in unsound.values() if one.version.step == step]
     why += [one.damage for s in surveys for one in s.damaged if one.version.step == step]
     because = f" ({why[0]})" if why else "".join(f" ({note.split(';')[0]})" for note in notes)
@@ -139,14 +154,19 @@ def _copy_marks(marks: Marks, stores: Sequence[VersionStore]) -> list[str]:
 
 
 def _describe(
-    place: str, step: int, aside: Sequence[int], skips: Sequence[Skip], dropped: Sequence[Skip]
+    place: str,
+    step: int,
+    aside: Sequence[int],
+    undo: VersionKey,
+    skips: Sequence[Skip],
+    dropped: Sequence[Skip],
 ) -> list[str]:
     lines = [f"the next launch resumes at step {step}"]
     if aside:
         run = "URI" if is_address(place) else place
         lines.append(
             f"set aside, not deleted: steps {', '.join(map(str, aside))}; to undo this: "
-            f"ftrain checkpoints rollback {run} --step {aside[-1]}"
+            f"ftrain checkpoints rollback {run} --step {undo[1]} --generation {undo[0]}"
         )
     lines += [f"ftrain launch leaves out {_batches(skip)}, counted from 0" for skip in skips]
     lines += [f"no longer left out: {_batches(skip)}" for skip in dropped]

@@ -371,7 +371,10 @@ class Coordinator:
     def _persist(self, hard: MembershipHard) -> None:
         """Called in the driver's thread."""
         self._rewinds.follow(hard.replay, self._checkpoints)
-        self._recovery.record(skips=hard.replay.skips, rewinds=hard.replay.rewinds)
+        state = hard.replay
+        self._recovery.record(
+            skips=state.skips, rewinds=state.rewinds, replayed_step=state.check_until
+        )
         if self._term is not None:
             self._term.save(hard, self._recovery.state)
         problem = self._store.save(hard) or self._recovery.problem
@@ -428,7 +431,10 @@ class Coordinator:
             recorded.set()
             self._input(self._machine.formed, effect.epoch, Obstacle(why, lasting=True))
             return
-        restore = decision.plan
+        restore, replayed = decision.plan, self._recovery.state.replayed_step
+        ahead = replayed - (restore.version.step if restore.version is not None else 0)
+        if restore.replay_until < 0 and 0 <= ahead < self._job.config.detection.suspect_steps:
+            restore = replace(restore, replay_until=replayed)  # its loss doesn't blame the restore
         restore = replace(restore, skips=tuple(sorted({*restore.skips, *self._checkpoints.skips})))
         restore = replace(restore, audits=not self._account.diagnosis.audits_ended)
         self._repair.began(effect.epoch, restore)

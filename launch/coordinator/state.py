@@ -118,6 +118,7 @@ class RecoveryState:
     published: VersionKey | None = None  # the last checkpoint, to notice when it is missing
     skips: frozenset[Skip] = frozenset()
     rewinds: tuple[Rewind, ...] = ()
+    replayed_step: int = -1  # the newest; if it ended a launch, the next one meets it again
 
 
 class RecoveryStore:
@@ -153,6 +154,7 @@ class RecoveryStore:
         published: VersionKey | None = None,
         skips: Collection[Skip] | None = None,
         rewinds: tuple[Rewind, ...] | None = None,
+        replayed_step: int = -1,
     ) -> None:
         """Add to the state, or replace its ``skips`` or ``rewinds``, and sync it; after a failure
         :meth:`retry` tries again."""
@@ -163,6 +165,7 @@ class RecoveryStore:
                 published or old.published,
                 old.skips if skips is None else frozenset(skips),
                 old.rewinds if rewinds is None else rewinds,
+                old.replayed_step if replayed_step < 0 else replayed_step,
             )
             if self.state == old and not self.problem:
                 return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
@@ -79,6 +79,7 @@ class DiagnosisSummary:
     decisions: list[NumericsEvent] = field(default_factory=list)  # about failed steps
     spikes: list[SpikeEvent] = field(default_factory=list)
     skipped: dict[Skip, int] = field(default_factory=dict)  # samples lost in each
+    planned: tuple[Skip, ...] | None = None  # before the launch began, and still ahead then
     audits_equal: int = 0
     audit_findings: list[AuditEvent] = field(default_factory=list)  # the other outcomes
     audit_s: float = 0.0
@@ -101,6 +102,10 @@ class DiagnosisSummary:
 
     def add(self, event: Event) -> None:
         """Fold in the next event of the launch."""
+        if isinstance(event, FormationEvent) and self.planned is None:
+            plan = event.formation.restore
+            start = plan.version.step if plan.version is not None else 0
+            self.planned = tuple(skip for skip in plan.skips if skip.step + skip.count > start)
         match event:
             case VerdictEvent():
                 self._add_verdict(event)
@@ -152,9 +157,10 @@ class DiagnosisSummary:
             outcomes = Counter(event.data.outcome for event in self.audit_findings)
             found = "".join(f", {count} {name}" for name, count in outcomes.items())
             rows["audits"] = f"{self.audits_equal} equal{found} ({self.audit_s:.2f} s)"
+        if self.planned:
+            rows["planned skips"] = _ranges(self.planned)
         if self.skipped:
-            steps = {step for s in self.skipped for step in range(s.step, s.step + s.count)}
-            rows["skipped"] = _named("step", sorted(steps))
+            rows["skipped"] = _ranges(self.skipped)
             rows["samples lost"] = str(sum(self.skipped.values()))
         return rows
 
@@ -279,6 +285,15 @@ def printable(text: str) -> str:
 def one_line(text: str) -> str:
     """Printable text that can't pass for several lines of output."""
     return " ".join(printable(text).split())
+
+
+def _ranges(skips: Iterable[Skip]) -> str:
+    spans: list[list[int]] = []
+    for skip in sorted(skips):
+        if not spans or skip.step > spans[-1][1] + 1:
+            spans.append([skip.step, skip.step])
+        spans[-1][1] = max(spans[-1][1], skip.step + skip.count - 1)
+    return _listed([f"step {a}" if a == b else f"steps {a} to {b}" for a, b in spans])
 
 
 def _named(noun: str, names: Sequence[object]) -> str:

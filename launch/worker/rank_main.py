@@ -110,7 +110,7 @@ def _cause(error: BaseException) -> BaseException:
         decides = isinstance(one, (*_MISTAKES, SuspectError, NumericsError))
         if decides or classify_exception(one) is not ErrorClass.OTHER:
             return one
-    return entry.numerics_error() or error
+    return entry.numerics_error(raised=True) or error
 
 
 def _saved(error_file: str) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck, Worst
-from ftrain.comms.errors import NumericsError
+from ftrain.comms.errors import FtrainError, NumericsError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
@@ -24,6 +25,7 @@ from ftrain.runtime.state.sharding import key_of
 _UPDATES_KEPT = 8  # an alarm is at most two updates late
 _BUFFERS_EVERY_STEPS = 100
 _unreported: NumericsError | None = None  # outlives the Session
+_updating: weakref.ref[NonFiniteObserver] | None = None  # from an update to the end of its step
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +46,8 @@ class NonFiniteObserver(StepObserver):
 
     def loop_started(self) -> None:
         """Take the baseline, which waits for the GPU."""
-        global _unreported
-        _unreported = None
+        global _unreported, _updating
+        _unreported = _updating = None
         run, plan = self._run, self._generation.plan
         self._replay_until = plan.replay_until if plan is not None else -1
         self._updates: deque[_Update] = deque(maxlen=_UPDATES_KEPT)
@@ -60,7 +62,9 @@ class NonFiniteObserver(StepObserver):
 
     def after_optimizer(self, optimizer: torch.optim.Optimizer, in_step: bool) -> None:
         """An update that DeepSpeed drops is replayed too: a faulty node would drop them all."""
+        global _updating
         check, step = self._check, self._run.step
+        _updating = weakref.ref(self) if in_step and check else None
         replayable = in_step and self._generation.backend.scans_snapshots
         if check and not check.alarm and replayable and getattr(optimizer, "dropped_update", False):
             check.alarm = step + 1, BadTensor("the averaged gradient", Worst.NAN)
@@ -68,7 +72,8 @@ class NonFiniteObserver(StepObserver):
 
     def step_counted(self) -> None:
         """Check the buffers now and then."""
-        step = self._run.step
+        global _updating
+        step, _updating = self._run.step, None
         if not step % _BUFFERS_EVERY_STEPS:
             self._buffers.start(step)
         self._buffers.poll()
@@ -98,6 +103,14 @@ class NonFiniteObserver(StepObserver):
             if lifecycle.updated:
                 self._add_update(boundary, run.data.ledger())
             raise self._error(min(found[0], self._updated), found[1])
+
+    def error_of_open_step(self) -> NumericsError | None:
+        """The script has failed after an update, in its step: check that update on this rank."""
+        boundary = self._run.step + 1
+        if (found := self._find(boundary, together=False)) is None:
+            return None
+        self._add_update(boundary, self._run.data.ledger())
+        return self._error(*found)
 
     def numerics_error(self, *, last: bool, stopping: bool) -> NumericsError | None:
         """Check the live state at the end and in a replay; otherwise look for an alarm."""
@@ -185,8 +198,14 @@ class NonFiniteObserver(StepObserver):
             note(text)
 
 
-def unreported() -> NumericsError | None:
-    """The error of a script that left its loop before the next boundary, as on a NaN loss."""
+def unreported(*, raised: bool = False) -> NumericsError | None:
+    """The error of a script that left its loop before the next boundary, as on a NaN loss.
+
+    ``raised``: by an exception, which the newest update may have caused, as in sampling.
+    """
+    if raised and _unreported is None and _updating is not None and (observer := _updating()):
+        with suppress(RuntimeError, FtrainError):  # the script's own error is reported then
+            return observer.error_of_open_step()
     return _unreported
 
 

@@ -116,6 +116,8 @@ def main(kind):
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
+            if options.get("samples"):  # raises on NaN weights
+                torch.multinomial(next(model.parameters()).detach().abs(), 1)
             session.log(loss=loss)
     whole = [one.full_tensor() if kind == "fsdp2" else one for one in model.parameters()]
     with open(f"weights.{rank}.jsonl", "a") as file:

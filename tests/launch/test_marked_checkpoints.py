@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -115,6 +116,15 @@ def test_a_rollback_outlasts_retention_and_can_be_undone(shown, store):
     assert (steps(store), marked(store)) == ([30], {})
 
 
+def test_the_printed_undo_holds_after_the_step_is_trained_again(shown, store):
+    undo = shown("rollback", store.name, "--step", 20)[1].split("ftrain checkpoints ")[1].split()
+    resume(store, 40)
+    assert "generation 1 or 3: choose" in shown.refused("rollback", store.name, "--step", 40)
+    assert shown(*undo)[0] == 0
+    assert store.find().key == (1, 40)
+    assert marked(store)[3, 40] == "set aside"
+
+
 def test_bad_requests_change_nothing(shown, store):
     for arguments, words in (
         (["--step", 25], "it has steps 10, 20, 30, 40"),
@@ -222,6 +232,7 @@ def test_a_rollback_with_skips_trains_as_plain_pytorch_without_those_batches(sho
     with launched(tmp_path, TRAINING.format(options={})) as launch:
         assert launch.wait() == 0
     assert "resumes at step 15" in launch.shown
+    assert re.search("planned skips +steps 15 to 17", launch.shown)
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 8)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)

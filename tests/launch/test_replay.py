@@ -52,7 +52,7 @@ def saved_step(launch):
 
 
 def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path):
-    with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, nan=[7]) as launch:
+    with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, nan=[7], samples=True) as launch:
         assert launch.wait() == 1
         assert decisions(launch) == [("replay", 7), ("stop", 7)]
         assert saved_step(launch) == 7
@@ -63,6 +63,7 @@ def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path
     with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, "numerics=skip", nan=[7]) as launch:
         assert launch.wait() == 0
         assert weights(tmp_path) == [job.plain({7})] * 2
+        assert "that state is suspect" not in launch.shown
         assert "6 samples lost" in events(launch, "incident")[-1]["text"]
         summary = events(launch, "summary")[-1]["data"]["rows"]
         assert (summary["skipped"], summary["samples lost"]) == ("step 7", "6")
