@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import math
 import sys
 import time
 from multiprocessing import get_context
@@ -56,7 +57,9 @@ def coordinate(pipe: Connection, namespace: str, host: str, members: int) -> Non
     pipe.send(news)
 
 
-def add_up(pipe: Connection, namespace: str, host: str, number: int, nbytes: int) -> None:
+def add_up(
+    pipe: Connection, namespace: str, host: str, number: int, nbytes: int, enough: float
+) -> None:
     """One member: sums until one of them wants to end, and what each took in which ring."""
     enter(namespace)
     import torch
@@ -70,7 +73,7 @@ def add_up(pipe: Connection, namespace: str, host: str, number: int, nbytes: int
     tensor, out = torch.ones(nbytes // 4), torch.empty(nbytes // 4)
     sums = []
     while True:
-        tensor[0] = 1000.0 if pipe.poll() else 1.0  # all see in the sum that one wants to end
+        tensor[0] = 1000.0 if pipe.poll() or enough <= 0 else 1.0  # the sum tells all to end
         began_s = time.monotonic()
         handle = all_reduce(fleet, tensor, out=out)
         handle.wait(60)
@@ -78,6 +81,9 @@ def add_up(pipe: Connection, namespace: str, host: str, number: int, nbytes: int
         if not bool((out[1:] == len(handle.members)).all()):
             raise SystemExit("a sum is wrong")
         sums.append((began_s, ended_s, handle.members))
+        order = handle.members
+        if {0, 1} <= set(order) and 1 < abs(order.index(0) - order.index(1)) < len(order) - 1:
+            enough -= 1
         if out[0] > 999:
             break
     pipe.send(sums)
@@ -85,8 +91,8 @@ def add_up(pipe: Connection, namespace: str, host: str, number: int, nbytes: int
     fleet.close()
 
 
-def measure(members: int, nbytes: int, seconds: float) -> Record:
-    """Sums for so long, or until ten have been made in another ring."""
+def measure(members: int, nbytes: int, seconds: float, enough: float = math.inf) -> Record:
+    """Sums for so long, or until ``enough`` have been made without the slow link."""
     context = get_context("spawn")
     pipes, processes = [], []
 
@@ -104,10 +110,10 @@ def measure(members: int, nbytes: int, seconds: float) -> Record:
         address = coordinator.recv()
         for number in range(members):
             place = wan.namespace(number), wan.address(number)
-            pipes.append(start(add_up, *place, number, nbytes))
+            pipes.append(start(add_up, *place, number, nbytes, enough))
             pipes[-1].send(address)
-        time.sleep(seconds)
-        pipes[0].send("end")
+        if not pipes[0].poll(seconds):
+            pipes[0].send("end")
         sums, *_ = [pipe.recv() for pipe in pipes]
         for pipe in (*pipes, coordinator):
             pipe.send("end")

@@ -74,6 +74,7 @@ def install(requirement: str | Path, home: Path) -> Path:
     (site_packages,) = home.glob("lib/python*/site-packages")
     (site_packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
     options = ("--no-deps", "--no-index", "--no-build-isolation", "--ignore-installed")
+    options += ("--no-compile",)
     run(python, "-m", "pip", "install", *options, requirement, cwd=home)
     return python
 

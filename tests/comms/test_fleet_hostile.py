@@ -149,7 +149,7 @@ def seed(request: pytest.FixtureRequest) -> int:
     return found
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_wrong_frames_at_the_coordinator_and_the_ring(
     capfd: pytest.CaptureFixture[str], seed: int

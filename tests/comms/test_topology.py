@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from statistics import median
 
 import pytest
 from networks import benchmark
@@ -119,14 +120,14 @@ def test_only_who_was_asked_can_answer_and_only_what_can_be() -> None:
         topology.measured(peer, LinkMeasured(wanted.number, 10**9, 1.0))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_real_fleet_goes_round_a_slow_link() -> None:
     with benchmark("slow_link") as slow_link:
-        found = slow_link.measure(members=4, nbytes=1 << 20, seconds=40)
+        found = slow_link.measure(members=4, nbytes=1 << 20, seconds=200, enough=5)
     first, *_, last = found["rings"]
     assert frozenset((0, 1)) in neighbours(first["order"])
     assert frozenset((0, 1)) not in neighbours(last["order"])
-    assert len(last["walls_s"]) > 2 * len(first["walls_s"])
+    assert 2 * min(last["walls_s"]) < median(first["walls_s"])  # the link is ten times slower
 
 
 def test_a_link_on_which_all_arrives_between_two_looks_is_not_broken() -> None:

@@ -54,7 +54,7 @@ def test_sigterm_and_a_second_launch_give_the_uninterrupted_result(tmp_path):
     torch.testing.assert_close(final_weights(tmp_path, (0, 1)), expected, rtol=0, atol=2e-5)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_example_trains_with_fsdp2_and_streaming(tmp_path):
     arguments = f"--replicas diloco --fsdp --steps 14 --seq 8 --batch-size 64 --cache {tmp_path}"
     source = (

@@ -3,14 +3,28 @@
 import re
 import sys
 from pathlib import Path
+from pydoc_data.topics import topics
 
 import pytest
 
-sys.path.append(str(Path(__file__).parents[1] / "launch"))
-from launching import launched, rows
+sys.path.append(str(Path(__file__).parents[1] / "integrations"))
+from framework_runs import FRAMEWORKS, launched, rows, start_python
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "frameworks"
-pytestmark = pytest.mark.soak
+TINY_MODEL = """
+import transformers as hf
+hf.set_seed(0)
+sizes = dict(vocab_size=384, n_positions=64, n_embd=32, n_layer=1, n_head=2)
+hf.GPT2LMHeadModel(hf.GPT2Config(**sizes, bos_token_id=1, eos_token_id=1)).save_pretrained("tiny")
+hf.ByT5Tokenizer().save_pretrained("tiny")
+"""
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _warm(warm_imports):
+    with warm_imports(*FRAMEWORKS):
+        yield
 
 
 def train(folder, name, *arguments):
@@ -29,8 +43,15 @@ def test_the_byte_model_learns(tmp_path, name):
     assert losses[-1] < 0.7 * losses[0]
 
 
-def test_lora_lowers_the_validation_loss_of_distilgpt2(tmp_path):
-    shown, _ = train(tmp_path, "trainer_lora.py", "--steps=8")
+@pytest.mark.parametrize("model", ["tiny", pytest.param("distilgpt2", marks=pytest.mark.soak)])
+def test_lora_lowers_the_validation_loss(tmp_path, model):
+    arguments = ["--steps=8"]
+    if model == "tiny":  # in place of the download
+        (tmp_path / "train.py").write_text(TINY_MODEL)
+        assert start_python(tmp_path).wait() == 0
+        (tmp_path / "text").write_text("\n".join(topics.values())[:8000], "utf-8")
+        arguments = ["--steps=20", "--model=tiny", "--text=text"]
+    shown, _ = train(tmp_path, "trainer_lora.py", *arguments)
     before, after = map(float, re.findall(r"'eval_loss': '?([\d.]+)", shown))
     assert after < before
     assert (tmp_path / "lora-adapter" / "adapter_model.safetensors").exists()

@@ -26,6 +26,12 @@ pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 group, engine = on_cpu.group, on_cpu.engine  # fixtures
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _warm(warm_imports):
+    with warm_imports("torch._inductor.compile_fx"):  # ZeRO imports it; DeepSpeed starts CUDA
+        yield
+
+
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
     return torchrun(tmp_path_factory.mktemp("plain"), SCRIPT, ["zero1", "zero2", "zero3", "engine"])

@@ -137,7 +137,7 @@ def test_checkfree_plus_rebuilds_the_ends_until_adjacent_stages_are_lost(tmp_pat
     assert "the adjacent stages 1 and 2 are lost, and no parity or checkpoint" in run.shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_documented_command(tmp_path):
     root = HERE.parents[1]
     line = re.search(r"^ftrain (launch .*)", (root / "docs/pipelines.md").read_text(), re.MULTILINE)

@@ -33,6 +33,7 @@ SMALL = encode_tree({"state": {"buffers": {"model": {}}, "groups": {}, "numbers"
 MEASURE = """
 import sys
 from pathlib import Path
+import torch
 
 def told(*fields):
     lines = Path("/proc/self/status").read_text().splitlines()
@@ -96,9 +97,10 @@ def publish(run: Path, sizes: list[int]) -> None:
     store.publish_written(1, VersionId(1, 5), "run", 1)
 
 
-def measured(script: str, *words: str | Path) -> list[int]:
+def measured(folder: Path, script: str, *words: str | Path) -> list[int]:
     """The numbers of bytes in the last line that the script prints."""
-    command = [sys.executable, "-c", script, *map(str, words)]
+    (folder / "measure.py").write_text(script)
+    command = [sys.executable, str(folder / "measure.py"), *map(str, words)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
     return [int(word) for word in done.stdout.splitlines()[-1].split()]
@@ -113,17 +115,17 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     return folder / "small", folder / "large"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_version_takes_the_memory_of_its_largest_tensor(
     runs: tuple[Path, Path], tmp_path: Path, kind: str
 ) -> None:
     small, large = runs
     out = tmp_path / "large"
-    (peak,) = measured(EXPORT, kind, small, tmp_path / "small", large, out)
+    (peak,) = measured(tmp_path, EXPORT, kind, small, tmp_path / "small", large, out)
     assert peak < LARGEST + OTHERS, f"{peak / MIB:.0f} MiB to export"
     places = (tmp_path / "small", tmp_path / "small-run", out, tmp_path / "large-run")
-    peak, own = measured(IMPORT, kind, *places)
+    peak, own = measured(tmp_path, IMPORT, kind, *places)
     converted = 2 * LARGEST
     if kind == "dcp":  # torch reads a tensor, and copies it to where it is wanted
         assert peak < 2 * LARGEST + converted + OTHERS, f"{peak / MIB:.0f} MiB to import"

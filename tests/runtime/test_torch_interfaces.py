@@ -26,7 +26,7 @@ ALL = [
         feature,
         interface,
         id=interface,
-        marks=[pytest.mark.soak] if feature.package == "deepspeed" else [],  # slow to import
+        marks=[pytest.mark.slow] if feature.package == "deepspeed" else [],  # slow to import
     )
     for feature in private.FEATURES
     for interface in feature.interfaces

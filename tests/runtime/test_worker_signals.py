@@ -55,7 +55,8 @@ def test_only_the_parent_ends_a_worker(monkeypatch):
 
 
 SPAWNED = """
-import multiprocessing, subprocess, sys, torch, ftrain
+import multiprocessing, subprocess, sys
+import torch, ftrain
 if __name__ == "__main__":
     model = torch.nn.Linear(1, 1)
     loader = torch.utils.data.DataLoader(
@@ -70,8 +71,8 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["spawn", pytest.param("forkserver", marks=pytest.mark.soak)])
 def test_a_sessions_workers_are_protected_however_they_start_and_end_at_exit(tmp_path, method):
     (tmp_path / "train.py").write_text(SPAWNED)
     done = subprocess.run(

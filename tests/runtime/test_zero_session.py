@@ -135,13 +135,13 @@ def test_checkpoints_are_resharded_exported_imported_and_refused(tmp_path):
     without_launcher(tmp_path, 3, CHECKS, "load")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
     with imported(*DEEPSPEED, "peft", "transformers.models.gpt2.modeling_gpt2"):
         without_launcher(tmp_path, 2, CHECKS, "export_sharded_transformers_models")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_example_learns_through_a_kill(tmp_path):
     example = HERE.parents[1] / "examples" / "deepspeed_zero.py"
     faults = ("faults=kill_rank", "faults.at_step=20")
