@@ -47,7 +47,7 @@ class SlurmCluster:
 
     def __init__(self, folder: Path, nodes: int) -> None:
         if os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)):
-            pytest.skip("needs root and the packages slurm-wlm and munge, which .ci/long installs")
+            pytest.skip("needs root and the packages slurm-wlm and munge, which .ci/run installs")
         self.folder, self.nodes = folder, [f"n{number}" for number in range(nodes)]
         self._environment = {**os.environ, "PATH": PATH, "SLURM_CONF": str(folder / "slurm.conf")}
         self._environment |= {"OMP_NUM_THREADS": "1"}

@@ -89,8 +89,14 @@ def test_scancel_saves_and_does_not_requeue(run):
     assert "Traceback" not in run.shown
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("lost", ["n0", "n1"], ids=["batch host", "no spare"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "lost",
+    [
+        pytest.param("n0", id="batch host", marks=pytest.mark.soak),
+        pytest.param("n1", id="no spare"),
+    ],
+)
 def test_a_job_that_cannot_go_on_is_requeued(run, lost):
     run.submit("launch.replace_timeout_s=1", "launch.rejoin_timeout_s=5", spares=0)
     run.trains(generations=1)
