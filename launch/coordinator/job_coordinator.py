@@ -196,7 +196,10 @@ class Coordinator:
         self._parity_coverage = ParityCoverage(job, told=summary.parity_reported)
         self._tasks: set[asyncio.Task[None]] = set()
         self._failed: asyncio.Future[None] = self._loop.create_future()
-        self._effects: dict[type, Callable[[Any], object]] = {
+        self._effects = self._effect_handlers()
+
+    def _effect_handlers(self) -> dict[type, Callable[[Any], object]]:
+        return {
             Form: self._start_rendezvous,
             PlanHandover: lambda effect: self._spawn(self._plan_handover(effect)),
             Publish: lambda effect: self._spawn(self._publish(effect)),

@@ -31,7 +31,6 @@ Only :meth:`Membership._enter` changes the phase, along ``transitions.TRANSITION
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Iterable
 from dataclasses import asdict, replace
 
@@ -751,7 +750,7 @@ class Membership:
         hard, newest = self._hard, self._committed.newest
         if self._replays is not None and hard.replay.replay is not None:
             step = newest.step if newest is not None and newest.epoch == hard.epoch else 0
-            sound = sys.maxsize if finished else step
+            sound = 2**63 if finished else step
             self._follow(self._replays.progress(hard.replay, sound, self._replay_nodes()))
 
     def _judge_failed_step(self) -> None:
