@@ -7,7 +7,7 @@ from unittest import mock
 import deepspeed
 import torch
 import torch.nn.functional as F
-from resume_probe import GPU, OPTIONS, RANK, STEPS, WITH_FTRAIN, Probe, batch_of
+from resume_probe import GPU, OPTIONS, RANK, STEPS, WITH_FTRAIN, Probe, batch_of, plain_steps
 from torch import nn
 
 import ftrain
@@ -61,12 +61,12 @@ def checkpointed_steps(engine):
 def train(case):
     torch.manual_seed(0)
     torch.cuda.manual_seed(RANK)
-    stage, precision = CASES[case]
+    stage, precision = CASES[case.removesuffix("_skipping")]
     if WITH_FTRAIN and case == "engine":
         ftrain.runtime.deepspeed.use()
     engine, session = engine_of(stage, precision), None
     if not WITH_FTRAIN:
-        steps = range(STEPS)
+        steps = plain_steps(case)
     elif case == "engine":
         steps = checkpointed_steps(engine)
     else:

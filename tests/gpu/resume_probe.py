@@ -31,6 +31,12 @@ def batch_of(step, *shape, rank=RANK):
     return torch.randn(shape, generator=generator).pin_memory().to(GPU, non_blocking=True)
 
 
+def plain_steps(case):
+    """The steps of a run without ftrain."""
+    skipped = OPTIONS["bad_batch_at"] if case.endswith("_skipping") else None
+    return (step for step in range(STEPS) if step != skipped)
+
+
 def flatten_parameters(model):
     """Make the parameters views of one buffer, none of them at its start."""
     parameters = list(model.parameters())

@@ -14,6 +14,7 @@ from launching import Launch, rows, wait_for
 HERE = Path(__file__).parent
 # DDP waits for the GPU in a process's first 10 steps, to time them. The last three come later.
 STEPS, FAULT_AT, CHECKPOINT_AT = 20, 6, 4
+BAD_BATCH_AT = 5  # as FAULT_AT, more than 10 steps before the last three
 TIMEOUT_S = 280
 PATIENT = ("detection.hang_s=120", "detection.node_lease_s=60")  # for a busy machine
 # Emulated streams lag at random under ftrain, and not in the reference.
@@ -22,7 +23,8 @@ DELAYS = {"EMULATED_GPU_DELAY_SEED": os.environ.get("EMULATED_GPU_DELAY_SEED", "
 
 def write_options(folder, **options):
     folder.mkdir(exist_ok=True)
-    (folder / "options.json").write_text(json.dumps({"steps": STEPS, **options}))
+    options = {"steps": STEPS, "bad_batch_at": BAD_BATCH_AT, **options}
+    (folder / "options.json").write_text(json.dumps(options))
 
 
 def results(folder, case, ranks):
@@ -132,6 +134,22 @@ def killed(folder, script, case, source):
             until(launch, lambda: {one["data"]["node"] for one in events(launch, "parity")} >= {0})
         os.kill(rank if source == "memory" else agent, signal.SIGKILL)
         finish(launch, source, range(FAULT_AT - 2 if source == "memory" else 1, FAULT_AT + 1))
+    return results(folder, case, 2)
+
+
+def with_nans(folder, script, case):
+    """The results of two nodes after a transient NaN, a faulty node and a bad batch."""
+    write_options(folder, ftrain=True, cases=[case])
+    faults = (
+        "{kind:nan_once,at_step:1,rank:0},{kind:nan_on_node,at_step:3,node:1},"
+        f"{{kind:nan_batch,at_step:{BAD_BATCH_AT},rank:1}}"
+    )
+    tokens = "--local-nodes=2", "--spares=1", "numerics=skip", f"faults.schedule=[{faults}]"
+    with launching(folder, script, *tokens) as launch:
+        assert launch.wait(TIMEOUT_S) == 0
+        decisions = [(e["data"]["action"], e["data"]["step"]) for e in events(launch, "numerics")]
+        verdicts = [one for one in decisions if one[0] not in ("replay", "spare")]
+        assert verdicts == [("transient", 1), ("node", 3), ("skip", BAD_BATCH_AT)]
     return results(folder, case, 2)
 
 

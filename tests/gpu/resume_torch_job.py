@@ -16,6 +16,7 @@ from resume_probe import (
     Probe,
     batch_of,
     flatten_parameters,
+    plain_steps,
     state_of,
 )
 from torch import nn
@@ -150,13 +151,15 @@ def load_whole(one, path):
 def train(case):
     torch.manual_seed(0)
     torch.cuda.manual_seed(RANK)
-    one = globals()[case.removesuffix("_resharded")]()
+    one = globals()[case.removesuffix("_resharded").removesuffix("_skipping")]()
     model, optimizer, scaler = one.model, one.optimizer, one.scaler
     if WITH_FTRAIN:
         session = ftrain.Session(model=model, optimizer=optimizer, scaler=scaler, total_steps=STEPS)
         steps = (step for step, _ in session.steps())
+    elif "resharded" in case:
+        steps = range(load_whole(one, OPTIONS["whole"]), STEPS)
     else:
-        steps = range(load_whole(one, OPTIONS["whole"]) if "resharded" in case else 0, STEPS)
+        steps = plain_steps(case)
     probe = Probe(case)
     for step in steps:
         if not WITH_FTRAIN and case == "fsdp_without_dropout" and step == OPTIONS["whole_at"]:

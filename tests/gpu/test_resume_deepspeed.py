@@ -17,6 +17,7 @@ from resume_runs import (
     torchrun,
     until,
     waiting,
+    with_nans,
     write_options,
 )
 
@@ -34,7 +35,8 @@ def _warm(warm_imports):
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
-    return torchrun(tmp_path_factory.mktemp("plain"), SCRIPT, ["zero1", "zero2", "zero3", "engine"])
+    cases = ["zero1", "zero2", "zero3", "engine", "zero2_skipping"]
+    return torchrun(tmp_path_factory.mktemp("plain"), SCRIPT, cases)
 
 
 @pytest.mark.parametrize(
@@ -45,6 +47,10 @@ def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
     found = killed(tmp_path, SCRIPT, case, source)
     assert_same(found, plain[case])
     assert found[0]["state"]["skipped"] == (2 if case == "zero1" else 0)  # which is in float16
+
+
+def test_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain):
+    assert_same(with_nans(tmp_path, SCRIPT, "zero2_skipping"), plain["zero2_skipping"])
 
 
 def test_the_checkpoint_engine_resumes_a_killed_job(tmp_path, plain):

@@ -23,6 +23,7 @@ from resume_runs import (
     resume,
     torchrun,
     waiting,
+    with_nans,
     write_options,
 )
 
@@ -30,6 +31,7 @@ from ftrain.runtime.monitor.uneven import JoinWatch
 
 SCRIPT = "resume_torch_job.py"
 CASES = ["ddp", "fp16", "fsdp", "offload", "tp", "pipeline", "fsdp_without_dropout", "tp_resharded"]
+SKIPPING = ["ddp_skipping", "fsdp_skipping"]
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 
@@ -43,7 +45,7 @@ def whole(tmp_path_factory):
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory, whole):
     folder = tmp_path_factory.mktemp("plain")
-    return torchrun(folder, SCRIPT, CASES, whole=whole, whole_at=CHECKPOINT_AT)
+    return torchrun(folder, SCRIPT, CASES + SKIPPING, whole=whole, whole_at=CHECKPOINT_AT)
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +70,11 @@ def crashed_fsdp(tmp_path_factory):
 )
 def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
     assert_same(killed(tmp_path, SCRIPT, case, source), plain[case])
+
+
+@pytest.mark.parametrize("case", SKIPPING)
+def test_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain, case):
+    assert_same(with_nans(tmp_path, SCRIPT, case), plain[case])
 
 
 def test_fp16_skips_the_same_steps_before_and_after_the_kill(tmp_path, plain):

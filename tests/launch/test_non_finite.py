@@ -93,7 +93,7 @@ def plain_deepspeed(tmp_path_factory, warm_imports):
 
 @slow
 @needs_deepspeed
-@pytest.mark.parametrize("stage", [1, 2, 3])
+@pytest.mark.parametrize("stage", [1, pytest.param(2, marks=pytest.mark.soak), 3])
 def test_under_zero_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain_deepspeed, stage):
     """DeepSpeed drops a non-finite update by itself, so its batch is skipped by default."""
     faults = schedule(
