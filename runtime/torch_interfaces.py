@@ -69,7 +69,12 @@ SESSION = Feature(
 )
 DDP = Feature("DistributedDataParallel", (f"{_DDP}#_comm_hooks",))
 DTENSOR = Feature(
-    "FSDP2 and DTensor", ("torch.distributed.tensor._utils:compute_local_shape_and_global_offset",)
+    "FSDP2 and DTensor",
+    _each(
+        "torch.distributed.tensor",
+        "._utils:compute_local_shape_and_global_offset :DTensor#_local_tensor "
+        ".placement_types:_StridedShard",
+    ),
 )
 DATA_LOADER = Feature(
     "resuming a DataLoader",

@@ -89,7 +89,7 @@ def _summary(value: Any, saved: Collection[int], depth: int = 1) -> object:
         return None if idle else object()
     if issubclass(kind, dict | list | tuple | set | deque):
         items = value.values() if issubclass(kind, dict) else value
-    elif issubclass(kind, SimpleNamespace | Namespace) or _is_scripts(kind.__module__):
+    elif _holds_state(kind):
         items = getattr(value, "__dict__", {}).values()
     else:
         return None
@@ -107,6 +107,11 @@ def _generator_state(value: object) -> object:
     if type(value) is np.random.RandomState:
         return repr(value.get_state())
     return None
+
+
+def _holds_state(kind: type) -> bool:
+    plain = issubclass(kind, SimpleNamespace | Namespace)
+    return plain or hasattr(kind, "state_dict") or _is_scripts(kind.__module__)
 
 
 def _is_scripts(module: str) -> bool:

@@ -84,6 +84,7 @@ for step, batch in session.steps():
         ("v = numpy.zeros(1)", "v[0] += 1"),
         ("v = Meter()", "v.count += 1"),
         ("v = types.SimpleNamespace(seen={'tokens': 0})", "v.seen['tokens'] += 1"),
+        ("v = torch.optim.lr_scheduler.StepLR(optimizer, 1)", "optimizer.step(); v.step()"),
         ("v = random.Random(0)", "v.random()"),
         ("v = numpy.random.default_rng(0)", "v.random()"),
         ("v = numpy.random.RandomState(0)", "v.rand()"),

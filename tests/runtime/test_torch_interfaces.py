@@ -19,7 +19,8 @@ from ftrain.runtime.diagnosis.hooks import _OPERATORS
 ROOT = Path(__file__).parents[2]
 # Of Python, NumPy, Hydra and transformers.  The adapters' frameworks have a version check.
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
-    _seed_seq _typeshed _tp_info _indices _values _local _ftrain_chooses_tags _get_layout"""
+    _seed_seq _typeshed _tp_info _indices _values _local _ftrain_chooses_tags _get_layout
+    _make _init_group"""
 OPTIONAL = "_dump_nccl_trace_json"  # of nccl_counts(), which is empty without it
 ALL = [
     pytest.param(
