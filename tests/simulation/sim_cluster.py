@@ -404,7 +404,13 @@ class Cluster:
         there = {r.node for r in roster.present() if self._is_as_reported(r)}
         if self.membership._handover.done:  # a node may have come back since the plan
             there &= self.survivors
-        found = restorable(self._held(there), options.world_size, sharded=options.sharded)
+        # A cut-off node's small state may still arrive after a node has stopped and reported.
+        told = {r.node: r.held for r in roster.present()}
+        inventories = [
+            (node, [one for one in held if one.whole or one in told[node]])
+            for node, held in self._held(there)
+        ]
+        found = restorable(inventories, options.world_size, sharded=options.sharded)
         fence = self.membership.hard.epoch
         good = (v for v in found - self.checkers.withdrawn if v.step and self._is_history(v, fence))
         held, saved = max(good, default=None), self.checkers.newest_saved
