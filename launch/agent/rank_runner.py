@@ -345,7 +345,15 @@ class RankRunner:
             self._manager.rank_died(group.epoch, rank.rank)
         if status != 0 and not (self._killing or rank.diagnosed):
             self._diagnose(group, rank)
+        elif status != 0 and not rank.diagnosed and rank.left_loop:
+            self._error_files.call(rank.read_error, partial(self._killed_with, group, rank))
         self._settle(group)
+
+    def _killed_with(self, group: RankGroup, rank: LocalRank, error: RankError) -> None:
+        """A peer's report of the same bad update came first, but this one may name its origin."""
+        reported = any(one.rank == rank.rank for one in self._machine.report.failures)
+        if error.kind == FailureKind.NON_FINITE and not reported:
+            self._rank_waits(group, rank, time.monotonic_ns(), error)
 
     def _notice_slow_exits(self, group: RankGroup) -> None:
         """Report a rank that is slow to die now, or its peers' hang would be taken as the cause."""

@@ -63,6 +63,11 @@ class LocalRank:
         status = self.status or self.pending_status
         return os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGABRT
 
+    @property
+    def left_loop(self) -> bool:
+        """Whether it is past its training loop, also by an exception."""
+        return self.page[Word.PHASE] == Phase.FINISHED
+
     def read_error(self) -> RankError:
         """The error with which it ended; blocks.
 
@@ -172,7 +177,7 @@ class RankGroup:
     @property
     def left_loop(self) -> bool:
         """Whether a rank has ended well, or is past its training loop."""
-        return any(r.status == 0 or r.page[Word.PHASE] == Phase.FINISHED for r in self.ranks)
+        return any(r.status == 0 or r.left_loop for r in self.ranks)
 
     @property
     def pids(self) -> tuple[int, ...]:
