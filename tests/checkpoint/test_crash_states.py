@@ -109,9 +109,12 @@ def test_three_thousand_histories(place: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("world", [PrunedWorld, UnsafeRecordWorld, LateSweepWorld])
-def test_sweeps_at_the_worst_moments(place: Path, monkeypatch: Patch, world: type[World]) -> None:
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 40), marks=pytest.mark.soak)])
+def test_sweeps_at_the_worst_moments(
+    place: Path, monkeypatch: Patch, world: type[World], seeds: range
+) -> None:
     monkeypatch.setattr(crash_histories, "World", world)
-    explore_all(place, range(40))
+    explore_all(place, seeds)
 
 
 def test_a_seed_is_one_history(place: Path) -> None:

@@ -123,6 +123,7 @@ def test_windows_cover_the_corpus(example: ModuleType) -> None:
     assert all(windows[i][-1] == windows[i + 1][0] for i in range(9))
 
 
+@pytest.mark.slow
 def test_plain_script_learns(cache: Path, tmp_path: Path) -> None:
     """``python train.py``, warnings being errors."""
     options = ["--steps", "30", "--batch-size", "4", "--seq", "64", "--cache", str(cache)]

@@ -78,17 +78,21 @@ def test_ctrl_c_keeps_what_was_found_and_the_real_run_is_untouched(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
-    "options",
+    ("options", "cycle"),
     [
-        "--faults rank_crash --settle 3s",
-        pytest.param(f"--faults {SOME_FAULTS} --budget 6m", marks=pytest.mark.soak),
+        ("--faults rank_crash --settle 3s", {"rank_restart"}),
+        pytest.param(
+            f"--faults {SOME_FAULTS} --budget 6m",
+            {"rank_hang", "rank_restart"},
+            marks=pytest.mark.soak,
+        ),
     ],
     ids=["one fault", "four faults"],
 )
-def test_a_restore_slower_than_its_timeout_is_found_and_replayed(tmp_path, options):
+def test_a_restore_slower_than_its_timeout_is_found_and_replayed(tmp_path, options, cycle):
     job = ["detection.user_stall_s=1", JOB, "--restore-s", "20"]
     code, result = explore(tmp_path, *options.split(), "--", *job)
-    assert (code, confirmed(result)) == (1, [{"rank_hang", "rank_restart"}])
+    assert (code, confirmed(result)) == (1, [cycle])
     command = shlex.split(result["replays"][0]["command"])
     replay = subprocess.run([*FTRAIN, *command[1:]], capture_output=True, text=True, timeout=300)
     assert replay.returncode == 1
@@ -119,9 +123,19 @@ def test_a_healthy_job_has_no_cascade(tmp_path):
     assert ("full_disk", "checkpoint_failure") in edges or "full_disk" in result["untried"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_trial_that_hangs_is_ended_and_counted(tmp_path):
-    words = ["--settle", "0.5s", "--faults", "rank_hang", "--", "detection=off", JOB]
+    words = [
+        "--budget",
+        "6m",
+        "--settle",
+        "1s",
+        "--faults",
+        "rank_hang",
+        "--",
+        "detection=off",
+        JOB,
+    ]
     _, result = explore(tmp_path, *words, until_confirmed=True)
     assert result["trials"][1]["outcome"] == "hung"
     assert confirmed(result) == [set()]

@@ -63,7 +63,10 @@ def test_trainer_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):
     "options",
     [
         {"overflows": [1, 4], "stream": True, "arguments": {"max_steps": 10}},
-        {"zero": 2, "arguments": {"max_steps": 10, "save_strategy": "no"}},
+        pytest.param(
+            {"zero": 2, "arguments": {"max_steps": 10, "save_strategy": "no"}},
+            marks=pytest.mark.soak,
+        ),
     ],
     ids=["loss scaling on a stream", "ZeRO-2"],
 )

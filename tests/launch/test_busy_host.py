@@ -29,6 +29,7 @@ def busy_run(folder, node):
                 process.wait()
 
 
+@pytest.mark.slow
 def test_slow_parity_holds_training_within_the_lag(tmp_path):
     """The rate limit makes a parity round last many steps."""
     run = ShardedRun(

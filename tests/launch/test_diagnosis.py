@@ -127,7 +127,8 @@ def train_on(run_dir, steps):
 @pytest.mark.slow
 def test_a_flipped_bit_a_slow_loader_and_a_slow_link_are_located(tmp_path):
     flip = schedule("kind:bit_flip,rank:2,at_step:12")
-    with job(tmp_path, 10**6, "--local-nodes=3", "detection.digest_every_steps=10", flip) as launch:
+    tokens = "--local-nodes=3", "detection.digest_every_steps=10", "numerics=off"
+    with job(tmp_path, 10**6, *tokens, flip) as launch:
         run_dir = launch.run_dir
         assert verdict(run_dir, "silent_corruption")["ranks"] == [2]
         with injected(launch, "kind=slow_loader", "rank=1", "factor=5"):

@@ -10,6 +10,7 @@ from ftrain.launch.cli import main
 from ftrain.launch.cli.reproducibility import find_obstacles
 
 
+@pytest.mark.slow
 def test_this_machine_has_what_is_needed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -9,6 +9,7 @@ from in_place_runs import disturbed, incidents, plain_pytorch, recorded, results
 from launching import wait_for
 
 
+@pytest.mark.slow
 def test_ranks_keep_their_processes_and_end_with_the_undisturbed_weights(tmp_path):
     """On one rank or all; back into the previous epoch; in the last step."""
     faults = {3: {"ranks": [1]}, 6: {"ranks": [0, 1, 2]}, 17: {"ranks": [0, 1, 2]}}

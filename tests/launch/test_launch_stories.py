@@ -37,6 +37,7 @@ print("trained to step", session.step)
 """
 
 
+@pytest.mark.slow
 def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with launched(tmp_path, TRAINING, "faults=kill_rank", "faults.at_step=10") as launch:
         assert launch.wait() == 0, launch.shown

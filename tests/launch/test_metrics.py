@@ -77,6 +77,7 @@ def check_dashboard(prometheus, *, fleet):
     assert {rule["health"] for rule in group["rules"]} == {"ok"}
 
 
+@pytest.mark.slow
 def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp_path):
     port = free_port()
     options = ("--nproc-per-node=2", f"metrics.port={port}", "checkpoint.durable_every_s=1")

@@ -10,6 +10,7 @@ from pathlib import Path
 import non_finite_job as job
 import pytest
 import torch
+from forked_script import DEEPSPEED
 from launching import launched, rows
 
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -24,7 +25,7 @@ BAD_BATCH_AT = 9
 
 @pytest.fixture(autouse=True)
 def _warm_deepspeed(request, warm_imports):
-    with warm_imports("deepspeed") if "zero" in request.node.name else nullcontext():
+    with warm_imports(*DEEPSPEED) if "zero" in request.node.name else nullcontext():
         yield
 
 
@@ -86,7 +87,7 @@ def plain_deepspeed(tmp_path_factory, warm_imports):
     """The weights of ZeRO stages 1 to 3 without the bad batch."""
     folder = tmp_path_factory.mktemp("deepspeed")
     command = [*TORCHRUN, job.__file__, "deepspeed", str(BAD_BATCH_AT)]
-    with warm_imports("deepspeed"):
+    with warm_imports(*DEEPSPEED):
         subprocess.run(command, cwd=folder, check=True, timeout=280)
     return dict(enumerate(seen_after_the_loop(folder)[:3], start=1))
 

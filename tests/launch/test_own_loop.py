@@ -92,6 +92,7 @@ def said(word, shown):
 
 
 @pytest.mark.parametrize("layout", ["ddp", pytest.param("fsdp2", marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_kills_in_every_phase_end_with_the_weights_of_torchrun(tmp_path, layout):
     source = script(layout, 40, kills_in_every_phase(layout, 8, (0, 1)))
     with launched(tmp_path, source, "--nproc-per-node=2", "launch.threads_per_rank=1") as launch:

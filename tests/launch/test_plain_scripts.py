@@ -25,6 +25,7 @@ build()
 """
 
 
+@pytest.mark.slow
 def test_a_script_that_resumes_by_itself_is_restarted_while_it_gets_further(tmp_path):
     body = """
 first = 0

@@ -46,6 +46,7 @@ def run_once(place: Path) -> None:
     assert (place / "done0-1").read_text() == "1.0"
 
 
+@pytest.mark.slow
 def test_sigkilled_rank_comes_back_on_the_first_restart(tmp_path: Path) -> None:
     run_once(tmp_path / "run")
 

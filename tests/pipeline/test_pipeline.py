@@ -95,6 +95,7 @@ def every_schedule():
         pipeline_of(Model(), swap=True, microbatches=4)
 
 
+@pytest.mark.slow
 def test_gradients_of_every_schedule_match_one_process(tmp_path):
     on_four_ranks(every_schedule, tmp_path)
 

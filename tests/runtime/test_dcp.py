@@ -264,6 +264,7 @@ assert not seen, seen
 """
 
 
+@pytest.mark.slow
 def test_nothing_is_unpickled_in_a_load(tmp_path: Path) -> None:
     dcp.save(state_of(1), storage_writer=FtrainWriter(tmp_path, 1))
     command = [sys.executable, "-c", NO_UNPICKLING, str(tmp_path)]

@@ -96,6 +96,7 @@ def assert_same_as_without_ftrain(folder, ranks, variants):
         ),
     ],
 )
+@pytest.mark.slow
 def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(tmp_path, variants):
     kills = ("--kill", "step4", "epoch0", "step11", "epoch1")
     options = ("--nproc-per-node", "2", JOB, "out", *variants.split(), *kills)

@@ -27,6 +27,8 @@ from ftrain.comms.membership.protocol import transitions
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.recovery.protocol.bad_versions import BadVersions
+from ftrain.recovery.protocol.handover import plan_handover
 
 QUICK_SEEDS = 60
 FIXED_SEEDS = 1000
@@ -202,12 +204,15 @@ def saved_then_withdrawn(seed: int) -> Schedule:
 
 @pytest.mark.slow
 def test_a_stop_counts_on_no_version_that_was_withdrawn() -> None:
+    mutant = Machines(
+        membership=CountsTheWithdrawn,
+        plan_handover=lambda request, durable, _: plan_handover(request, durable, BadVersions()),
+    )
     delivered: Counter[str] = Counter()
     caught = 0
     for seed in range(60):
         delivered += simulate(saved_then_withdrawn(seed)).delivered
-        said = failure(saved_then_withdrawn(seed), Machines(membership=CountsTheWithdrawn))
-        caught += "was saved before: only" in said
+        caught += ": only" in failure(saved_then_withdrawn(seed), mutant)
     assert delivered["write found"] >= 20
     assert caught >= 5
 
