@@ -91,7 +91,7 @@ def said(word, shown):
     return re.findall(rf"{word} (.*)", shown)
 
 
-@pytest.mark.parametrize("layout", ["ddp", pytest.param("fsdp2", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("layout", ["ddp", "fsdp2"])
 @pytest.mark.slow
 def test_kills_in_every_phase_end_with_the_weights_of_torchrun(tmp_path, layout):
     source = script(layout, 40, kills_in_every_phase(layout, 8, (0, 1)))

@@ -86,10 +86,7 @@ def assert_same_as_without_ftrain(folder, ranks, variants):
     "variants",
     [
         "2-bf16 3-fp32",
-        pytest.param(
-            "0-fp32 0-bf16-fused 1-fp32 1-bf16-accum32 2-fp32-robin 2-fp16 3-bf16-offload",
-            marks=pytest.mark.slow,
-        ),
+        "0-fp32 0-bf16-fused 1-fp32 1-bf16-accum32 2-fp32-robin 2-fp16 3-bf16-offload",
         pytest.param(
             "0-fp16 0-bf16 1-bf16 2-fp32 2-bf16-offload 3-fp16 3-bf16",
             marks=pytest.mark.soak,
