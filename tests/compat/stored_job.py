@@ -162,6 +162,7 @@ def with_dcp(stop_step):
 def zero_engine():
     import deepspeed
 
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it compiles for a minute
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     model, optimizer, scheduler = build()
     config = {

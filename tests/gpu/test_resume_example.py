@@ -53,7 +53,7 @@ def launch(folder, *more, **environment):
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(600)
 def test_the_readme_command_trains_through_a_sigkill_on_two_gpus(tmp_path):
-    shown = launch(tmp_path, "--steps=70")
+    shown = launch(tmp_path, "--steps=70", "--seq=16")
     assert "rank 0: nccl, GPU 0." in shown
     assert "rank 1: nccl, GPU 1." in shown
 

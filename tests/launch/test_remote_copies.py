@@ -171,7 +171,6 @@ def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
     s3: S3Server, tmp_path: Path
 ) -> None:
     tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.keep_last=1"]
-    tokens += ["events.progress_every_s=0.2", "events.progress_piped_every_s=0.2"]
     (tmp_path / "wait").touch()
     with launched(tmp_path, TRAINING, *tokens) as launch:
         file = stop(launch)
