@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
-from launching import Launch, launched, wait_for
+from launching import Launch, launched, rows, wait_for
 from small_disk import small_disk
 
 from ftrain.launch.common.children import children_of
@@ -28,6 +28,8 @@ while not os.path.exists("go-on"):
     time.sleep(0.01)
 print("went on")
 """
+STEPPING = "import torch\nsgd = torch.optim.SGD([torch.ones(1, requires_grad=True)])"
+STEPPING += WAITING.replace("time.sleep(0.01)", "sgd.step(), time.sleep(0.01)")
 
 
 def began(launch: Launch) -> set[str]:
@@ -71,8 +73,10 @@ def test_nothing_outlives_a_killed_front(tmp_path: Path) -> None:
 
 
 def test_coordinator_comes_back_and_nobody_notices(tmp_path: Path) -> None:
-    with launched(tmp_path, WAITING) as launch:
-        wait_for(lambda: began(launch))
+    with launched(tmp_path, STEPPING) as launch:
+        events = launch.run_dir / "events.jsonl"
+        # A new coordinator restarts ranks that have not completed a step yet.
+        wait_for(lambda: any(event["kind"] == "running" for event in rows(events)))
         for _ in range(2):
             killed = launch.kill("ftrain.launch.coordinator")
             wait_for(lambda old=killed: launch.pid_of("ftrain.launch.coordinator") != old)
