@@ -117,7 +117,7 @@ def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
     assert "trained to step 40" in shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_script_whose_loss_is_nan_at_one_step_goes_on(tmp_path: Path) -> None:
     source = script(nan_at=(25,), published=1)
     options = (*KILLED, "checkpoint.durable_every_steps=20", "launch.max_restarts=1")
@@ -132,7 +132,7 @@ def test_a_script_whose_loss_is_nan_at_one_step_goes_on(tmp_path: Path) -> None:
     assert "trained to step 40" in shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_what_was_settled_outlives_the_coordinator(tmp_path: Path) -> None:
     source = script(nan_at=(25, 31), published=1, hold_at=29)
     options = (*KILLED, "checkpoint.durable_every_steps=20", "launch.max_restarts=1")
@@ -162,7 +162,7 @@ def test_without_an_older_version_training_does_not_begin_anew(tmp_path: Path) -
     assert "trained to step 40" in shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["", "detection.suspect_steps=0"])
 def test_a_script_whose_loss_was_nan_before_the_version_is_not_suspected(
     tmp_path: Path, option: str
