@@ -1,27 +1,52 @@
-"""Finds NaN and infinity in a checkpoint's tensors by their bits, without torch."""
+"""Finds NaN and infinity in tensors and checkpoints by their bits, without torch."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from enum import IntEnum
 
 import numpy as np
 
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 
-# The integer type of the same size, and infinity's bits; without the sign, NaN is above them.
-_INFINITY = {
-    "float8_e5m2": ("u1", 0x7C),
-    "float16": ("<u2", 0x7C00),
-    "complex32": ("<u2", 0x7C00),
-    "bfloat16": ("<u2", 0x7F80),
-    "float32": ("<u4", 0x7F80_0000),
-    "complex64": ("<u4", 0x7F80_0000),
-    "float64": ("<u8", 0x7FF0 << 48),
-    "complex128": ("<u8", 0x7FF0 << 48),
-}
-_BLOCK = 1 << 20  # elements that are looked at together
 _NAMED_MAX = 4
+# The bytes of a real number, the lowest bit pattern that is not finite, and the lowest NaN.
+_FORMATS = {
+    "float64": (8, 0x7FF << 52, (0x7FF << 52) + 1),
+    "float32": (4, 0x7F800000, 0x7F800001),
+    "bfloat16": (2, 0x7F80, 0x7F81),
+    "float16": (2, 0x7C00, 0x7C01),
+    "float8_e5m2": (1, 0x7C, 0x7D),
+    "float8_e4m3fn": (1, 0x7F, 0x7F),
+}
+_FORMATS |= {f"complex{2 * bits}": _FORMATS[f"float{bits}"] for bits in (16, 32, 64)}
+_ONLY_NAN = {"float8_e4m3fnuz": 0x80, "float8_e5m2fnuz": 0x80, "float8_e8m0fnu": 0xFF}
+
+
+class Worst(IntEnum):
+    """The worst kind of value in a tensor."""
+
+    FINITE = 0
+    INFINITE = 1
+    NAN = 2
+
+
+def is_float(dtype: str) -> bool:
+    """Whether :func:`worst_in` can scan that type."""
+    return dtype in _FORMATS or dtype in _ONLY_NAN
+
+
+def worst_in(data: memoryview, dtype: str) -> Worst:
+    """Of floating-point numbers in host memory, without the GIL and without torch's threads."""
+    if dtype in _ONLY_NAN:
+        return Worst.NAN if (np.frombuffer(data, "u1") == _ONLY_NAN[dtype]).any() else Worst.FINITE
+    size, infinite, nan = _FORMATS[dtype]
+    # As signed integers the largest positive number is the maximum; as unsigned, the negative one.
+    positive = int(np.frombuffer(data, f"i{size}").max())
+    negative = int(np.frombuffer(data, f"u{size}").max()) - (1 << 8 * size - 1)
+    largest = max(positive, negative)
+    return Worst.NAN if largest >= nan else Worst.INFINITE if largest >= infinite else Worst.FINITE
 
 
 @dataclass(slots=True)
@@ -39,16 +64,11 @@ class NonFinite:
 
     def add(self, name: str, dtype: str, data: memoryview) -> None:
         """Look at whole elements of a tensor."""
-        if dtype not in _INFINITY:
+        if not is_float(dtype):
             return
         self.seen.add(name)
-        kind, infinity = _INFINITY[dtype]
-        words = np.frombuffer(data, kind)
-        magnitude = words.dtype.type(np.iinfo(words.dtype).max >> 1)
-        for start in range(0, len(words), _BLOCK):
-            largest = int((words[start : start + _BLOCK] & magnitude).max())
-            if largest >= infinity:
-                (self.nan if largest > infinity else self.infinite).add(name)
+        if data.nbytes and (worst := worst_in(data, dtype)):
+            (self.nan if worst is Worst.NAN else self.infinite).add(name)
 
     def add_chunk(self, reader: SegmentReader, chunk: int, data: memoryview) -> None:
         """Look at the tensors in a chunk of a file."""

@@ -4,36 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from enum import IntEnum
 from itertools import groupby
 
-import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Piece
+from ftrain.checkpoint.non_finite_scan import Worst, is_float, worst_in
 from ftrain.checkpoint.tensors import StateTensor, tensor_view
 from ftrain.comms.errors import FtrainError
-
-# The bytes of a real number, the lowest bit pattern that is not finite, and the lowest NaN.
-_FORMATS = {
-    "float64": (8, 0x7FF << 52, (0x7FF << 52) + 1),
-    "float32": (4, 0x7F800000, 0x7F800001),
-    "bfloat16": (2, 0x7F80, 0x7F81),
-    "float16": (2, 0x7C00, 0x7C01),
-    "float8_e5m2": (1, 0x7C, 0x7D),
-    "float8_e4m3fn": (1, 0x7F, 0x7F),
-}
-_FORMATS |= {f"complex{2 * bits}": _FORMATS[f"float{bits}"] for bits in (16, 32, 64)}
-_ONLY_NAN = {"float8_e4m3fnuz": 0x80, "float8_e5m2fnuz": 0x80, "float8_e8m0fnu": 0xFF}
-
-
-class Worst(IntEnum):
-    """The worst kind of value in a tensor."""
-
-    FINITE = 0
-    INFINITE = 1
-    NAN = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,24 +76,8 @@ class FiniteCheck:
             self._runs = _, runs = plan, {}
         if chunk not in runs:
             by_type = groupby(plan.pieces(chunk), lambda piece: piece.segment.dtype)
-            runs[chunk] = [list(run) for dtype, run in by_type if _is_float(dtype)]
+            runs[chunk] = [list(run) for dtype, run in by_type if is_float(dtype)]
         return runs[chunk]
-
-
-def _is_float(dtype: str) -> bool:
-    return dtype in _FORMATS or dtype in _ONLY_NAN
-
-
-def worst_in(data: memoryview, dtype: str) -> Worst:
-    """Of floating-point numbers in host memory, without the GIL and without torch's threads."""
-    if dtype in _ONLY_NAN:
-        return Worst.NAN if (np.frombuffer(data, "u1") == _ONLY_NAN[dtype]).any() else Worst.FINITE
-    size, infinite, nan = _FORMATS[dtype]
-    # As signed integers the largest positive number is the maximum; as unsigned, the negative one.
-    positive = int(np.frombuffer(data, f"i{size}").max())
-    negative = int(np.frombuffer(data, f"u{size}").max()) - (1 << 8 * size - 1)
-    largest = max(positive, negative)
-    return Worst.NAN if largest >= nan else Worst.INFINITE if largest >= infinite else Worst.FINITE
 
 
 def _not_finite(tensors: Iterable[StateTensor]) -> list[BadTensor]:
@@ -122,7 +85,7 @@ def _not_finite(tensors: Iterable[StateTensor]) -> list[BadTensor]:
     extremes: dict[torch.device, dict[str, torch.Tensor]] = {}
     for one in tensors:
         tensor = one.tensor.detach()
-        if not _is_float(one.dtype) or not tensor.numel() or tensor.is_meta:
+        if not is_float(one.dtype) or not tensor.numel() or tensor.is_meta:
             continue
         if tensor.is_cpu or tensor.is_complex() or tensor.element_size() == 1:
             worst[one.name] = worst_in(tensor_view(tensor), one.dtype)

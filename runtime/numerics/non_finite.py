@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck, Worst
+from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck
+from ftrain.checkpoint.non_finite_scan import Worst
 from ftrain.comms.errors import FtrainError, NumericsError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase

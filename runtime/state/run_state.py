@@ -52,7 +52,8 @@ class RunState:
 
     def describe(self, fleet: Mapping[str, Any]) -> tuple[tuple[StateTensor, ...], SmallState]:
         """The live tensors, and everything else encoded; ``fleet`` is the strategy's state."""
-        tensors, state = self.training.describe(self._keeps_tensors)
+        # A part of the data is not taken from other replica groups, nor are its tensors.
+        tensors, state = self.training.describe(self.data.keeps_own)
         small = {
             "state": state,
             "random": random_state(),
@@ -69,10 +70,6 @@ class RunState:
         }
         self.described = tensors, LateTree.encode(small)
         return self.described
-
-    def _keeps_tensors(self, value: Any) -> bool:
-        """A part of the data is not taken from other replica groups, nor are its tensors."""
-        return self.data.keeps_own(value)
 
     def discard_step(self) -> None:
         """Before a restore over live state: drop what a new process would not have."""

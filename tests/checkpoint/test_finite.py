@@ -8,10 +8,11 @@ import torch
 from capture_samples import CHUNK_BYTES, Finish, Memory, capturing, identity, share_of, unfinished
 
 from ftrain.checkpoint.capture.engine import CaptureEngine
-from ftrain.checkpoint.capture.finite import FiniteCheck, Worst, worst_in
+from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.formats.dtypes import ITEM_BYTES
 from ftrain.checkpoint.formats.header import ImageState
 from ftrain.checkpoint.formats.image import ImageReader
+from ftrain.checkpoint.non_finite_scan import Worst, worst_in
 from ftrain.checkpoint.tensors import Changes, StateTensor, tensor_view
 from ftrain.comms.protocol.messages import VersionId
 
