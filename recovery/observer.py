@@ -148,7 +148,7 @@ def request_stack(pid: int, number: int = STACK_SIGNAL) -> bool:
     The signal kills a process that does not expect it, so the kernel is asked first.
     """
     try:
-        status = Path(f"/proc/{pid}/status").read_text()
+        status = Path(f"/proc/{pid}/status").read_text(errors="replace")
         caught = next(line for line in status.splitlines() if line.startswith("SigCgt:"))
         if not int(caught.split()[1], 16) >> (number - 1) & 1:
             return False

@@ -85,7 +85,7 @@ def pytest_collection() -> Generator[None, object, object]:
 def _parent(pid: int) -> int:
     """The parent's pid; 0 for a process that has ended."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
+        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")  # a name is any bytes
     except (FileNotFoundError, ProcessLookupError):
         return 0
     state, parent = stat.rpartition(")")[2].split()[:2]
@@ -156,7 +156,7 @@ def descriptors() -> set[str]:
 
 def mappings() -> set[str]:
     """Mapped memory files."""
-    with open("/proc/self/maps") as maps:
+    with open("/proc/self/maps", errors="replace") as maps:
         return {f"mapping {line.strip()}" for line in maps if "/memfd:" in line}
 
 

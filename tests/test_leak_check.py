@@ -40,6 +40,10 @@ def test_mapping():
 def test_allowed():
     kept.append(socket.socket())
 
+def test_name_that_is_not_utf8(tmp_path):
+    os.symlink("/bin/sleep", program := os.fsencode(tmp_path) + b"/\\xff")
+    kept.append(subprocess.Popen(["sleep", "602"], executable=program))
+
 def test_clean():
     subprocess.run(["true"], check=True)
     socket.socket().close()
@@ -61,9 +65,10 @@ def test_every_kind_of_leak_is_caught(tmp_path: Path) -> None:
     (tmp_path / "test_planted.py").write_text(PLANTED)
     command = [sys.executable, "-m", "pytest", "-q", "-rE", "-p", "no:cacheprovider", str(tmp_path)]
     text = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
-    for leak in ("process", "orphan", "thread", "socket", "memory_file", "mapping"):
+    processes = ("process", "orphan", "name_that_is_not_utf8")
+    for leak in (*processes, "thread", "socket", "memory_file", "mapping"):
         assert f"ERROR test_planted.py::test_{leak} - Failed: left behind" in text, text
-    assert "8 passed, 6 errors" in text, text
+    assert "9 passed, 7 errors" in text, text
     left_behind = re.findall(r"left behind: process (\d+): sleep", text)
-    assert len(left_behind) >= 2, text
+    assert len(left_behind) >= len(processes), text
     assert all(has_ended(pid) for pid in left_behind), text

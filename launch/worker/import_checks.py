@@ -85,7 +85,7 @@ def set_ranks(variables: dict[str, str]) -> None:
 
 def thread_count() -> int:
     """Threads of this process, native ones included."""
-    for line in Path("/proc/self/status").read_text().splitlines():
+    for line in Path("/proc/self/status").read_text(errors="replace").splitlines():
         if line.startswith("Threads:"):
             return int(line.split()[1])
     return 1

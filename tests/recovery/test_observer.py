@@ -223,3 +223,11 @@ def test_process_that_is_gone_can_not_be_added() -> None:
     observer.close()
     page.close()
     os.close(fd)
+
+
+def test_a_process_name_that_is_not_utf8_does_not_break_a_stack_request(tmp_path):
+    """The kernel cuts a name at 15 bytes, even within a character."""
+    program = tmp_path / ("é" * 8)
+    program.symlink_to("/bin/cat")
+    with subprocess.Popen([program], stdin=subprocess.PIPE) as process:
+        assert not request_stack(process.pid)
