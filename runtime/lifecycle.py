@@ -80,6 +80,7 @@ class StepLifecycle:
         self.overlap_closures = False  # the loop runs forward and backward in step(closure=…)
         self.flush_records = False  # each step waits until its record is written
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
+        self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
         self._warned: set[str] = set()
         self._batch_settings, self._replicas = batch, replicas
         self.rollback: Rollback = Rollback(self)
