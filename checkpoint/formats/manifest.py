@@ -218,6 +218,7 @@ class FenceFile:
     ancestors: tuple[VersionId, ...]
     rests_on: VersionId | None = None
     began_s: float  # Unix time
+    seed: int | msgspec.UnsetType = msgspec.UNSET  # the run's; left out if no launcher gave one
     xxh3: str = ""  # as in the manifest
 
     @property

@@ -17,6 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from ftrain.checkpoint.formats.file_index import encode_index
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageState
 from ftrain.checkpoint.formats.image import ImageReader
@@ -100,11 +102,13 @@ class DurableStore:
 
     # ---- writing
 
-    def begin_fence(self, fence: int, run_id: str, parent: VersionId | None) -> Fence:
+    def begin_fence(
+        self, fence: int, run_id: str, parent: VersionId | None, seed: int | None = None
+    ) -> Fence:
         """Say what epoch ``fence`` goes on from, before anything is captured in it.
 
         From then on nothing that an earlier epoch published later than ``parent`` is seen.  Again
-        with the same fence changes nothing.
+        with the same fence changes nothing.  Without a ``seed``, the stored one is carried on.
 
         Raises:
             RunDirectoryError: the directory can't be written to, or another run begins there too.
@@ -115,12 +119,14 @@ class DurableStore:
         record = next_fence(
             fence, parent, earlier, counted_versions(read_manifests(self.directory)[0], fences)
         )
+        seed = self.seed() if seed is None else seed
         content = FenceFile(
             run_id=run_id,
             fence=fence,
             ancestors=record.ancestors,
             rests_on=record.rests_on,
             began_s=time.time(),
+            seed=msgspec.UNSET if seed is None else seed,
         ).encode()
         with explained(folder, len(content)):
             make_folders(folder)
@@ -130,16 +136,19 @@ class DurableStore:
         return record
 
     def require_begun(
-        self, fence: int, latest: tuple[int, str, VersionId | None] | None = None
+        self,
+        fence: int,
+        latest: tuple[int, str, VersionId | None] | None = None,
+        seed: int | None = None,
     ) -> None:
         """Raise ``RunDirectoryError`` if what is published under ``fence`` would not count, or
         another run began the newest one.
 
         ``latest``: what :meth:`begin_fence` was called with last; it is again if the record is
-        gone, or could not be made then.
+        gone, or could not be made then, with ``seed``.
         """
         if latest is not None and not self._has_begun(latest[0]):
-            self.begin_fence(*latest)
+            self.begin_fence(*latest, seed)
         elif latest is not None:
             _require_of_run(self.directory / str(latest[0]) / FENCE_NAME, latest[1])
         if not self._has_begun(fence):
@@ -341,6 +350,11 @@ class DurableStore:
             with suppress(CorruptionError, FileNotFoundError):
                 found.append(decode_fence(folder / FENCE_NAME))
         return tuple(found)
+
+    def seed(self) -> int | None:
+        """The run's seed, from the newest record that has one; raises as :meth:`fence_files`."""
+        seeds = (file.seed for file in reversed(self.fence_files()))
+        return next((seed for seed in seeds if isinstance(seed, int)), None)
 
     # ---- tidying
 

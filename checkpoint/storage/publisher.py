@@ -58,6 +58,7 @@ class Publisher:
         self._withdrawn = withdrawn
         self._pins = pins
         self._latest: tuple[int, str, VersionId | None] | None = None
+        self.seed: int | None = None  # for the generations' records; None: the stored one
 
     def begin(self, fence: int, parent: VersionId | None, *, defer: bool = False) -> None:
         """Record that generation ``fence`` continues from ``parent``; raises RunDirectoryError.
@@ -68,7 +69,7 @@ class Publisher:
         if self._latest is None or fence >= self._latest[0]:  # an overtaken thread may be late
             self._latest = (fence, self._run_id, parent)
         if not defer:
-            self._store.begin_fence(fence, self._run_id, parent)
+            self._store.begin_fence(fence, self._run_id, parent, self.seed)
 
     def publish(
         self,
@@ -86,7 +87,7 @@ class Publisher:
         ``DurableStore.publish``, and then nothing is deleted.
         """
         store, run_id = self._store, self._run_id
-        store.require_begun(fence, self._latest)
+        store.require_begun(fence, self._latest, self.seed)
         if contents is None:
             path = store.publish_written(fence, version, run_id, world_size, lost_stages)
         else:

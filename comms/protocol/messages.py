@@ -325,6 +325,7 @@ class Formation:
     donors: tuple[NodePlace, ...] = ()  # nodes without ranks that hold a part of `restore`
     snapshots: bool = True  # False: they did not fit in memory, so the ranks write checkpoints
     in_place: bool = False  # the parked ranks of the generation before continue, with its store
+    seed: int = 0  # the run's, from which each rank's generators start
 
     @property
     def world_size(self) -> int:

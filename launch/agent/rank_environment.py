@@ -78,6 +78,7 @@ def server_environment(
     # So does Arrow's allocator, which `datasets` and pandas load.
     limits["JE_ARROW_MALLOC_CONF"] = base.get("JE_ARROW_MALLOC_CONF", "background_thread:false")
     base = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **base}  # torchrun's default
+    base = {"PYTHONHASHSEED": "0", **base}  # sets of strings keep their order in a new server
     return {**base, **limits, "GLIBC_TUNABLES": tunables}
 
 

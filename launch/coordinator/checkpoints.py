@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -43,8 +44,10 @@ class CheckpointAccess:
         published: VersionKey | None,
         copies: RemoteCopies | None,
         on_published: Callable[[VersionKey], None] = lambda key: None,
+        launch: str = "",
     ) -> None:
-        """``published``: the last checkpoint published before this process started."""
+        """``published``: the last checkpoint published before this process started.  ``launch``:
+        this launch's identifier, which all its coordinators share."""
         self._job = job
         self._store = store
         self._bad = bad
@@ -57,6 +60,7 @@ class CheckpointAccess:
         self._marking = threading.Lock()
         self.pins: dict[str, int] = {}  # by purpose: keep the newest checkpoint up to that step
         self.skips: tuple[Skip, ...] = ()  # of `checkpoints rollback`, as of versions()
+        self.seed = _new_seed(job, launch)  # until versions() has found the run's own
         if copies is not None:
             copies.pins = self._pinned_steps
         config = job.config.checkpoint
@@ -79,6 +83,9 @@ class CheckpointAccess:
         marks = self._store.marks()
         self._bad.rule_out(mark for mark in marks.marks if mark.kind is MarkKind.UNSOUND)
         self.skips = marks.skips
+        if self.publisher.seed is None:
+            stored = self._store.seed()
+            self.seed = self.publisher.seed = self.seed if stored is None else stored
         survey = replace(survey, problems=survey.defects)  # the planner judges incomplete ones
         problems = all_problems(self._store, survey, self._published)
         for problem in problems:
@@ -147,6 +154,14 @@ class CheckpointAccess:
 
     def _warn(self, text: str) -> None:
         write_event(self._events, WarningEvent(text=text))
+
+
+def _new_seed(job: JobSpec, launch: str) -> int:
+    """For a run that has no seed yet.  A coordinator that takes over computes the same one."""
+    # A file's time stamp, which is coarse, identifies a launch that has no election.
+    where = "" if job.election else job.run_dir
+    digest = hashlib.sha256(ascii((job.run_id, launch, where)).encode()).digest()
+    return int.from_bytes(digest[:6])  # every JSON reader keeps 48 bits
 
 
 def all_problems(

@@ -177,6 +177,7 @@ class Coordinator:
             published=self._recovery.state.published,
             copies=self._uploads,
             on_published=self._on_published,
+            launch=self._launch,
         )
         self._rewinds = self._make_rewinds()
         self._store_requests = StoreRequests(self._guard.send)
@@ -460,6 +461,7 @@ class Coordinator:
             donors=decision.donors,
             snapshots=self._machine.hard.snapshots,
             in_place=parked is not None,
+            seed=self._checkpoints.seed,
         )
         self._log(FormationEvent(formation=formation))
         if effect.restarts == 0:

@@ -13,7 +13,6 @@ import gc
 import importlib
 import io
 import os
-import random
 import select
 import signal
 import sys
@@ -54,6 +53,7 @@ from ftrain.launch.worker.messages import (
     StoreServed,
 )
 from ftrain.launch.worker.preloader import Preloader, UnsafeImportError
+from ftrain.launch.worker.seeding import seed_rank
 from ftrain.launch.worker.tcp_store import serve_store
 from ftrain.runtime import entry
 
@@ -270,7 +270,7 @@ class ForkServer:
         faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
         _guard_descendants()
         replace_environment({**inherited_environment(), **request.environment, **spec.environment})
-        _reseed()
+        seed_rank()
         if self._preloader is not None:
             self._preloader.enter_rank(spec.environment)
         _bind_to_agent(self._agent_pid, self._copy_pid)
@@ -366,17 +366,6 @@ def _on_stop_signal(number: int, frame: types.FrameType | None) -> None:
     unhandled = number == signal.SIGTERM and signal.getsignal(number) is _on_stop_signal
     if unhandled and entry.stop_requested():
         os._exit(128 + number)
-
-
-def _reseed() -> None:
-    """Give the rank random states of its own, as every fresh interpreter has."""
-    random.seed()
-    numpy_random = sys.modules.get("numpy.random")
-    if numpy_random is not None:
-        numpy_random.seed()
-    torch = sys.modules.get("torch")
-    if torch is not None:
-        torch.default_generator.seed()
 
 
 def _bind_to_agent(agent_pid: int, copy_pid: int) -> None:

@@ -109,6 +109,7 @@ def test_threads_are_a_fair_share(tmp_path: Path, monkeypatch) -> None:
     assert threads_per_rank(make_job(tmp_path, threads_per_rank=5)) == 5
     assert server_environment({"A": "b"}, 5) == {
         "A": "b",
+        "PYTHONHASHSEED": "0",
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
         "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
         "OMP_NUM_THREADS": "5",
