@@ -13,6 +13,7 @@ from functools import partial
 
 import torch
 
+from ftrain.checkpoint.capture.checksums import BoundaryChecksums
 from ftrain.checkpoint.capture.copying import CopyProgram
 from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.gpu_streams import GpuStreams, streams_on
@@ -97,7 +98,8 @@ class ChunkCopier:
                 kinds.add(Changes.NEVER)
             if program.has(kinds):
                 began = time.monotonic_ns()
-                map_pages()
+                if program.has_on_gpu(kinds) or not program.gpus:  # else pinning can wait
+                    map_pages()
                 for chunk in range(writer.chunks):
                     program.copy(writer, chunk, kinds)
                 self.copy_ns += time.monotonic_ns() - began
@@ -108,17 +110,22 @@ class ChunkCopier:
 
     @contextmanager
     def copy_from_gpus(
-        self, writer: ImageWriter, program: CopyProgram, ready: StreamEvents
+        self,
+        writer: ImageWriter,
+        program: CopyProgram,
+        ready: StreamEvents,
+        checksums: BoundaryChecksums | None = None,
     ) -> Iterator[tuple[StreamEvents, Callable[[], None]]]:
         """Launch the remaining copies behind ``ready``; none is running when the block has ended.
 
         Yields the events after the last copy, and a function that hashes the chunks as they arrive.
+        It raises TensorWrittenError for a chunk that does not match its ``checksums``.
         """
         streams, began = self.streams_on(program.gpus), time.monotonic_ns()
         try:
             landed = streams.launch(ready, writer, lambda chunk: self._copy(writer, chunk, program))
             copied = landed[-1] if landed else ready
-            yield copied, partial(self._hash_landed, streams, landed, writer, began)
+            yield copied, partial(self._hash_landed, streams, landed, writer, began, checksums)
         finally:
             streams.synchronize()
 
@@ -136,19 +143,23 @@ class ChunkCopier:
         writer: ImageWriter,
         tensors: Sequence[StateTensor],
         ready: StreamEvents | None,
-        gpus: Sequence[torch.device],
+        own: CopyProgram,
     ) -> None:
-        """Fill the chunks that a dead rank left unfinished from this rank's equal ``tensors``."""
-        program = CopyProgram(writer.plan, tensors)
+        """Fill the chunks that a dead rank left unfinished from this rank's equal ``tensors``.
+
+        ``own`` is this rank's program for them.
+        """
+        program = CopyProgram(writer.plan, tensors, guarded=own.guarded)
         if ready is None or not program.gpus:
             for chunk in writer.missing_chunks():
                 self.fill(writer, chunk, program)
             return
-        with self.streams_on(gpus).behind(ready):
+        checksums = BoundaryChecksums(program.checked)
+        with self.streams_on(own.gpus).behind(ready):
             for chunk in writer.missing_chunks():
                 self._copy(writer, chunk, program)
                 StreamEvents(program.gpus).synchronize()
-                self._hash(writer, chunk)
+                self._hash(writer, chunk, checksums)
 
     def _hash_landed(
         self,
@@ -156,6 +167,7 @@ class ChunkCopier:
         landed: Sequence[StreamEvents],
         writer: ImageWriter,
         began_ns: int,
+        checksums: BoundaryChecksums | None,
     ) -> None:
         """Hash each chunk as it arrives from the GPUs; the copies were launched at ``began_ns``."""
         landed_ns = time.monotonic_ns()
@@ -164,7 +176,7 @@ class ChunkCopier:
             nonlocal landed_ns
             if chunk == writer.chunks - 1:
                 landed_ns = time.monotonic_ns()
-            self._hash(writer, chunk)
+            self._hash(writer, chunk, checksums)
 
         streams.finish(landed, finish)
         self.copy_ns += landed_ns - began_ns
@@ -180,8 +192,13 @@ class ChunkCopier:
         is_lazy = writer.digest(chunk) == NO_DIGEST
         program.copy(writer, chunk, _LAZY if is_lazy else _LAZY_AND_FROZEN)
 
-    def _hash(self, writer: ImageWriter, chunk: int) -> None:
+    def _hash(
+        self, writer: ImageWriter, chunk: int, checksums: BoundaryChecksums | None = None
+    ) -> None:
         expected = writer.digest(chunk)
+        if checksums is not None and chunk in checksums.chunks:
+            checksums.verify(writer, chunk)
+            expected = NO_DIGEST  # the table held the checksums
         start, stop = writer.chunk_range(chunk)
         digest = digest_of(writer.data[start:stop])
         if expected not in (NO_DIGEST, digest):

@@ -37,9 +37,17 @@ class CopyProgram:
 
     The addresses are those of now: whoever moves a tensor's memory needs another program.  The
     memory itself is kept alive.
+
+    ``guarded``: the script may write to an optimizer's tensors at any time. Those in host memory
+    then count as :attr:`Changes.ANYTIME`, because watching them costs about as much as copying
+    them. Those on a GPU are listed in :attr:`checked`, with their chunks.
     """
 
-    def __init__(self, plan: ImagePlan, tensors: Iterable[StateTensor]) -> None:
+    def __init__(
+        self, plan: ImagePlan, tensors: Iterable[StateTensor], *, guarded: bool = False
+    ) -> None:
+        self.guarded = guarded
+        self.checked: list[tuple[int, Piece, torch.Tensor]] = []
         self._tensors = {tensor.name: tensor for tensor in tensors}
         self.gpus = gpus_of(tensor.tensor for tensor in self._tensors.values())
         self._moves: dict[tuple[int, Changes], list[_Move]] = {}
@@ -78,6 +86,11 @@ class CopyProgram:
         found = self._tensors[piece.segment.name]
         place = chunk, found.changes
         tensor = found.tensor
+        if self.guarded and found.changes is Changes.IN_STEP:
+            if tensor.is_cuda:
+                self.checked.append((chunk, piece, tensor))
+            else:
+                place = chunk, Changes.ANYTIME
         if tensor.is_cuda:  # one that is not contiguous is rearranged on the GPU for each copy
             part = self._bytes(piece) if tensor.is_contiguous() else None
             self._from_gpus.setdefault(place, []).append((piece, part))

@@ -2,9 +2,11 @@
 
 Three kinds of tensors (:class:`Changes`):
 
-* What a registered optimizer owns does not change between one ``optimizer.step`` and the next.  It
-  is copied by a thread of its own while the step computes; only the barrier in front of the
-  optimizer waits for what is left.
+* What a registered optimizer owns rarely changes between one ``optimizer.step`` and the next.  On a
+  GPU it is copied while the step computes, and only the barrier in front of the optimizer waits for
+  what is left.  A copy that lacks the boundary's checksums (checksums.py) is given up, and from
+  then on the script waits for the copies.  In host memory it is copied at the boundary, and only
+  hashed behind the step.  Without ``compare`` all of it is copied behind the step, unchecked.
 * What no registered optimizer owns may be written by the script at any moment (an EMA copy).  It is
   copied at the boundary, before the script goes on.
 * Frozen parameters most likely never change.  They are held once, in a frozen block that all
@@ -37,6 +39,11 @@ from enum import Enum, auto
 
 import torch
 
+from ftrain.checkpoint.capture.checksums import (
+    BoundaryChecksums,
+    PendingChecksums,
+    TensorWrittenError,
+)
 from ftrain.checkpoint.capture.chunk_copier import (
     ChunkCopier,
     FrozenChunks,
@@ -47,7 +54,6 @@ from ftrain.checkpoint.capture.finite import FiniteCheck, NonFiniteError
 from ftrain.checkpoint.capture.frozen_tensors import FrozenTensors, OpenBlock
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.capture.slots import FinishRequest, Slots
-from ftrain.checkpoint.capture.spot_checks import Fetched, SpotChecks
 from ftrain.checkpoint.device import StreamEvents, in_cuda_graph, use_in_thread
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX, ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter, resume_writer
@@ -97,22 +103,17 @@ class _Job:
     tensors: tuple[StateTensor, ...]
     program: CopyProgram
     writer: ImageWriter
-    buffer: memoryview
     ready: StreamEvents | None  # the GPUs have made the version; None: it is in the host's memory
     eager: bool  # all of it is copied before the script goes on
     has_block: bool  # the frozen tensors are in a frozen block
     late: LateTree | None  # the small state, if it is not in the image yet
+    checksums: PendingChecksums | None  # of the tensors that GPUs copy behind the step
     stage: _Stage = _Stage.COPYING
 
     @property
     def may_change(self) -> bool:
         """Whether what is launched from now on may change the tensors."""
         return self.stage is not _Stage.COPYING
-
-    @property
-    def compares(self) -> bool:
-        """Whether live memory can be compared with its image, now or when it is sealed."""
-        return not self.eager and self.stage in (_Stage.LAUNCHED, _Stage.SEALED)
 
 
 class CaptureEngine:
@@ -142,7 +143,7 @@ class CaptureEngine:
         self._share_of = share_of
         self._rank = rank
         self._chunk_bytes = chunk_bytes
-        self._looks = compare
+        self._guarded = compare
         self._needs_memory = needs_memory
         self._note = on_note
         self._lock = threading.Condition()
@@ -161,8 +162,7 @@ class CaptureEngine:
         self._slot_bytes = 0  # that the plan needs
         self._copier = ChunkCopier()
         self._launched: StreamEvents | None = None  # after the newest copies from GPUs
-        self._checks: SpotChecks | None = None
-        self._fetched: tuple[_Job, Fetched] | None = None  # of which version
+        self._checksums = BoundaryChecksums(())
         self._closing = False
         self._statistics = CaptureStatistics()
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -246,8 +246,6 @@ class CaptureEngine:
             if not self._lock.wait_for(self._may_change, min(wait_s_max, _WAIT_S_MAX)):
                 assert self._job is not None
                 self._abandon(self._job, f"not copied within {wait_s_max:g} s")
-            if self._live is not None and self._live.compares and self._looks:
-                self._look_for_writes(self._live)
             self._live = None
             if self._launched is not None:
                 self._launched.hold_back()
@@ -267,7 +265,7 @@ class CaptureEngine:
             self._closing = True
         _eventfd_write(self._wake, 1)
         self._thread.join()
-        self._job = self._live = self._fetched = None  # they keep their slots mapped
+        self._job = self._live = None  # they keep their slots mapped
         self._copier.close()
         self._block.close()
         os.close(self._wake)
@@ -290,11 +288,10 @@ class CaptureEngine:
             with self._lock:
                 if self._closing:
                     return
-                fetched, self._fetched = self._fetched, None
                 job = self._job
                 self._filling = job is not None
             try:
-                self._capture_next(job, fetched)
+                self._capture_next(job)
                 self._make_room()
                 request = self._poll()
                 if request is not None:
@@ -302,18 +299,15 @@ class CaptureEngine:
             except Exception as error:  # without this thread every step would wait for it in vain
                 self._note(f"capturing continues after {type(error).__name__}: {error}")
 
-    def _capture_next(self, job: _Job | None, fetched: tuple[_Job, Fetched] | None) -> None:
+    def _capture_next(self, job: _Job | None) -> None:
         try:
             if self._gpu is not None:
                 use_in_thread(self._gpu)
-            if fetched is not None:
-                self._look_at(*fetched)
-            if job is None:
-                return
-            if self._is_doubtful(job):
-                self._abandon(job, "writes outside the optimizer were found just before")
-            else:
+            if job is not None:
                 self._capture(job)
+        except TensorWrittenError as error:
+            assert job is not None
+            self._discard_written(job, error.chunk)
         except NonFiniteError as error:
             assert job is not None
             self._refuse(job, error)
@@ -387,13 +381,16 @@ class CaptureEngine:
         assert self._frozen is not None
         self._gpu = next(iter(program.gpus or (late.gpus if late else ())), self._gpu)
         expect_frozen = self._block.expect if block_bytes else self._frozen.expect
+        checksums = self._checksums.launch() if program.checked else None
         events, copying = self._copier.copy_eagerly(
             writer, program, expect_frozen, self._slots.enter
         )
         ready = self._boundary = events if program.gpus else None
-        if not copying and late is None:
+        if not copying and late is None and checksums is None:
             writer.declare()
-        return _Job(version, tensors, program, writer, buffer, ready, eager, block_bytes > 0, late)
+        eager = eager or (checksums is not None and wait_s is not None)
+        has_block = block_bytes > 0
+        return _Job(version, tensors, program, writer, ready, eager, has_block, late, checksums)
 
     def _capture(self, job: _Job) -> None:
         writer = job.writer
@@ -445,9 +442,9 @@ class CaptureEngine:
             self._slot_bytes = slot_bytes
         if plan is not self._plan:
             self._plan, self._planned_for = plan, tensors
-            self._program = CopyProgram(plan, tensors)
+            self._program = CopyProgram(plan, tensors, guarded=self._guarded)
             self._frozen = FrozenChunks(plan, tensors)
-            self._checks = SpotChecks(plan, tensors)
+            self._checksums = BoundaryChecksums(self._program.checked)
         return plan
 
     def _reserve(self, image_bytes: int) -> None:
@@ -458,7 +455,8 @@ class CaptureEngine:
     def _fill_from_gpus(self, job: _Job, ready: StreamEvents) -> None:
         """Launch all copies from the GPUs, and hash each chunk as it arrives."""
         self._slots.enter()
-        with self._copier.copy_from_gpus(job.writer, job.program, ready) as (copied, hash_chunks):
+        copies = self._copier.copy_from_gpus(job.writer, job.program, ready, self._checksums)
+        with copies as (copied, hash_chunks):
             with self._lock:
                 if self._job is not job:
                     return  # the barrier gave up on it
@@ -485,6 +483,8 @@ class CaptureEngine:
                 return False
             if small is not None:
                 job.writer.put_small(small)
+            if job.checksums is not None:
+                job.checksums.store(job.writer)
             job.writer.declare()
         self._slots.begun(job.version)
         return True
@@ -500,16 +500,12 @@ class CaptureEngine:
         held = None
         with self._lock:
             live = self._live
-            if live is not None and self._is_doubtful(live):
-                live = None
             if live is not None and live.version == request.version:
                 try:
                     writer = resume_writer(request.buffer)
                     mine = {tensor.name: tensor.share for tensor in live.tensors}
                     if all(mine.get(s.name) == s.share for s in writer.plan.segments):
-                        self._copier.fill_missing(
-                            writer, live.tensors, live.ready, live.program.gpus
-                        )
+                        self._copier.fill_missing(writer, live.tensors, live.ready, live.program)
                         writer.seal()
                         held = writer.held()
                         self._statistics.finished_for_others += 1
@@ -528,27 +524,22 @@ class CaptureEngine:
         if not told and count == 10 ** (len(str(count)) - 1):  # the 1st, the 10th, the 100th, …
             self._note(f"snapshots skipped so far: {count}; the latest reason: {reason}")
 
-    def _look_for_writes(self, live: _Job) -> None:
-        """A version found to differ from live memory is withdrawn, and everybody is told."""
-        assert self._checks is not None  # made with the plan of every version
-        stretch = self._checks.next()
-        if stretch is None:
-            return
-        if stretch.on_gpu:
-            with suppress(RuntimeError):  # no memory to fetch it to: the next one, perhaps
-                self._fetched = live, self._checks.fetch(stretch)  # for the capturing thread
-                _eventfd_write(self._wake, 1)
-        elif live.stage is _Stage.SEALED and not stretch.equals(live.buffer):
-            self._lock.wait_for(lambda: self._job is not live)  # its owner knows it by now
-            self._withdraw(live, stretch.name)
-
-    def _is_doubtful(self, job: _Job) -> bool:
-        """Whether it was begun before writes outside the optimizer were known of."""
-        return self._statistics.eager and not job.eager
-
-    def _look_at(self, job: _Job, fetched: Fetched) -> None:
-        if job.stage is _Stage.SEALED and not fetched.equals(job.buffer):
-            self._withdraw(job, fetched.name)
+    def _discard_written(self, job: _Job, chunk: int) -> None:
+        """The script wrote to a tensor before the copy had read it."""
+        assert job.checksums is not None
+        name = job.checksums.first_changed(job.writer, chunk)
+        with self._lock:
+            if job.stage is _Stage.GIVEN_UP:  # so it may have been the optimizer
+                return
+            self._statistics.eager = True
+            self._skip(f"{name} changed while it was copied", told=True)
+            self._note(
+                f"{name} changed between the start of a step and optimizer.step(), so the snapshot "
+                f"of step {job.version.step} is discarded. Training stays exact, but each step now "
+                "waits for its snapshot's copy: to avoid that, write to parameters and optimizer "
+                "state only in optimizer.step(), or after it in the same step"
+            )
+            self._abandon(job, "")
 
     def _leave_to_the_graph(self) -> None:
         """An optimizer's step is being recorded: it runs whenever the graph is replayed, and nobody
@@ -587,14 +578,3 @@ class CaptureEngine:
             if self._job is job:
                 self._job = None
                 self._lock.notify_all()
-
-    def _withdraw(self, job: _Job, name: str) -> None:
-        self._statistics.eager = True
-        job.writer.abandon()  # before anything can go wrong with telling
-        self._slots.withdraw(job.version)
-        self._note(
-            f"{name} changed between the start of a step and optimizer.step: step "
-            f"{job.version.step} will not be restored from, and snapshots are copied between "
-            "steps from now on, which stalls the step; write to parameters only inside "
-            "optimizer.step, or after it in the same step"
-        )

@@ -125,9 +125,6 @@ class LocalSlots:
         """The image is complete."""
         self.held = held
 
-    def withdraw(self, version: VersionId) -> None:
-        """Never called: nothing changes while a version is written."""
-
     def fileno(self) -> int:
         """Nobody ever asks anything."""
         return -1

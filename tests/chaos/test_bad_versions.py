@@ -186,7 +186,11 @@ for step, _ in session.steps():
             time.sleep(0.02)
         while session.statistics().captured < 21:
             pass
-        model.weight.data.mul_(1.5)  # outside of any optimizer
+        backend = session._lifecycle.generation.backend
+        backend.drain()
+        snapshot = backend._engine._live
+        snapshot.writer.abandon()
+        backend._client.withdraw(snapshot.version)
     optimizer.step()
     optimizer.zero_grad()
     if first and step == 20:
@@ -198,9 +202,7 @@ for step, _ in session.steps():
 """
 
 
-def test_a_version_that_a_write_outside_the_optimizer_may_have_hit_is_not_restored(
-    tmp_path: Path,
-) -> None:
+def test_a_snapshot_that_its_rank_withdraws_is_not_restored(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     (tmp_path / "writer.py").write_text(WRITER)
     line = [*command(run_dir, [], [])[:-1], str(tmp_path / "writer.py")]

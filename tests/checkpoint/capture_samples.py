@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from ftrain.checkpoint.capture.copying import bytes_of
+from ftrain.checkpoint.capture.checksums import BoundaryChecksums
+from ftrain.checkpoint.capture.copying import CopyProgram
 from ftrain.checkpoint.capture.engine import CaptureEngine
-from ftrain.checkpoint.device import PageLock
+from ftrain.checkpoint.device import PageLock, StreamEvents
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
-from ftrain.checkpoint.tensors import StateTensor, plan_image
+from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.protocol.messages import Held, Share, VersionId
 
@@ -38,7 +39,6 @@ class Memory:
         self.locks: list[PageLock] = []
         self.turn = 0
         self.handed_in: list[tuple[VersionId, Held]] = []
-        self.withdrawn: list[VersionId] = []
         self.reserved: list[tuple[str, int]] = []  # by which thread
         self.room_made = threading.Event()
         self.answers: list[tuple[int, Held | None]] = []
@@ -80,9 +80,6 @@ class Memory:
 
     def sealed(self, version: VersionId, held: Held) -> None:
         self.handed_in.append((version, held))
-
-    def withdraw(self, version: VersionId) -> None:
-        self.withdrawn.append(version)
 
     def fileno(self) -> int:
         return self.door.fileno()
@@ -127,11 +124,15 @@ def identity(version: VersionId, rank: int) -> ImageIdentity:
 
 @contextmanager
 def capturing(
-    memory: Memory, share: Callable[[str], Share], chunk_bytes: int, notes: list[str]
+    memory: Memory,
+    share: Callable[[str], Share],
+    chunk_bytes: int,
+    notes: list[str],
+    **options: bool,
 ) -> Iterator[CaptureEngine]:
     """Rank 0's engine, which says its notes there."""
     engine = CaptureEngine(
-        memory, identity, share, rank=0, chunk_bytes=chunk_bytes, on_note=notes.append
+        memory, identity, share, rank=0, chunk_bytes=chunk_bytes, on_note=notes.append, **options
     )
     yield engine
     engine.close()
@@ -150,17 +151,18 @@ def unfinished(
     state: tuple[StateTensor, ...],
     version: VersionId,
     chunk_bytes: int = CHUNK_BYTES,
+    guarded: bool = True,
 ) -> memoryview:
     """What a rank leaves that was killed after its first chunk."""
     plan = plan_image(state, lambda key: share_of(rank), 1024, chunk_bytes)
     buffer = memoryview(mmap.mmap(-1, plan.total_bytes))
     writer = ImageWriter(buffer, plan, identity(version, rank), 3)
     writer.begin(b"the dead rank's small state")
-    for piece in plan.pieces(0):
-        tensor = next(t.tensor for t in state if t.name == piece.segment.name)
-        raw = bytes_of(tensor).cpu().numpy().tobytes()
-        writer.data[piece.offset : piece.offset + piece.nbytes] = raw[
-            piece.start : piece.start + piece.nbytes
-        ]
+    program = CopyProgram(plan, state, guarded=guarded)
+    checksums = BoundaryChecksums(program.checked).launch()
+    for chunk in range(writer.chunks):
+        program.copy(writer, chunk, [Changes.ANYTIME] if chunk else Changes)
+    StreamEvents(program.gpus).synchronize()
+    checksums.store(writer)
     writer.finish_chunk(0)
     return buffer

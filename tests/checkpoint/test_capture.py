@@ -5,7 +5,6 @@ from __future__ import annotations
 import mmap
 import os
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -21,13 +20,15 @@ from capture_samples import (
     unfinished,
 )
 
+from ftrain.checkpoint.capture.checksums import BoundaryChecksums, TensorWrittenError
 from ftrain.checkpoint.capture.chunk_copier import FrozenChunks
+from ftrain.checkpoint.capture.copying import CopyProgram
 from ftrain.checkpoint.capture.engine import CaptureEngine
 from ftrain.checkpoint.formats.header import ImageState
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, MemoryShortError
-from ftrain.comms.protocol.messages import Held, VersionId
+from ftrain.comms.protocol.messages import Held, Share, VersionId
 
 
 def tensors(scale: float = 1.0) -> tuple[StateTensor, ...]:
@@ -55,6 +56,20 @@ def notes() -> list[str]:
 def engine(memory: Memory, notes: list[str]) -> Iterator[CaptureEngine]:
     with capturing(memory, lambda key: share_of(0), CHUNK_BYTES, notes) as found:
         yield found
+
+
+@pytest.fixture
+def unguarded(memory: Memory, notes: list[str]) -> Iterator[CaptureEngine]:
+    """As with ``snapshot.rehash=false``: host memory is copied behind the step."""
+    with capturing(memory, lambda key: share_of(0), CHUNK_BYTES, notes, compare=False) as found:
+        yield found
+
+
+def expect_values(image: ImageReader, state: tuple[StateTensor, ...]) -> None:
+    image.verify()
+    expected = {t.name: t.tensor.numpy().tobytes() for t in state}
+    for (name, start), data in contents(image).items():
+        assert data == expected[name][start : start + len(data)]
 
 
 def test_two_ranks_parts_make_the_whole() -> None:
@@ -115,37 +130,12 @@ def test_a_step_does_not_wait_for_what_is_done_with_a_sealed_image(
     memory.image().verify()
 
 
-def test_a_write_found_before_the_owner_knows_the_version_is_told_behind_it(
-    engine: CaptureEngine, memory: Memory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    told, sealed, withdraw = [], memory.sealed, memory.withdraw
-
-    def sealed_slowly(version: VersionId, held: Held) -> None:
-        time.sleep(0.3)
-        sealed(version, held)
-        told.append("sealed")
-
-    def withdraw_then(version: VersionId) -> None:
-        withdraw(version)
-        told.append("withdrawn")
-
-    monkeypatch.setattr(memory, "sealed", sealed_slowly)
-    monkeypatch.setattr(memory, "withdraw", withdraw_then)
-    state = (StateTensor.whole("model", torch.zeros(2 * 65536), "0,1"),)
-    engine.start(VersionId(1, 5), state, b"")
-    while not engine.statistics().captured:
-        time.sleep(0.001)
-    state[0].tensor.add_(1)  # not by the optimizer
-    engine.barrier(10)
-    assert told == ["sealed", "withdrawn"]
-
-
 def test_an_error_that_nobody_expects_costs_one_version(
     engine: CaptureEngine, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without its thread the engine would have every step wait in vain."""
     with monkeypatch.context() as patched:
-        patched.setattr(memory, "enter", lambda: {}["nothing"])
+        patched.setattr(memory, "begun", lambda version: {}["nothing"])
         engine.start(VersionId(1, 0), tensors(), b"")
         engine.barrier(10)
     assert engine.statistics().skipped == 1
@@ -215,27 +205,68 @@ def test_too_little_memory_is_said_and_training_goes_on(
         engine.start(VersionId(1, 0), (huge, huge, huge), b"")
 
 
-def test_a_write_outside_the_optimizer_is_noticed_and_answered_with_eager_copies(
-    engine: CaptureEngine, memory: Memory, notes: list[str]
+@pytest.mark.parametrize("undone", [False, True])
+def test_a_write_before_the_capture_thread_runs_is_not_in_the_snapshot(
+    engine: CaptureEngine,
+    memory: Memory,
+    notes: list[str],
+    monkeypatch: pytest.MonkeyPatch,
+    undone: bool,
 ) -> None:
-    state = tensors()
-    for step in range(20):
-        engine.start(VersionId(1, step), state, b"")
-        engine.drain(10)
-        for tensor in state:
-            tensor.tensor.mul_(1.5)  # an EMA swap, say
-        engine.barrier(10)
-        if engine.statistics().eager:
-            break
-    assert "between the start of a step and optimizer.step" in notes[0]
-    assert memory.withdrawn == [VersionId(1, step)]
-    with pytest.raises(CorruptionError, match="no valid header"):
-        memory.image()
-    before = state[0].tensor.clone()
-    engine.start(VersionId(1, 99), state, b"")  # returns when all is copied
-    state[0].tensor.zero_()
-    first = contents(memory.image())["model/0", 0]
-    assert first == before.numpy().tobytes()[: len(first)]
+    state, written = tensors(), threading.Event()
+    alias = state[0].tensor.numpy()
+    monkeypatch.setattr(memory, "begun", lambda version: written.wait(10))
+    engine.start(VersionId(1, 1), state, b"")
+    alias[7] *= -1
+    written.set()
+    assert engine.drain(10)
+    if undone:
+        alias[7] *= -1
+    engine.barrier(10)
+    expect_values(memory.image(), tensors())
+    assert (engine.statistics().captured, notes) == (1, [])
+
+
+@pytest.mark.parametrize("layout", ["plain", "unaligned", "transposed", "small"])
+def test_checksums_tell_every_copy_that_differs(layout: str) -> None:
+    """What a GPU computes, here on the host."""
+    matrix = torch.randn(301, 200).bfloat16()
+    tensor = {
+        "plain": matrix,
+        "unaligned": matrix.view(-1)[3:-197].view(300, 200),
+        "transposed": matrix.T,
+        "small": matrix[:9, :7].clone(),
+    }[layout]
+    state = (StateTensor.whole("first", torch.ones(5), "0"), StateTensor.whole("w", tensor, "0"))
+    plan = plan_image(state, lambda key: Share(key, 0, 0, 1), 1024, CHUNK_BYTES)
+    writer = ImageWriter(bytearray(plan.total_bytes), plan, identity(VersionId(1, 1), 0))
+    live, chunks = {one.name: one.tensor for one in state}, range(writer.chunks)
+    checksums = BoundaryChecksums(
+        (chunk, piece, live[piece.segment.name]) for chunk in chunks for piece in plan.pieces(chunk)
+    )
+
+    def changed_by(write) -> set[str]:
+        pending, names = checksums.launch(), set()
+        write()
+        pending.store(writer)
+        for chunk in chunks:
+            CopyProgram(plan, state).copy(writer, chunk, Changes)
+            try:
+                checksums.verify(writer, chunk)
+            except TensorWrittenError as error:
+                names.add(pending.first_changed(writer, error.chunk))
+        return names
+
+    bits = tensor.view(torch.int16)
+    for write in (
+        lambda: bits[0, 0].bitwise_xor_(1),
+        lambda: bits[-1, -1].bitwise_xor_(1),
+        lambda: tensor[5].neg_(),
+        lambda: tensor[:, 3].neg_(),
+        lambda: tensor[2:4].copy_(tensor[2:4].flip(0)),
+    ):
+        assert changed_by(write) == {"w"}
+        assert changed_by(lambda: None) == set()
 
 
 def test_slots_do_not_change_while_a_version_begins_in_one(
@@ -263,27 +294,11 @@ def test_slots_do_not_change_while_a_version_begins_in_one(
     assert memory.handed_in[-1][0] == VersionId(1, 1)
 
 
-def test_a_step_of_two_optimizers_leaves_nothing_out_of_the_samples(
-    engine: CaptureEngine, memory: Memory
-) -> None:
-    """Each of them calls the barrier, and at the second one there is nothing to compare."""
-    names = ("first", "second")
-    state = tuple(StateTensor.whole(name, torch.zeros(2 * 65536), "0,1") for name in names)
-    for step in range(6):  # this rank captures the first half: both stretches of one tensor
-        engine.start(VersionId(1, step), state, b"")
-        engine.drain(10)
-        state[0].tensor[-1] += 1
-        engine.barrier(10)
-        engine.barrier(10)
-    assert engine.statistics().eager
-    assert len(memory.withdrawn) == 1
-
-
 def test_a_version_that_was_given_up_is_nobodys_image(
-    engine: CaptureEngine, memory: Memory
+    unguarded: CaptureEngine, memory: Memory
 ) -> None:
     """The optimizer writes from then on: what is copied too late must not be finished by others."""
-    state = tensors()
+    state, engine = tensors(), unguarded
     step, before = memory.turn, engine.statistics()
     memory.open.clear()
     engine.start(VersionId(1, 0), state, b"")
@@ -302,21 +317,23 @@ def test_a_version_that_was_given_up_is_nobodys_image(
         memory.image()
 
 
-def test_a_survivor_finishes_a_dead_ranks_image(engine: CaptureEngine, memory: Memory) -> None:
-    state = tensors()
+@pytest.mark.parametrize("guarded", [True, False])
+def test_a_survivor_finishes_a_dead_ranks_image(
+    request: pytest.FixtureRequest, memory: Memory, guarded: bool
+) -> None:
+    state, engine = tensors(), request.getfixturevalue("engine" if guarded else "unguarded")
     version = VersionId(1, 8)
     engine.start(version, state, b"mine")
     engine.drain(10)
-    buffer = unfinished(1, state, version)
+    buffer = unfinished(1, state, version, guarded=guarded)
+    if guarded:
+        state[-1].tensor.data[-1] += 1  # the script's write, in the dead rank's part
     held = memory.ask(Finish(version, 1, buffer))
     assert held is not None
     assert held.rank == 1
     image = ImageReader(buffer)
-    image.verify()
     assert image.small == b"the dead rank's small state"
-    expected = {t.name: t.tensor.numpy().tobytes() for t in state}
-    for (name, start), data in contents(image).items():
-        assert data == expected[name][start : start + len(data)]
+    expect_values(image, tensors())
 
 
 def test_a_survivor_refuses_when_its_tensors_moved_on(

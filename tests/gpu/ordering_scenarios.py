@@ -193,13 +193,11 @@ def boundary_copy_ends_before_slots_are_unmapped(delay_s):
         assert idle == [True]
 
 
-def spot_check_waits_for_its_sample(delay_s):
+def checksums_are_read_when_they_have_arrived(delay_s):
     with Capture() as capture:
-        busy(delay_s)
-        capture.engine.barrier(30)
-        capture.start()  # the capture thread compares the sample first
-        assert capture.engine.drain(30)
-        assert capture.memory.withdrawn == []
+        write_late(capture.weight, delay_s)
+        capture.start()
+        capture.snapshot()
 
 
 def small_state_waits_for_its_tensors(delay_s):

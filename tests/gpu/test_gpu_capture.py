@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 
 import pytest
 import torch
 from capture_samples import Finish, Memory, capturing, contents, identity, share_of, unfinished
-from gpu_controls import busy
+from gpu_controls import busy, slow_side_streams
 
 from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.capture.engine import CaptureEngine
@@ -18,6 +17,7 @@ from ftrain.checkpoint.formats.codec import Item, encode_tree
 from ftrain.checkpoint.formats.header import ImageState
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import Share, VersionId
 
 CHUNK_BYTES = 1024 * 1024
@@ -141,31 +141,57 @@ def test_kernels_that_are_still_to_run_belong_to_the_version(
     expect(memory, raw(tensors))
 
 
-@pytest.mark.parametrize("by", [lambda t: t.add_(1), lambda t: t.data.mul_(2)])
-def test_a_write_outside_the_optimizer_is_noticed(
+@pytest.mark.parametrize(
+    ("name", "write", "undone"),
+    [
+        ("weight", lambda t: t.data[1234].neg_(), False),
+        ("weight", lambda t: t.data[1234].neg_(), True),
+        ("half", lambda t: t[-1, -1].add_(1), False),
+        ("image", lambda t: t[40].zero_(), False),
+        ("scalar", lambda t: t.add_(1), False),
+    ],
+)
+def test_a_write_before_the_copy_costs_one_snapshot_and_spoils_none(
     engine: CaptureEngine,
     memory: Memory,
     notes: list[str],
-    by: Callable[[torch.Tensor], torch.Tensor],
+    name: str,
+    write: Callable[[torch.Tensor], torch.Tensor],
+    undone: bool,
 ) -> None:
-    tensors = tuple(t for t in state() if t.name in ("weight", "half"))
-    for step in range(60):
+    tensors = tuple(t for t in state() if t.changes is Changes.IN_STEP)
+    alias = next(t.tensor for t in tensors if t.name == name).detach()
+    for step in range(4):
+        expected = raw(tensors)
+        if step == 1:
+            memory.open.clear()  # holds the copy back
         engine.start(VersionId(1, step), tensors, b"")
+        if step:
+            write(alias)
+            torch.cuda.current_stream().synchronize()
+        memory.open.set()
         assert engine.drain(10)
-        for tensor in tensors:
-            by(tensor.tensor)
+        if step and undone:
+            write(alias)
         engine.barrier(10)
-        engine.start(VersionId(1, step + 100), tensors, b"")  # the sample is looked at before
-        engine.barrier(10)
-        assert engine.drain(10)
-        if engine.statistics().eager:
-            break
-    assert "between the start of a step and optimizer.step" in notes[0]
-    assert memory.withdrawn[0] == VersionId(1, step)
+        change(tensors, Changes.IN_STEP)
+        if step == 1:
+            with pytest.raises(CorruptionError, match="no valid header"):
+                memory.image()
+        else:
+            expect(memory, expected)
+    assert [version.step for version, _ in memory.handed_in] == [0, 2, 3]
+    (note,) = notes
+    assert note.startswith(f"{name} changed between the start of a step and optimizer.step")
+
+
+def test_the_last_snapshot_is_not_lost_to_a_write(engine: CaptureEngine, memory: Memory) -> None:
+    tensors = tuple(t for t in state() if t.name in ("weight", "half"))
     expected = raw(tensors)
-    engine.start(VersionId(1, 999), tensors, b"")  # what follows comes behind its copies
-    change(tensors, Changes.IN_STEP)
-    assert engine.drain(10)
+    with slow_side_streams(0.2):
+        engine.start(VersionId(1, 1), tensors, b"", wait_s=10)
+        change(tensors, Changes.IN_STEP)
+        assert engine.drain(10)
     expect(memory, expected)
 
 
@@ -244,7 +270,10 @@ def test_a_frozen_tensor_that_changes_is_captured_as_it_is(
     assert engine.statistics().captured == (3 if unseen else 4)
 
 
-def test_a_survivor_finishes_a_dead_ranks_image(memory: Memory) -> None:
+@pytest.mark.parametrize("written", [False, True])
+def test_a_survivor_finishes_a_dead_ranks_image_unless_it_has_written(
+    memory: Memory, written: bool
+) -> None:
     found = CaptureEngine(
         memory, identity, lambda key: share_of(0), rank=0, chunk_bytes=CHUNK_BYTES
     )
@@ -253,12 +282,19 @@ def test_a_survivor_finishes_a_dead_ranks_image(memory: Memory) -> None:
     found.start(version, tensors, b"mine")
     assert found.drain(10)
     buffer = unfinished(1, tensors, version, CHUNK_BYTES)
-    assert memory.ask(Finish(version, 1, buffer)) is not None
+    if written:
+        tensors[1].tensor.data[-1].neg_()  # in the dead rank's part
+        torch.cuda.synchronize()
+    held = memory.ask(Finish(version, 1, buffer))
+    found.close()
+    if written:
+        assert (held, ImageReader(buffer).state) == (None, ImageState.WRITING)
+        return
+    assert held is not None
     ImageReader(buffer).verify()
     expected = raw(tensors)
     for (name, start), data in contents(ImageReader(buffer)).items():
         assert data == expected[name][start : start + len(data)]
-    found.close()
 
 
 def test_memory_is_locked_as_long_as_somebody_wants_it(memory: Memory) -> None:
@@ -291,26 +327,3 @@ def test_slots_may_grow_and_memory_may_be_made_again(engine: CaptureEngine, memo
             change(tensors, Changes.IN_STEP)
             assert engine.drain(10)
             expect(memory, expected)
-
-
-def test_the_version_behind_a_withdrawn_one_is_right_or_there_is_none(
-    engine: CaptureEngine, memory: Memory
-) -> None:
-    """A script writes outside the optimizer at every step: that one was begun in ignorance, while
-    the sample that shows it was still on its way."""
-    tensors = (StateTensor.whole("ema", torch.randn(1000, device="cuda"), "0,1"),)
-    for step in range(5):
-        at_boundary = (replace(tensors[0], tensor=tensors[0].tensor.clone()),)
-        engine.start(VersionId(1, step), tensors, b"")
-        if step == 0:  # a write that comes before the copy can't be seen by comparing
-            assert engine.drain(10)
-        change(tensors, Changes.IN_STEP)  # outside
-        assert engine.drain(10)
-        if step == 0:
-            busy(0.5)
-        engine.barrier(10)
-        if step and memory.handed_in[-1][0] == VersionId(1, step):
-            expect(memory, raw(at_boundary))
-    assert memory.withdrawn == [VersionId(1, 0)]
-    assert engine.statistics().eager
-    assert engine.statistics().captured >= 3

@@ -62,8 +62,6 @@ NEEDED_BY = {
     "process_group wait synchronize": s.agreement_waits_for_its_result,
     "restorer _map thread_initializer": s.restore_follows_the_initialization,
     "shot _copy_rest synchronize": s.deepspeed_step_follows_the_copy,
-    "spot_checks __init__ StreamEvents": s.spot_check_waits_for_its_sample,
-    "spot_checks equals synchronize": s.spot_check_waits_for_its_sample,
     "staging copy_all StreamEvents": s.staged_gradient_has_arrived,
     "staging copy_all synchronize": s.staged_gradient_has_arrived,
     "standing _read synchronize": s.transfer_follows_the_donors_kernels,
@@ -73,6 +71,7 @@ NEEDED_BY = {
 _EAGER = "chunk_copier copy_eagerly"
 CASES = [
     *NEEDED_BY.items(),
+    ("engine _declare synchronize", s.checksums_are_read_when_they_have_arrived),
     (f"{_EAGER} StreamEvents", s.deepspeed_copy_follows_the_step),
     (f"{_EAGER} StreamEvents 2", s.deepspeed_failed_copy_ends_before_its_memory_is_free),
     (f"{_EAGER} synchronize", s.deepspeed_failed_copy_ends_before_its_memory_is_free),

@@ -1,0 +1,140 @@
+"""Proves that a background copy from a GPU holds the bytes of its step boundary.
+
+The GPU sums every byte at the boundary, in the training stream and so before anything that the
+script launches. The host sums the copy in the same way. The expected result is stored in the
+snapshot's chunk table, so a rank that completes a dead rank's snapshot checks its own bytes too.
+
+The checksum is the column sums of the bytes as a matrix of 64-bit words, followed by the bytes that
+don't fill a row. Integer sums are exact in any order, and need one kernel and one pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+import torch
+
+from ftrain.checkpoint.capture.copying import bytes_of
+from ftrain.checkpoint.device import copy_to_host
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.image_plan import Piece
+from ftrain.comms.errors import FtrainError
+
+_ROW_WORDS = 509  # a prime, so that no tensor's own rows line up with these
+_ROW_BYTES = 8 * _ROW_WORDS
+_ROWS_MIN = 4  # a smaller piece is its own checksum, which saves a kernel
+
+
+class TensorWrittenError(FtrainError):
+    """A chunk's copy differs from what its tensors held at the boundary."""
+
+    def __init__(self, chunk: int) -> None:
+        super().__init__(f"the tensors of chunk {chunk} have changed since the step boundary")
+        self.chunk = chunk
+
+
+class SummedPiece:
+    """The checksum of one piece of a tensor, on its device and on the host."""
+
+    def __init__(self, piece: Piece, tensor: torch.Tensor) -> None:
+        self.piece, self._tensor = piece, tensor
+        self._in_place = tensor.is_contiguous()
+        offset = int(tensor.storage_offset()) * tensor.element_size() if self._in_place else 0
+        unaligned = -(offset + piece.start) % 8
+        rows = (piece.nbytes - unaligned) // _ROW_BYTES
+        # The bytes of the matrix, within the piece.
+        self._start, self._stop = (
+            (unaligned, unaligned + rows * _ROW_BYTES) if rows >= _ROWS_MIN else (0, 0)
+        )
+        self.nbytes = piece.nbytes - (self._stop - self._start) + (_ROW_BYTES if self._stop else 0)
+
+    def launch(self) -> list[torch.Tensor]:
+        """Enqueue the sum. Returns the checksum's parts, to be read next in the same stream."""
+        matrix, sums, parts = self._views if self._in_place else self._make_views()
+        if self._stop:
+            torch.sum(matrix, 0, out=sums)
+        return parts if self._in_place else [torch.cat(parts)]  # frees the contiguous copy
+
+    def of_copy(self, data: memoryview) -> bytes:
+        """The checksum of the piece in a snapshot's data."""
+        copy = data[self.piece.offset :][: self.piece.nbytes]
+        if not self._stop:
+            return bytes(copy)
+        matrix = np.frombuffer(copy[self._start : self._stop], np.int64).reshape(-1, _ROW_WORDS)
+        return b"".join((matrix.sum(0).tobytes(), copy[: self._start], copy[self._stop :]))
+
+    @cached_property
+    def _views(self) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
+        return self._make_views()
+
+    def _make_views(self) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
+        data = bytes_of(self._tensor)[self.piece.start :][: self.piece.nbytes]
+        if not self._stop:
+            return data, data, [data]
+        matrix = data[self._start : self._stop].view(torch.int64).view(-1, _ROW_WORDS)
+        sums = matrix.new_empty(_ROW_WORDS)
+        edges = [edge for edge in (data[: self._start], data[self._stop :]) if len(edge)]
+        return matrix, sums, [sums.view(torch.uint8), *edges]
+
+
+class BoundaryChecksums:
+    """The pieces of a snapshot that are checked, by chunk."""
+
+    def __init__(self, pieces: Iterable[tuple[int, Piece, torch.Tensor]]) -> None:
+        self.chunks: dict[int, list[SummedPiece]] = {}
+        self._by_device: dict[torch.device, list[SummedPiece]] = {}
+        for chunk, piece, tensor in pieces:
+            summed = SummedPiece(piece, tensor)
+            self.chunks.setdefault(chunk, []).append(summed)
+            self._by_device.setdefault(tensor.device, []).append(summed)
+
+    def launch(self) -> PendingChecksums:
+        """At the boundary: enqueue all sums and their copy to the host, in the current streams."""
+        copies = [
+            (pieces, copy_to_host(torch.cat([part for one in pieces for part in one.launch()])))
+            for pieces in self._by_device.values()
+        ]
+        return PendingChecksums(self.chunks, copies)
+
+    def verify(self, writer: ImageWriter, chunk: int) -> None:
+        """Raise TensorWrittenError unless a copied chunk has the checksums that are expected."""
+        data = writer.data
+        if _digest(piece.of_copy(data) for piece in self.chunks[chunk]) != writer.digest(chunk):
+            raise TensorWrittenError(chunk)
+
+
+@dataclass(frozen=True, slots=True)
+class PendingChecksums:
+    """One boundary's checksums. They may be read once the GPUs have passed that boundary."""
+
+    chunks: dict[int, list[SummedPiece]]
+    copies: Sequence[tuple[list[SummedPiece], torch.Tensor]]
+
+    def store(self, writer: ImageWriter) -> None:
+        """Put them into the chunk table, where each chunk's digest will replace them."""
+        found = self._by_piece()
+        for chunk, pieces in self.chunks.items():
+            writer.expect(chunk, _digest(found[piece] for piece in pieces))
+
+    def first_changed(self, writer: ImageWriter, chunk: int) -> str:
+        """The name of a tensor whose copy in this chunk differs."""
+        found, data = self._by_piece(), writer.data
+        changed = (one for one in self.chunks[chunk] if one.of_copy(data) != found[one])
+        return next((one.piece.segment.name for one in changed), "a tensor")
+
+    def _by_piece(self) -> dict[SummedPiece, memoryview]:
+        found = {}
+        for pieces, copy in self.copies:
+            data, at = copy.numpy().data, 0
+            for piece in pieces:
+                found[piece] = data[at : at + piece.nbytes]
+                at += piece.nbytes
+        return found
+
+
+def _digest(checksums: Iterable[bytes | memoryview]) -> bytes:
+    return digest_of(b"".join(checksums))
