@@ -14,13 +14,13 @@ from dataclasses import dataclass
 
 import torch
 
+from ftrain.checkpoint.capture.checksums import SummedPiece, checksums
 from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.capture.write_tracker import TrackedPages, WriteTracker
 from ftrain.checkpoint.formats.digest import digest_of
 
 _TRACKED_BYTES_MIN = 64 * 1024  # less is compared faster than the kernel is asked
 _QUICK_BYTES_MAX = 4 * 1024 * 1024  # hashed in a fraction of a millisecond
-_ROW_WORDS = 4093  # a prime, so that no tensor's own rows line up with these
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,24 +35,6 @@ class TensorPart:
     def read(self) -> torch.Tensor:
         """The bytes as they are now, on the tensor's device."""
         return bytes_of(self.tensor)[self.start : self.start + self.nbytes]
-
-
-def checksums(data: torch.Tensor) -> list[torch.Tensor]:
-    """Row and column sums of bytes as a matrix of 64-bit words, and the bytes that don't fit it.
-
-    The sums wrap around and are exact. Changes that cancel within a row show in the columns.
-    """
-    head = min(-data.storage_offset() % 8, len(data))
-    tail = head + (len(data) - head) // 8 * 8
-    found = [edge.long() for edge in (data[:head], data[tail:]) if len(edge)]
-    if head < tail:
-        words = data[head:tail].view(torch.int64)
-        whole = len(words) // _ROW_WORDS * _ROW_WORDS
-        if whole:
-            matrix = words[:whole].view(-1, _ROW_WORDS)
-            found += [matrix.sum(0), matrix.sum(1)]
-        found.append(words[whole:])
-    return found
 
 
 class _HostPart:
@@ -101,14 +83,15 @@ class ChangeDetector:
 
     def __init__(self, parts: Sequence[TensorPart]) -> None:
         self._tracker: WriteTracker | None = None
-        self._on_devices: dict[torch.device, list[TensorPart]] = {}
+        self._on_devices: dict[torch.device, list[SummedPiece]] = {}
         on_host = []
         for part in parts:
             if part.tensor.is_cpu:
                 on_host.append(part)
             else:
-                self._on_devices.setdefault(part.tensor.device, []).append(part)
-        self._checksums = {device: self._sum(device) for device in self._on_devices}
+                summed = SummedPiece(part.tensor, part.start, part.nbytes)
+                self._on_devices.setdefault(part.tensor.device, []).append(summed)
+        self._first = self._newest = self._sums()
         if on_host:
             with suppress(OSError):
                 self._tracker = WriteTracker()
@@ -117,14 +100,18 @@ class ChangeDetector:
         self.is_quick = not self._on_devices and hashed_bytes <= _QUICK_BYTES_MAX
         """Whether the training thread can afford :meth:`changed` in every step."""
 
+    def launch_sums(self) -> None:
+        """Enqueue the GPUs' checksums. :meth:`changed` judges their tensors as of this call."""
+        self._newest = self._sums()
+
     def changed(self) -> str:
         """The name of something that has changed, or "". After a change the detector is spent."""
         suspects = [one for one in self._on_host if one.needs_hash()]  # all first: they may overlap
         for one in suspects:
             if one.differs():
                 return one.part.name
-        for device, expected in self._checksums.items():
-            if not torch.equal(self._sum(device), expected):
+        for device, expected in self._first.items():
+            if not torch.equal(self._newest[device], expected):
                 return f"a tensor on {device}"
         return ""
 
@@ -133,5 +120,5 @@ class ChangeDetector:
         if self._tracker is not None:
             self._tracker.close()
 
-    def _sum(self, device: torch.device) -> torch.Tensor:
-        return torch.cat([s for part in self._on_devices[device] for s in checksums(part.read())])
+    def _sums(self) -> dict[torch.device, torch.Tensor]:
+        return {device: checksums(pieces) for device, pieces in self._on_devices.items()}

@@ -38,19 +38,19 @@ class TensorWrittenError(FtrainError):
 
 
 class SummedPiece:
-    """The checksum of one piece of a tensor, on its device and on the host."""
+    """The checksum of a range of a tensor's bytes, on its device and of a copy on the host."""
 
-    def __init__(self, piece: Piece, tensor: torch.Tensor) -> None:
-        self.piece, self._tensor = piece, tensor
+    def __init__(self, tensor: torch.Tensor, start: int, nbytes: int) -> None:
+        self._tensor, self._range = tensor, slice(start, start + nbytes)
         self._in_place = tensor.is_contiguous()
         offset = int(tensor.storage_offset()) * tensor.element_size() if self._in_place else 0
-        unaligned = -(offset + piece.start) % 8
-        rows = (piece.nbytes - unaligned) // _ROW_BYTES
+        unaligned = -(offset + start) % 8
+        rows = (nbytes - unaligned) // _ROW_BYTES
         # The bytes of the matrix, within the piece.
         self._start, self._stop = (
             (unaligned, unaligned + rows * _ROW_BYTES) if rows >= _ROWS_MIN else (0, 0)
         )
-        self.nbytes = piece.nbytes - (self._stop - self._start) + (_ROW_BYTES if self._stop else 0)
+        self.nbytes = nbytes - (self._stop - self._start) + (_ROW_BYTES if self._stop else 0)
 
     def launch(self) -> list[torch.Tensor]:
         """Enqueue the sum. Returns the checksum's parts, to be read next in the same stream."""
@@ -59,9 +59,8 @@ class SummedPiece:
             torch.sum(matrix, 0, out=sums)
         return parts if self._in_place else [torch.cat(parts)]  # frees the contiguous copy
 
-    def of_copy(self, data: memoryview) -> bytes:
-        """The checksum of the piece in a snapshot's data."""
-        copy = data[self.piece.offset :][: self.piece.nbytes]
+    def of_copy(self, copy: memoryview) -> bytes:
+        """The checksum of a copy of the piece."""
         if not self._stop:
             return bytes(copy)
         matrix = np.frombuffer(copy[self._start : self._stop], np.int64).reshape(-1, _ROW_WORDS)
@@ -72,7 +71,7 @@ class SummedPiece:
         return self._make_views()
 
     def _make_views(self) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
-        data = bytes_of(self._tensor)[self.piece.start :][: self.piece.nbytes]
+        data = bytes_of(self._tensor)[self._range]
         if not self._stop:
             return data, data, [data]
         matrix = data[self._start : self._stop].view(torch.int64).view(-1, _ROW_WORDS)
@@ -81,29 +80,30 @@ class SummedPiece:
         return matrix, sums, [sums.view(torch.uint8), *edges]
 
 
+def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
+    """Enqueue the checksums of pieces on one device, and return them joined."""
+    return torch.cat([part for piece in pieces for part in piece.launch()])
+
+
 class BoundaryChecksums:
-    """The pieces of a snapshot that are checked, by chunk."""
+    """The pieces of a snapshot that are checked, each given with its chunk and tensor."""
 
     def __init__(self, pieces: Iterable[tuple[int, Piece, torch.Tensor]]) -> None:
-        self.chunks: dict[int, list[SummedPiece]] = {}
+        self.chunks: dict[int, dict[SummedPiece, Piece]] = {}
         self._by_device: dict[torch.device, list[SummedPiece]] = {}
         for chunk, piece, tensor in pieces:
-            summed = SummedPiece(piece, tensor)
-            self.chunks.setdefault(chunk, []).append(summed)
+            summed = SummedPiece(tensor, piece.start, piece.nbytes)
+            self.chunks.setdefault(chunk, {})[summed] = piece
             self._by_device.setdefault(tensor.device, []).append(summed)
 
     def launch(self) -> PendingChecksums:
         """At the boundary: enqueue all sums and their copy to the host, in the current streams."""
-        copies = [
-            (pieces, copy_to_host(torch.cat([part for one in pieces for part in one.launch()])))
-            for pieces in self._by_device.values()
-        ]
+        copies = [(pieces, copy_to_host(checksums(pieces))) for pieces in self._by_device.values()]
         return PendingChecksums(self.chunks, copies)
 
     def verify(self, writer: ImageWriter, chunk: int) -> None:
         """Raise TensorWrittenError unless a copied chunk has the checksums that are expected."""
-        data = writer.data
-        if _digest(piece.of_copy(data) for piece in self.chunks[chunk]) != writer.digest(chunk):
+        if _digest(_of_copies(writer, self.chunks[chunk]).values()) != writer.digest(chunk):
             raise TensorWrittenError(chunk)
 
 
@@ -111,20 +111,22 @@ class BoundaryChecksums:
 class PendingChecksums:
     """One boundary's checksums. They may be read once the GPUs have passed that boundary."""
 
-    chunks: dict[int, list[SummedPiece]]
+    chunks: dict[int, dict[SummedPiece, Piece]]
     copies: Sequence[tuple[list[SummedPiece], torch.Tensor]]
 
     def store(self, writer: ImageWriter) -> None:
         """Put them into the chunk table, where each chunk's digest will replace them."""
-        found = self._by_piece()
+        expected = self._by_piece()
         for chunk, pieces in self.chunks.items():
-            writer.expect(chunk, _digest(found[piece] for piece in pieces))
+            writer.expect(chunk, _digest(expected[piece] for piece in pieces))
 
     def first_changed(self, writer: ImageWriter, chunk: int) -> str:
         """The name of a tensor whose copy in this chunk differs."""
-        found, data = self._by_piece(), writer.data
-        changed = (one for one in self.chunks[chunk] if one.of_copy(data) != found[one])
-        return next((one.piece.segment.name for one in changed), "a tensor")
+        expected, pieces = self._by_piece(), self.chunks[chunk]
+        changed = (
+            one for one, found in _of_copies(writer, pieces).items() if found != expected[one]
+        )
+        return next((pieces[one].segment.name for one in changed), "a tensor")
 
     def _by_piece(self) -> dict[SummedPiece, memoryview]:
         found = {}
@@ -134,6 +136,11 @@ class PendingChecksums:
                 found[piece] = data[at : at + piece.nbytes]
                 at += piece.nbytes
         return found
+
+
+def _of_copies(writer: ImageWriter, pieces: dict[SummedPiece, Piece]) -> dict[SummedPiece, bytes]:
+    data = writer.data
+    return {one: one.of_copy(data[at.offset :][: at.nbytes]) for one, at in pieces.items()}
 
 
 def _digest(checksums: Iterable[bytes | memoryview]) -> bytes:

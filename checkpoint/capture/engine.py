@@ -11,11 +11,10 @@ Three kinds of tensors (:class:`Changes`):
   copied at the boundary, before the script goes on.
 * Frozen parameters most likely never change.  They are held once, in a frozen block that all
   snapshots share, and only checked for changes (frozen_tensors.py).  Without a block (they are
-  few, or keep changing) they are copied behind the step too, into chunks of their own, and each
-  chunk has to have the digest that it had in the version before: then nothing changed since that
-  version's boundary, so the copy is what this boundary's would have been.  A version in which a
-  digest differs is given up, and from then on they are copied at the boundary.  The first copy is
-  made there anyway, and so is one after a change that torch counted.
+  few, or keep changing) they are copied at the boundary.  Without ``compare`` that is done only the
+  first time and after a change that torch counted.  Otherwise they are copied behind the step, and
+  each of their chunks must have the digest that it had in the version before.  A version in which
+  one differs is given up, and from then on they are copied at the boundary.
 
 The first kind's treatment is after DataStates-LLM (Maurya et al., HPDC 2024).
 
@@ -444,6 +443,8 @@ class CaptureEngine:
             self._plan, self._planned_for = plan, tensors
             self._program = CopyProgram(plan, tensors, guarded=self._guarded)
             self._frozen = FrozenChunks(plan, tensors)
+            if self._guarded:  # equal digests would miss a write that is undone before the copy
+                self._frozen.unsteady()
             self._checksums = BoundaryChecksums(self._program.checked)
         return plan
 

@@ -104,6 +104,8 @@ class FrozenTensors:
             if signature != self._signature and self._detector is not None:
                 self._drop_block(changed="" if signature is None else "the set of tensors")
             self._signature = signature
+        if self._detector is not None:
+            self._detector.launch_sums()
         if self._detector is not None and (verify or self._detector.is_quick):
             self._verified = True
             if name := self._detector.changed():

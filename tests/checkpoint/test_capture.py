@@ -399,10 +399,24 @@ def test_what_no_optimizer_owns_is_as_it_was_at_the_boundary(
     assert notes == []
 
 
-def test_a_frozen_tensor_that_changes_unseen_costs_one_version_and_is_copied_from_then_on(
-    engine: CaptureEngine, memory: Memory, notes: list[str]
+def test_a_frozen_tensor_is_saved_with_a_change_that_the_next_step_undoes(
+    engine: CaptureEngine, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state = mixed()
+    state, undone = mixed(), threading.Semaphore(0)
+    monkeypatch.setattr(memory, "begun", lambda version: undone.acquire(timeout=10))
+    for step in range(3):
+        state[1].tensor.data.add_(step)
+        engine.start(VersionId(1, step), state, b"")
+        state[1].tensor.data.sub_(step)
+        undone.release()
+        engine.barrier(10)
+        expect_boundary(memory, state, 0, step)
+
+
+def test_a_frozen_tensor_that_changes_unseen_costs_one_version_and_is_copied_from_then_on(
+    unguarded: CaptureEngine, memory: Memory, notes: list[str]
+) -> None:
+    state, engine = mixed(), unguarded
     teacher = state[1].tensor
     engine.start(VersionId(1, 1), state, b"")
     teacher.data.add_(1)  # the first copy is made at the boundary
@@ -422,9 +436,9 @@ def test_a_frozen_tensor_that_changes_unseen_costs_one_version_and_is_copied_fro
 
 
 def test_a_frozen_tensor_that_torch_saw_change_costs_no_version(
-    engine: CaptureEngine, memory: Memory, notes: list[str]
+    unguarded: CaptureEngine, memory: Memory, notes: list[str]
 ) -> None:
-    state = mixed()
+    state, engine = mixed(), unguarded
     for step in range(4):
         engine.start(VersionId(1, step), state, b"")
         engine.barrier(10)
@@ -454,7 +468,7 @@ def left_behind(state: tuple[StateTensor, ...], version: VersionId) -> memoryvie
     """What rank 1 leaves when it is killed while its weights are copied, in its second version."""
     memory = Memory()
     engine = CaptureEngine(
-        memory, identity, lambda key: share_of(1), rank=1, chunk_bytes=CHUNK_BYTES
+        memory, identity, lambda key: share_of(1), rank=1, chunk_bytes=CHUNK_BYTES, compare=False
     )
     engine.start(VersionId(version.epoch, version.step - 1), state, b"")
     engine.barrier(10)
@@ -467,9 +481,9 @@ def left_behind(state: tuple[StateTensor, ...], version: VersionId) -> memoryvie
 
 @pytest.mark.parametrize("frozen_changed", [False, True])
 def test_a_survivor_leaves_alone_what_was_copied_at_the_boundary(
-    engine: CaptureEngine, memory: Memory, frozen_changed: bool
+    unguarded: CaptureEngine, memory: Memory, frozen_changed: bool
 ) -> None:
-    version = VersionId(1, 8)
+    version, engine = VersionId(1, 8), unguarded
     buffer = left_behind(mixed(), version)
     state = mixed()
     engine.start(version, state, b"mine")

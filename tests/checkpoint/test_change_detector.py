@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from ftrain.checkpoint.capture import change_detector
-from ftrain.checkpoint.capture.change_detector import ChangeDetector, TensorPart, checksums
+from ftrain.checkpoint.capture.change_detector import ChangeDetector, TensorPart
+from ftrain.checkpoint.capture.checksums import SummedPiece, checksums
 from ftrain.checkpoint.capture.write_tracker import WriteTracker
 
 NBYTES = 5_000_003
@@ -108,16 +109,18 @@ def test_tensor_that_is_not_contiguous(detect):
 @pytest.mark.parametrize("nbytes", [2, 21, 100_005])
 def test_checksums_for_gpus_cover_every_byte(start, nbytes):
     data = random_bytes(start + nbytes)[start:]
-    before = torch.cat(checksums(data))
+    pieces = [SummedPiece(data, 0, nbytes)]
+    before = checksums(pieces)
     for position in {*range(min(16, nbytes)), *range(0, nbytes, 997), *range(nbytes)[-16:]}:
         data[position] ^= 128
-        assert not torch.equal(torch.cat(checksums(data)), before), position
+        assert not torch.equal(checksums(pieces), before), position
         data[position] ^= 128
-    assert torch.equal(torch.cat(checksums(data)), before)
+    assert torch.equal(checksums(pieces), before)
+    assert pieces[0].of_copy(data.numpy().data) == bytes(before.numpy())
 
 
 @pytest.mark.parametrize("change", [lambda w: w.flip(0), lambda w: w.roll(2, 1), torch.neg])
 def test_checksums_for_gpus_notice_permutations_and_signs(change):
     weight = torch.randn(128, 256, generator=torch.Generator().manual_seed(0))
-    before, after = (checksums(w.reshape(-1).view(torch.uint8)) for w in (weight, change(weight)))
-    assert not torch.equal(torch.cat(before), torch.cat(after))
+    before, after = (checksums([SummedPiece(w, 0, w.nbytes)]) for w in (weight, change(weight)))
+    assert not torch.equal(before, after)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 
 import pytest
 import torch
@@ -265,9 +266,33 @@ def test_a_frozen_tensor_that_changes_is_captured_as_it_is(
         engine.start(VersionId(1, step), tensors, b"")
         engine.barrier(10)
         assert engine.drain(10)
-        if step != 2 or engine.statistics().captured == 3:
-            expect(memory, expected)
-    assert engine.statistics().captured == (3 if unseen else 4)
+        expect(memory, expected)
+    assert engine.statistics().captured == 4
+
+
+def test_a_frozen_block_is_judged_as_of_the_boundary(memory: Memory, notes: list[str]) -> None:
+    tensors = tuple(t for t in state() if t.name in ("half", "teacher"))
+    engine = CaptureEngine(
+        memory,
+        identity,
+        lambda key: Share(key, 0, 0, 1),
+        rank=0,
+        chunk_bytes=CHUNK_BYTES,
+        on_note=notes.append,
+        open_block=lambda nbytes, fresh: memoryview(bytearray(nbytes)),
+    )
+    with closing(engine):
+        engine.start(VersionId(1, 0), tensors, b"")
+        assert engine.drain(10)
+        memory.open.clear()
+        tensors[1].tensor.data[77].neg_()
+        engine.start(VersionId(1, 1), tensors, b"")
+        tensors[1].tensor.data[77].neg_()  # undone before the capture thread looks
+        torch.cuda.current_stream().synchronize()
+        memory.open.set()
+        assert engine.drain(10)
+    assert [version.step for version, _ in memory.handed_in] == [0]
+    assert "changed though it is frozen" in notes[0]
 
 
 @pytest.mark.parametrize("written", [False, True])
