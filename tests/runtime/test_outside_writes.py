@@ -1,0 +1,47 @@
+"""A script that writes outside optimizer.step() trains as in plain PyTorch, through restarts."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+JOB = Path(__file__).with_name("writes_job.py")
+LAUNCH = ("-m", "ftrain.launch.cli", "launch", "--run-dir=run", "detection.hang_s=120")
+
+
+def run(folder, *command):
+    """The ranks' digests, and the output."""
+    folder.mkdir(exist_ok=True)
+    done = subprocess.run(
+        [sys.executable, *map(str, command)],
+        cwd=folder,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=250,
+    )
+    assert done.returncode == 0, done.stdout
+    return [path.read_text() for path in sorted(folder.glob("digest*"))], done.stdout
+
+
+@pytest.mark.slow
+def test_schedule_free_equals_plain_pytorch_undisturbed_and_after_kills(tmp_path):
+    torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
+    plain, _ = run(tmp_path / "plain", *torchrun, JOB, "plain", "cpu", 14)
+    assert len(plain) == 2
+    launch = (*LAUNCH, "--nproc-per-node=2", JOB, "ftrain", "cpu")
+    found, shown = run(tmp_path / "undisturbed", *launch, 14)
+    assert found == plain
+    assert "skipped" not in shown
+
+    folder = tmp_path / "killed"
+    run(folder, *launch, 9, 3, 6)  # the kills and the end follow an evaluation
+    found, shown = run(folder, *launch, 14, 12)
+    assert sorted(path.name for path in folder.glob("killed*")) == [
+        "killed12",
+        "killed3",
+        "killed6",
+    ]
+    assert "step 9" in shown
+    assert found == plain
