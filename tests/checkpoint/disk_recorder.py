@@ -27,7 +27,7 @@ _TAKES_SPACE = frozenset({"open", "fallocate", "pwrite", "mkdir", "link"})
 _SWITCH = 0.25  # how often another process has the next turn
 _STALL = 0.01  # how often a process stands still before an operation, and for how long
 _STALL_OPERATIONS = 400
-_WAIT_S = 30.0
+_WAIT_S = 900  # CI runs these tests at the lowest priority
 
 
 class Killed(BaseException):

@@ -181,8 +181,9 @@ def wrong_joins(
 
 
 def resources(pid: int) -> tuple[int, int, int]:
-    """Descriptors, threads and resident KiB of a process."""
+    """Descriptors, threads and resident KiB of a process, without the pages of mapped files."""
     root = Path(f"/proc/{pid}")
-    resident = (root / "statm").read_text().split()[1]
+    status = dict(line.split(":", 1) for line in (root / "status").read_text().splitlines())
+    resident = sum(int(status[name].split()[0]) for name in ("RssAnon", "RssShmem"))
     descriptors, threads = len(list((root / "fd").iterdir())), len(list((root / "task").iterdir()))
-    return descriptors, threads, int(resident) * 4
+    return descriptors, threads, resident

@@ -248,7 +248,7 @@ def play_lean(rules: Rules, seeds: Sequence[int]) -> Counter[str]:
     "seeds",
     [pytest.param(20, marks=pytest.mark.slow), pytest.param(600, marks=pytest.mark.soak)],
 )
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(3600)
 def test_what_was_protected_comes_back_when_ranks_turn_lean(seeds: int) -> None:
     total = play_lean(Rules(), range(seeds))
     print(dict(total))

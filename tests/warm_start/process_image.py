@@ -7,8 +7,9 @@ import os
 from contextlib import suppress
 
 _PAGE, _STACK_BYTES = 4096, 8 << 20
+_HOLE_BYTES = 1 << 30  # after the pages: realloc may extend a mapping of the last ones
 _PRIVATE, _ANONYMOUS, _FIXED_NOREPLACE = 0x2, 0x20, 0x100000
-_POPULATE_WRITE, _READ_WRITE, _SET_PARENT_DEATH_SIGNAL = 23, 3, 1
+_READ_WRITE, _SET_PARENT_DEATH_SIGNAL = 3, 1
 _KERNELS = ("[vvar", "[vdso]")  # moved to where the stored libc expects them
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -78,6 +79,8 @@ def _write(path, pid, switch, sources):
     with open(f"/proc/{pid}/mem", "rb", 0) as memory, open(draft, "wb") as image:
         for start, size, permissions, offset, name, written in _regions(pid):
             protection = sum(1 << bit for bit in range(3) if permissions[bit] != "-")
+            if os.path.dirname(name) == os.path.dirname(path) and name != switch._name:
+                name, written = "", True  # of the image on which this one is built
             table.append((start, size, protection, name, offset, image.tell() if written else -1))
             if written:
                 assert image.write(os.pread(memory.fileno(), size, start)) == size
@@ -85,7 +88,8 @@ def _write(path, pid, switch, sources):
                 table.append((start - _STACK_BYTES, _STACK_BYTES, _READ_WRITE, "", 0, -1))
         files = {*sources, *(entry[3] for entry in table if entry[3].startswith("/"))}
         times = {name: os.stat(name).st_mtime_ns for name in files}
-        context, at = ctypes.addressof(_long.in_dll(switch, "context")), image.tell()
+        context = ctypes.addressof(_long.in_dll(switch, "context"))
+        at = image.seek(_HOLE_BYTES, os.SEEK_CUR)
         image.write(marshal.dumps((table, times, switch._name, context)) + at.to_bytes(8))
     os.replace(draft, path)
 
@@ -127,19 +131,15 @@ def load(path, message):
 
 
 def _load_region(image, mapped, start, size, protection, name, offset, stored_at):
-    from_file = stored_at < 0 and name.startswith("/")
-    fd = os.open(name, os.O_RDONLY) if from_file else -1
-    try:
-        _map(start, size, protection if stored_at < 0 else _READ_WRITE, fd, offset * from_file)
-    finally:
-        if from_file:
-            os.close(fd)
-    mapped.append((start, size))
+    """Stored pages are mapped and not read: a process uses few of them, and writes to fewer."""
     if stored_at >= 0:
-        _libc.madvise(_long(start), _long(size), _POPULATE_WRITE)
-        if os.preadv(image, [(ctypes.c_char * size).from_address(start)], stored_at) != size:
-            raise OSError("the image is incomplete")
-        _libc.mprotect(_long(start), _long(size), protection)
+        _map(start, size, protection, image, stored_at)
+    elif name.startswith("/"):
+        with open(name, "rb", 0) as file:
+            _map(start, size, protection, file.fileno(), offset)
+    else:
+        _map(start, size, protection)
+    mapped.append((start, size))
 
 
 def _adopt_signals():

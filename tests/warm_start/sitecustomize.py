@@ -8,13 +8,15 @@ _FORK_SERVER = "ftrain.launch.worker.fork_server"
 _FLEET_COORDINATOR = "ftrain.launch.coordinator.fleet_coordinator"
 # What each of ftrain's processes imports before it does anything.
 _PROCESSES = {
-    _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session",
+    _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session ftrain.runtime.deepspeed.state",
     "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job"
     " ftrain.launch.supervisor.fleet ftrain.runtime.config.compose",
-    "ftrain.launch.agent": "ftrain.launch.agent.node_agent",
+    "ftrain.launch.agent": "ftrain.launch.agent.node_agent encodings.idna",
     "ftrain.launch.coordinator": "ftrain.launch.coordinator.job_coordinator",
     _FLEET_COORDINATOR: _FLEET_COORDINATOR,
-    "ftrain.snapshot.manager": "ftrain.snapshot.manager",
+    "ftrain.snapshot.manager": "ftrain.snapshot.manager numpy encodings.idna",
+    "ftrain.recovery.injection": "ftrain.recovery.injection.injector",
+    "ftrain.checkpoint.remote.worker": "ftrain.checkpoint.remote.worker",
 }
 
 

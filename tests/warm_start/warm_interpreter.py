@@ -8,13 +8,16 @@ import zlib
 import process_image
 
 HERE = os.path.dirname(os.path.abspath(__file__))
-_NOT_TORCHS = ("DS_", "HF_", "TRANSFORMERS_")
+_NOT_TORCHS = ("DS_", "HF_", "TRANSFORMERS_", "CUDA_VISIBLE_DEVICES")
 # What libraries read while they are imported. Each combination of values has its own images.
 _READ_AT_IMPORT = (
     *("OMP_", "MKL_", "GLIBC_", "MALLOC_", "LD_", "LANG", "LC_", "HOME", "TMPDIR", "PYTHON"),
     *("TORCH", "PYTORCH", "CUDA_", *_NOT_TORCHS),
 )
-_READ_LATER = ("TORCHELASTIC_", "TORCH_NCCL_", "TORCHINDUCTOR_CACHE_DIR", "PYTHONPATH")
+_READ_LATER = (
+    *("TORCHELASTIC_", "TORCH_NCCL_", "TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR"),
+    "PYTHONPATH",
+)
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
 _NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
 _STORE = "--store"
