@@ -23,9 +23,11 @@ from ftrain._compat import moved_names
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
+from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.backends.snapshots import Backend
 from ftrain.runtime.data.skips import Skips
+from ftrain.runtime.entry import launcher
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.generation import Generation, note
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
@@ -44,6 +46,7 @@ from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
+_ORIGIN_TIMEOUT_S = 3.0
 
 
 class Stage(Enum):
@@ -205,14 +208,26 @@ class StepLifecycle:
         and its loop continues at the restored step once all ranks have reached one boundary.
         """
         if not self.rollback.request(error):
+            self._wait_for_origin(error)
             raise error
+
+    def _wait_for_origin(self, error: NumericsError) -> None:
+        """The first rank to exit has the others killed, so let the one with the cause be first."""
+        has_peers = self.run.training.world_size > 1 and launcher() is not None
+        if has_peers and error.kind == FailureKind.NON_FINITE and not error.origin:
+            with self.in_phase(Phase.UNTRACKED):
+                time.sleep(_ORIGIN_TIMEOUT_S)
 
     @recorded
     def check_state(self) -> None:
         """On all ranks, before the live state is saved or evaluated: NumericsError if it is bad."""
         if self.stage in (Stage.IN_STEP, Stage.BETWEEN_STEPS):
-            for call in self._on.check_state:
-                call()
+            try:
+                for call in self._on.check_state:
+                    call()
+            except NumericsError as error:
+                self._wait_for_origin(error)
+                raise
 
     def _rolled_back(self, *, last: bool, stopping: bool = False) -> bool:
         """Roll back if an observer finds the state bad; ``last``: no step follows."""
