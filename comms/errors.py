@@ -5,7 +5,8 @@
     FtrainError                    exit code 1; one plain sentence: what, where, what to do
      ├─ UsageError (ValueError)    2   the command line or the call is wrong
      │   ├─ ConfigError            2   a configuration key or value is wrong
-     │   └─ SessionError           2   the training script uses Session wrongly
+     │   ├─ SessionError           2   the training script uses Session wrongly
+     │   └─ RestartDiffersError    2   a restart is not exact, and recovery.check is stop
      ├─ RunDirectoryError (OSError) 2  the run directory is unusable, locked or another run's
      ├─ MemoryShortError (MemoryError) 2  the snapshot slots do not fit
      │   └─ NoSnapshotsError       2   so the launcher restarts the ranks without snapshots
@@ -54,6 +55,10 @@ class ConfigError(UsageError):
 
 class SessionError(UsageError):
     """The training script uses :class:`ftrain.Session` wrongly."""
+
+
+class RestartDiffersError(UsageError):
+    """A repeated step differs from its first run, and ``recovery.check`` is ``stop``."""
 
 
 class RunDirectoryError(FtrainError, OSError):

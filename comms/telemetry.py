@@ -5,8 +5,9 @@ else read it.  An aligned 8-byte store is atomic on every platform torch runs on
 sees half a word; nothing here waits for anybody.  Times are CLOCK_MONOTONIC nanoseconds.
 
 The page is 64 KiB: the words below take its first 2 KiB, the boundary ring the next 2 KiB; the
-rest holds the tables of ``comms/rank_tables.py``.  A rank appends its Python stack to the file when
-the agent sends it ``STACK_FILE_SIGNAL``.
+rest holds the tables of ``comms/rank_tables.py``.  In the file, the records of
+``comms/fingerprints.py`` follow it.  A rank appends its Python stack to those when the agent sends
+it ``STACK_FILE_SIGNAL``.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from ftrain.comms.protocol.phases import Phase as Phase
 from ftrain.comms.protocol.phases import Where as Where
 
 PAGE_BYTES = 64 * 1024
+FILE_BYTES = 24 * 1024 * 1024  # only what is written takes memory
 STACK_FILE_SIGNAL = signal.SIGRTMIN + 2
 WEIGHT_ONE = 2**53
 _MAGIC = 0x3147455441525446  # "FTRATEG1"
@@ -134,7 +136,7 @@ class TelemetryPage:
     def create() -> int:
         """A new zeroed page as a memfd; returns the descriptor."""
         fd = os.memfd_create("ftrain-telemetry", os.MFD_CLOEXEC)
-        os.ftruncate(fd, PAGE_BYTES)
+        os.ftruncate(fd, FILE_BYTES)
         fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
         return fd
 

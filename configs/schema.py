@@ -125,8 +125,9 @@ class CheckpointConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryConfig:
-    """``recovery``: approximate recovery of pipeline stages, which is opt-in."""
+    """``recovery``: the restart check, and the opt-in approximate recovery of pipeline stages."""
 
+    check: str = "warn"  # if a repeated step differs from its first run: warn | stop | off
     checkfree: bool = False  # rebuild a lost stage from its neighbours
     plus: bool = False  # CheckFree+: also the first and the last stage
     norm_power: float = 2.0  # a neighbour's weight is its gradient norm to this power

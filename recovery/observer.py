@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest, StalledRank, StepTimes
 from ftrain.comms.protocol.phases import Phase, Where
-from ftrain.comms.telemetry import PAGE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
+from ftrain.comms.telemetry import FILE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.watchdog import WARN, RankSample, Verdict, Watchdog
 from ftrain.recovery.stalls import StallTracker
@@ -125,7 +125,7 @@ async def read_stack(pid: int, page_fd: int) -> str:
     stack = b""
     with suppress(OSError):  # the rank has ended
         stopped = _stat(Path(f"/proc/{pid}/stat").read_bytes())[0] == "T"
-        os.ftruncate(page_fd, PAGE_BYTES)
+        os.ftruncate(page_fd, FILE_BYTES)
         if not request_stack(pid, STACK_FILE_SIGNAL):
             return ""
         try:
@@ -133,7 +133,7 @@ async def read_stack(pid: int, page_fd: int) -> str:
                 os.kill(pid, signal.SIGCONT)
             for _ in range(_STACK_POLLS):
                 await asyncio.sleep(_STACK_POLL_S)
-                before, stack = stack, os.pread(page_fd, _STACK_BYTES_MAX, PAGE_BYTES)
+                before, stack = stack, os.pread(page_fd, _STACK_BYTES_MAX, FILE_BYTES)
                 if stack.endswith(b"\n") and stack == before:
                     break
         finally:

@@ -200,6 +200,7 @@ class ChunkCopier:
             checksums.verify(writer, chunk)
             expected = NO_DIGEST  # the table held the checksums
         start, stop = writer.chunk_range(chunk)
+        writer.clear_padding(chunk)
         digest = digest_of(writer.data[start:stop])
         if expected not in (NO_DIGEST, digest):
             names = sorted({piece.segment.name for piece in writer.plan.pieces(chunk)})

@@ -145,6 +145,8 @@ class CaptureEngine:
         self._guarded = compare
         self._needs_memory = needs_memory
         self._note = on_note
+        # Called with the step before a snapshot is sealed, which an FtrainError from it prevents.
+        self.on_complete: Callable[[int, ImageWriter], None] = lambda step, writer: None
         self._lock = threading.Condition()
         self._job: _Job | None = None  # being captured
         self._live: _Job | None = None  # the live tensors still are this version
@@ -409,6 +411,11 @@ class CaptureEngine:
                 self._block.finish(writer)
         with self._lock:
             if self._job is not job:
+                return
+            try:
+                self.on_complete(job.version.step, writer)
+            except FtrainError:
+                self._abandon(job, "")
                 return
             writer.seal()
             job.stage = _Stage.SEALED

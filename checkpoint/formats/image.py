@@ -160,6 +160,12 @@ class ImageWriter:
         self._prepared = self._header = None
         self._view[:PAGE_BYTES] = bytes(PAGE_BYTES)
 
+    def clear_padding(self, chunk: int) -> None:
+        """Zero what earlier images left between the segments, so equal state has equal digests."""
+        data = self.data
+        for start, stop in self.plan.padding.get(chunk, ()):
+            data[start:stop] = bytes(stop - start)
+
     def finish_chunk(self, chunk: int, digest: bytes | None = None) -> None:
         """Say that a chunk is complete; without ``digest`` its bytes are hashed in place."""
         start, stop = self._layout.chunk_range(chunk)
@@ -172,6 +178,18 @@ class ImageWriter:
         """A chunk's digest: of a finished one its own, else what is expected or zeros."""
         at, _ = _entry(self._layout, chunk)
         return bytes(self._view[at : at + DIGEST_BYTES])
+
+    @property
+    def digests(self) -> bytes:
+        """Of all chunks, joined."""
+        start = self._layout.table_offset
+        return bytes(self._view[start : start + self._layout.chunks * DIGEST_BYTES])
+
+    @property
+    def small(self) -> memoryview:
+        """The small section, after :meth:`prepare`."""
+        assert self._prepared is not None
+        return self._view[self._layout.small_offset :][: self._prepared.small_bytes]
 
     def expect(self, chunk: int, digest: bytes) -> None:
         """Say which digest a chunk is to have once it is finished, whoever finishes it."""

@@ -124,6 +124,19 @@ class ImagePlan:
     def _offsets(self) -> list[int]:
         return [segment.offset for segment in self.segments]
 
+    @cached_property
+    def padding(self) -> dict[int, list[tuple[int, int]]]:
+        """By chunk: start and end of each range of the data that no segment covers."""
+        found: dict[int, list[tuple[int, int]]] = {}
+        ends = [0, *(segment.offset + segment.nbytes for segment in self.segments)]
+        for start, stop in zip(ends, [*self._offsets, self.layout.data_bytes], strict=True):
+            while start < stop:
+                chunk = start // self.chunk_bytes
+                end = min(stop, (chunk + 1) * self.chunk_bytes)
+                found.setdefault(chunk, []).append((start, end))
+                start = end
+        return found
+
     def chunks_of(self, segment: Segment) -> range:
         """Numbers of the chunks that hold bytes of ``segment``."""
         if not segment.nbytes:

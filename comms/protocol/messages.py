@@ -74,6 +74,29 @@ class FailureKind(StrEnum):
     __repr__ = str.__repr__
 
 
+class CheckOutcome(StrEnum):
+    """How the steps that a restart repeats compare with their first run."""
+
+    EXACT = "exact"
+    CLOSE = "close"  # they differ by rounding
+    DIFFERS = "differs"
+    UNCHECKED = "unchecked"
+
+    __repr__ = str.__repr__
+
+
+@dataclass(frozen=True, slots=True)
+class RestartCheck:
+    """The result of the restart check of a rank, a node or the job."""
+
+    epoch: int
+    outcome: CheckOutcome
+    reason: str  # what was compared; DIFFERS: the first difference; UNCHECKED: why
+    remedy: str = ""
+    same_data: bool | None = None  # None: unknown
+    state_compared: bool = False  # and not only batches and losses
+
+
 @dataclass(frozen=True, slots=True, order=True)
 class VersionId:
     """A version's identity. A later epoch supersedes every version of an earlier one."""
@@ -230,6 +253,7 @@ class NodeReport:
     warming: bool = False  # ranks would have to wait for the fork server's imports
     can_park: bool = False  # all local ranks are alive, also those in `failures`, and may park
     earliest_step: int = 0  # PARKED: the oldest step that the ranks can restore in place
+    check: RestartCheck | None = None  # the newest
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,6 +318,8 @@ class RestorePlan:
     skips: tuple[Skip, ...] = ()  # all of the run's
     replay_until: int = -1  # up to and including this step, each is checked before the next begins
     audits: bool = True  # False: this launch has found that its steps can't be audited
+    check_steps: int = 0  # by which `version` is older than the newest, for the restart check
+    unchecked: str = ""  # why repeated steps are not compared with their first run
 
     def nearest_to(self, node: int) -> tuple[int, ...]:
         """The few sources that hold the small state and the tensors of the ranks of ``node``."""

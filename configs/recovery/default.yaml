@@ -1,3 +1,4 @@
+check: warn  # if a repeated step differs from its first run: warn | stop | off
 checkfree: false  # rebuild a lost pipeline stage from its neighbours, which is approximate
 plus: false  # CheckFree+: also the first and the last stage
 norm_power: 2.0  # a neighbour's weight is its gradient norm to this power

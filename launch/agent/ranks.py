@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.fingerprints import read_result
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.effects import FlushVersion
 from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
@@ -20,12 +21,13 @@ from ftrain.comms.protocol.error_classes import (
     classify,
     gpu_error_line,
 )
-from ftrain.comms.protocol.messages import FailureKind, Formation, Phases, RankFailure
+from ftrain.comms.protocol.messages import FailureKind, Formation, Phases, RankFailure, RestartCheck
 from ftrain.comms.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
 from ftrain.launch.agent.output import OutputTail
 from ftrain.launch.agent.rank_environment import RankPlacement
 from ftrain.launch.worker.rank_main import RankError, read_error_file
 from ftrain.recovery.node_file import NodeRank
+from ftrain.recovery.protocol.restart_check import combined
 
 _SECOND_NS = 1_000_000_000
 _TRACEBACK_CHARACTERS_MAX = 12_000
@@ -128,6 +130,7 @@ class RankGroup:
     stopped_ns: int = 0
     forked_ns: int = 0
     stepped: bool = False
+    checked: bool = False
     terminated: bool = False  # stopped by SIGTERM, because the script runs no Session loop
     parking: bool = False  # the ranks were told to park
     ooms: OomKills = field(default_factory=oom_kills)
@@ -206,6 +209,15 @@ class RankGroup:
     def has_stepped(self) -> bool:
         """Whether every rank completed its first step of this epoch, or ended well before it."""
         return all(r.page[Word.FIRST_STEP_NS] or r.status == 0 for r in self.ranks)
+
+    def check(self) -> RestartCheck | None:
+        """The ranks' restart check, once each has its result or has ended without one."""
+        results = [read_result(rank.page_fd, self.epoch) for rank in self.ranks]
+        if any(
+            one is None and r.status is None for one, r in zip(results, self.ranks, strict=True)
+        ):
+            return None
+        return combined(found) if (found := [one for one in results if one]) else None
 
     def phases(self) -> Phases:
         """When the parts of this start happened."""

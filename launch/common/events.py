@@ -160,6 +160,9 @@ class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
     in_place: bool = False
     detection_s: float = 0.0
     step_s: float = 0.0
+    check: str = ""  # a CheckOutcome; "" in the logs of earlier releases
+    check_reason: str = ""
+    same_data: bool | None = None
 
 
 class UnrecoveredEvent(TextEvent, frozen=True, kw_only=True, tag="unrecovered"):

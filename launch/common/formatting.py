@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from ftrain.comms.errors import UsageError
@@ -91,3 +91,9 @@ def progress_bar(title: str, total_bytes: int) -> Iterator[Callable[[int], None]
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(title, total=total_bytes)
         yield lambda nbytes: bar.advance(task, nbytes)
+
+
+def checks_text(outcomes: Mapping[str, int]) -> str:
+    """Counts of restart checks by outcome, with the alarming one first and in capitals."""
+    names = {"differs": "DIFFERS", "exact": "exact", "close": "close", "unchecked": "unchecked"}
+    return ", ".join(f"{outcomes[key]} {name}" for key, name in names.items() if outcomes.get(key))

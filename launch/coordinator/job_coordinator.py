@@ -11,11 +11,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import math
 import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -87,6 +88,7 @@ from ftrain.launch.common.joining import arguments_warning, join_request, leave_
 from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.common.upload_orders import UploadHeartbeat, UploadResult
 from ftrain.launch.coordinator.agent_channels import AgentChannels
+from ftrain.launch.coordinator.checked_incidents import CheckedIncidents
 from ftrain.launch.coordinator.checkpoint_interval import History, advise
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.diagnosis import AgentMessage, JobDiagnosis
@@ -109,17 +111,19 @@ from ftrain.launch.coordinator.store_requests import StoreRequests
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher
 from ftrain.launch.reporting.incidents import (
     FailedStarts,
+    IncidentRecord,
     Tracebacks,
     begins,
     complete_at,
     make_record,
 )
 from ftrain.launch.reporting.protection import write_sample
-from ftrain.launch.reporting.summary import SummarizingLog
+from ftrain.launch.reporting.summary import LaunchSummary, SummarizingLog
 from ftrain.recovery.injection.coordinator_hold import write_pid
 from ftrain.recovery.protocol.audit import Outcome
 from ftrain.recovery.protocol.numerics import NumericsRules
-from ftrain.recovery.protocol.restore_policy import RestorePolicy
+from ftrain.recovery.protocol.plan import DurableVersion
+from ftrain.recovery.protocol.restore_policy import RestoreDecision, RestorePolicy
 from ftrain.recovery.protocol.rewind import RunExtent
 
 TICK_S = 0.05
@@ -158,7 +162,9 @@ class Coordinator:
         self._recovery = RecoveryStore(self._state)
         self._recovery.import_log(self._events.summary)  # before a write can drop old events
         none_usable = partial(none_usable_text, self._checkpoint_store.directory)
-        self._policy = RestorePolicy(config.recovery, none_usable)
+        self._policy = RestorePolicy(
+            config.recovery, none_usable, in_fleet=bool(config.fleet.coordinator)
+        )
         self._machine = self._make_machine(self._load_state())
         formation = self._machine.hard.formation
         self._policy.bad_versions.trusted = formation is not None and formation.restore.trusted
@@ -169,6 +175,7 @@ class Coordinator:
         summary = self._events.summary.enter_launch(self._launch, time.time())
         self._account = summary.account
         self._notifier = Notifier(self._events, self._launch)
+        self._incidents = self._make_incidents(summary)
         self._checkpoints = CheckpointAccess(
             job,
             self._checkpoint_store,
@@ -242,6 +249,11 @@ class Coordinator:
             skips=self._recovery.state.skips,
             rewinds=self._recovery.state.rewinds,
         )
+
+    def _make_incidents(self, summary: LaunchSummary) -> CheckedIncidents:
+        logged = {incident.new_epoch for incident in summary.incidents}
+        path = self._state / "incident.json"
+        return CheckedIncidents(path, self._launch, self._files, self._report_incident, logged)
 
     def _make_rewinds(self) -> RewindCheckpoints:
         enabled, state = bool(self._job.config.numerics.rewinds_max), self._machine.hard.replay
@@ -349,6 +361,7 @@ class Coordinator:
         hard, phase = self._machine.hard, self._machine.phase
         if hard.incident is not None and self._incident_reported_ns == 0:
             self._incident_reported_ns = time.monotonic_ns()
+            self._incidents.give_up("another failure came first")
         if hard.incident is not None and hard.incident.nodes:  # known at once, or later
             self._parity_coverage.lost(self._incident_reported_ns / 1e9, hard.incident.epoch)
         text = self._failed_starts.end(hard, phase)
@@ -425,7 +438,7 @@ class Coordinator:
         await self._repair.stored()
         try:
             durable, problems = await asyncio.to_thread(self._checkpoints.versions)
-            decision = self._policy.decide(effect, durable, problems, self._account.step_s)
+            decision = self._decide(effect, durable, problems)
         except FtrainError as error:
             recorded.set()
             self._input(self._machine.formed, effect.epoch, Obstacle(str(error)))
@@ -472,6 +485,16 @@ class Coordinator:
             folder = self._checkpoint_store.directory
             self._warn(not_all_usable_text(folder, decision.unusable, restore.version.step))
         self._input(self._machine.formed, effect.epoch, formation)
+
+    def _decide(
+        self, form: Form, durable: Sequence[DurableVersion], problems: Sequence[str]
+    ) -> RestoreDecision:
+        incident, step_s = self._machine.hard.incident, self._account.step_s
+        if incident is None:
+            return self._policy.decide(form, durable, problems, step_s)
+        one_step = self._job.config.snapshot.every_steps == 1  # else going back costs more
+        end = (self._progress.total_steps or math.inf) if one_step else 0
+        return self._policy.decide(form, durable, problems, step_s, incident.failures, end)
 
     async def _plan_handover(self, effect: PlanHandover) -> None:
         machine = self._machine
@@ -627,6 +650,7 @@ class Coordinator:
         return JoinAnswer(refused, self._mark, max(known, default=0))
 
     def _on_report(self, report: NodeReport) -> None:
+        self._incidents.hear(report)
         if report.failures and self._tracebacks.add(report.epoch, report.node, report.failures):
             loop = asyncio.get_running_loop()
             loop.call_later(_TRACEBACKS_S, self._show_tracebacks, report.epoch)
@@ -724,8 +748,14 @@ class Coordinator:
             rebuilt=self._policy.rebuilds.take(incident.restore),
         )
         self._incident_reported_ns = 0
-        self._log(self._last_step.annotate(record.event(self._launch)))
+        nodes = [place.node for place in incident.formation.places]
+        self._incidents.add(self._last_step.annotate(record), nodes)
+
+    def _report_incident(self, record: IncidentRecord) -> None:
+        self._log(record.event(self._launch))
         self._notifier.show(Notice("incident", record.line, {"step": record.step}))
+        if record.warning and self._job.config.recovery.check != "stop":  # else the error says it
+            self._warn(record.warning)
 
     async def _show_progress(self) -> None:
         while True:
@@ -750,6 +780,7 @@ class Coordinator:
 
     async def _end(self, effect: EndJob) -> None:
         self._diagnosis.close()
+        self._incidents.give_up("the job ended first")
         if self._ranks_publish and effect.exit_code != EXIT_FORCED:
             await off_loop(self._checkpoints.discover, self._first_fence)  # before the end event
         if effect.exit_code != EXIT_FORCED:

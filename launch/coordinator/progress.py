@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-
-from msgspec.structs import replace
+from dataclasses import replace
 
 from ftrain.comms.protocol.messages import LastStepAge, NodeReport, Notice
-from ftrain.launch.common.events import IncidentEvent
 from ftrain.launch.coordinator.parity_coverage import protected_everywhere
+from ftrain.launch.reporting.incidents import IncidentRecord
 from ftrain.launch.reporting.summary import Account
 
 
@@ -44,7 +43,7 @@ class LastStep:
             self._step, self._step_s = last.step, last.step_s
             self._seen_ns = now_ns - round(last.age_s * 1e9)
 
-    def annotate(self, incident: IncidentEvent) -> IncidentEvent:
+    def annotate(self, incident: IncidentRecord) -> IncidentRecord:
         """Add the detection time and the step time to an incident that is over."""
         detection_ns = max(0, incident.noticed_ns - self._seen_ns) if self._seen_ns else 0
         self._step = self._seen_ns = 0

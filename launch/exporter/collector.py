@@ -22,7 +22,7 @@ from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.membership.protocol.roster import GPU_KINDS, is_consequence
 from ftrain.comms.membership.protocol.transitions import Phase
-from ftrain.comms.protocol.messages import FailureKind, RestoreLevel
+from ftrain.comms.protocol.messages import CheckOutcome, FailureKind, RestoreLevel
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     CopiedEvent,
@@ -212,6 +212,8 @@ def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
         yield "world_size", {}, launch.sizes[-1].data.world_size
         yield "resizes_total", {}, sum(event.data.nodes_before > 0 for event in launch.sizes)
     yield "failed_starts_total", {}, launch.account.failed_starts
+    for outcome in CheckOutcome:
+        yield "restart_checks_total", {"outcome": outcome.value}, launch.account.checks[outcome]
     causes, sources = dict.fromkeys(_CAUSES, 0), defaultdict(int, dict.fromkeys(_SOURCES, 0))
     phases_s = dict.fromkeys(RECOVERY_PHASES, 0.0)
     for incident in launch.incidents:

@@ -70,6 +70,8 @@ class Incident:
     reason: str | None = None
     steps_recomputed: int | None = None
     samples_lost: int | None = None
+    check: str | None = None
+    check_reason: str | None = None
     tracebacks: tuple[str, ...] = ()
 
 
@@ -259,6 +261,7 @@ class JobHistory:
                 done_s += durations[phase]
         plan, known = event.restore, event.progress_known
         level = SOURCE_NAMES.get(plan.level, plan.level) if plan else None
+        counted = event.samples_lost or event.same_data or not event.check
         return Incident(
             launch=launch,
             generation=event.epoch,
@@ -274,7 +277,9 @@ class JobHistory:
             source=("fleet" if event.healed_step else level) if known else "script",
             reason=plan.reason if plan and known else None,
             steps_recomputed=event.steps_recomputed if known else None,
-            samples_lost=event.samples_lost if known else None,
+            samples_lost=event.samples_lost if known and counted else None,
+            check=event.check or None,
+            check_reason=event.check_reason or None,
             tracebacks=tuple({one.traceback: None for one in event.failures if one.traceback}),
         )
 

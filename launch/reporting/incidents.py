@@ -19,8 +19,10 @@ from ftrain.comms.membership.protocol.roster import (
 )
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
+    CheckOutcome,
     Phases,
     RankFailure,
+    RestartCheck,
     RestoreLevel,
     RestorePlan,
     StageRebuild,
@@ -65,6 +67,9 @@ class IncidentRecord:
     progress_known: bool = True  # False: the script runs no Session loop
     own_checkpoint_step: int = 0  # that such a script loaded, if its checkpoint engine said so
     in_place: bool = False  # the ranks kept their processes
+    detection_s: float = 0.0
+    step_s: float = 0.0  # median step time before it
+    check: RestartCheck | None = None  # None: it is not known yet
 
     @property
     def line(self) -> str:
@@ -85,17 +90,32 @@ class IncidentRecord:
         healed = self.healed_step
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
         how = "Rolled back in place" if self.in_place else "Restarted"
+        known = self.samples_lost or (self.check is not None and self.check.same_data)
+        samples = f", {count_text(self.samples_lost, 'sample')} lost" if known else ""
         return (
-            f"step {self.step}: {cause}. {how} {source} in "
-            f"{self.restart_s:.2f} s; {count_text(self.steps_recomputed, 'step')} recomputed, "
-            f"{count_text(self.samples_lost, 'sample')} lost."
+            f"step {self.step}: {cause}. {how} {source} in {self.restart_s:.2f} s; "
+            f"{count_text(self.steps_recomputed, 'step')} recomputed{samples}."
             + "".join(map(_approximation, self.restore.stages))
+            + (f" Check: {_outcome(self.check)}." if self.check else "")
+        )
+
+    @property
+    def warning(self) -> str:
+        """What to tell the user if the check has found a difference; else ""."""
+        if self.check is None or self.check.outcome != CheckOutcome.DIFFERS:
+            return ""
+        return (
+            f"THE RESTART IS NOT EXACT: {self.check.reason} differs from the step's first run. "
+            f"Usual remedy: {self.check.remedy}. `ftrain verify` shows more, "
+            "and recovery.check=stop ends the job in this case"
         )
 
     def event(self, launch: str) -> IncidentEvent:
         """The incident as an event of ``launch``."""
         fields = msgspec.to_builtins(self) | {"launch": launch, "text": self.line}
-        return msgspec.convert(fields, IncidentEvent)
+        check = self.check or RestartCheck(self.new_epoch, CheckOutcome.UNCHECKED, "")
+        fields |= {"check": str(check.outcome), "check_reason": check.reason}
+        return msgspec.convert(fields | {"same_data": check.same_data}, IncidentEvent)
 
 
 def make_record(
@@ -142,6 +162,12 @@ def make_record(
         own_checkpoint_step=0 if incident.progress_known else began,
         in_place=incident.formation.in_place,
     )
+
+
+def _outcome(check: RestartCheck) -> str:
+    if check.outcome == CheckOutcome.EXACT:
+        return str(check.outcome)
+    return f"{check.outcome} ({check.reason})"
 
 
 def _with_weights(incident: Incident, earlier: Iterable[StageRebuild]) -> RestorePlan:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -41,7 +42,7 @@ from ftrain.launch.common.events import (
     parse_event,
     read_log,
 )
-from ftrain.launch.common.formatting import size_text
+from ftrain.launch.common.formatting import checks_text, size_text
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary
 
 _RESTART_PHASES = ("stopping", "gathering", "forming", "starting")
@@ -76,6 +77,7 @@ class Account:
     steps_timed: int = 0  # recomputed in those incidents; the others take `step_s` each
     # (node, generation): bytes sent to and received from other replica groups
     fleet_bytes: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
+    checks: Counter[str] = field(default_factory=Counter)  # incidents, by their check's outcome
     diagnosis: DiagnosisSummary = field(default_factory=DiagnosisSummary)
 
     @classmethod
@@ -147,6 +149,7 @@ class Account:
             "incidents": self.incidents,
             "restarts": f"{restarts}{failed}",
             "steps recomputed": self.steps_recomputed,
+            **self._checks_row(),
             "time": f"{elapsed_s:.1f} s",
             "goodput": f"{100 * split.goodput_s / elapsed_s:.1f} %",
             "time lost": (
@@ -156,6 +159,9 @@ class Account:
             **self.diagnosis.rows(),
             **self._traffic_row(),
         }
+
+    def _checks_row(self) -> dict[str, str]:
+        return {"restart checks": checks_text(self.checks)} if self.checks else {}
 
     def _traffic_row(self) -> dict[str, str]:
         sent, received = (sum(pair[n] for pair in self.fleet_bytes.values()) for n in (0, 1))
@@ -214,7 +220,10 @@ class LaunchSummary:
                 self.account.count(
                     event.restart_s, event.steps_recomputed, event.detection_s, event.step_s
                 )
-                self.restarting_since_s = 0.0
+                if event.check:
+                    self.account.checks[event.check] += 1
+                if self.phase != "stopping":  # else it waited for its check until the next one
+                    self.restarting_since_s = 0.0
             case UnrecoveredEvent() if self.unrecovered is None:  # a new coordinator may repeat it
                 self.unrecovered = event
                 self.account.count(event.restart_s, steps_recomputed=0)

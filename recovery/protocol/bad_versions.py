@@ -151,14 +151,24 @@ class BadVersions:
         news, self._news = self._news, ""
         return replace(choice, plan=replace(choice.plan, trusted=self.trusted), news=news)
 
+    def plan_without(
+        self, memory: Memory, durable: Iterable[DurableVersion], versions: Collection[VersionId]
+    ) -> RestorePlan:
+        """The exact plan that there would be if ``versions`` were not in memory."""
+        return self._choose(memory, durable, RecoveryConfig(), versions).plan
+
     def _choose(
-        self, memory: Memory, durable: Iterable[DurableVersion], recovery: RecoveryConfig
+        self,
+        memory: Memory,
+        durable: Iterable[DurableVersion],
+        recovery: RecoveryConfig,
+        without: Collection[VersionId] = (),
     ) -> Choice:
         durable, incomplete = without_unrebuildable(list(durable), memory.world_size, recovery)
         newest, unusable, passed = self._good(durable)
         unusable = (*incomplete, *unusable)
         refused = self._memory.union(
-            filter(self._is_suspect, memory.versions) if self._suspects else ()
+            filter(self._is_suspect, memory.versions) if self._suspects else (), without
         )
         refused.update(filter(self._mark_of, memory.versions) if self._marks else ())
         plan = plan_restore(memory, newest, frozenset(refused), (*unusable, *passed))

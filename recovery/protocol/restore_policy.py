@@ -6,7 +6,8 @@ The coordinator lists the checkpoints, records the generation and announces the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from ftrain.comms.membership.protocol.effects import Form, Handover, PlanHandover
 from ftrain.comms.protocol.messages import (
@@ -14,6 +15,7 @@ from ftrain.comms.protocol.messages import (
     Formation,
     NodePlace,
     NodeReport,
+    RankFailure,
     RestoreLevel,
     RestorePlan,
 )
@@ -30,6 +32,7 @@ from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.recovery.protocol.numerics import with_replay
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory
+from ftrain.recovery.protocol.restart_check import why_not_comparable, with_step_to_repeat
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,20 +52,46 @@ class RestorePolicy:
     ``none_usable`` makes the error message for a run whose checkpoints are all unusable.
     """
 
-    def __init__(self, config: RecoveryConfig, none_usable: Callable[[Sequence[str]], str]) -> None:
+    def __init__(
+        self,
+        config: RecoveryConfig,
+        none_usable: Callable[[Sequence[str]], str],
+        *,
+        in_fleet: bool = False,
+    ) -> None:
         self.bad_versions = BadVersions()  # a restarted coordinator finds damaged ones again
         self.rebuilds = RebuildLog()
         self._config = config
+        self._in_fleet = in_fleet
         self._none_usable = none_usable
         self._reported_unusable: tuple[str, ...] = ()
 
     def decide(
-        self, form: Form, usable: Sequence[DurableVersion], problems: Sequence[str], step_s: float
+        self,
+        form: Form,
+        usable: Sequence[DurableVersion],
+        problems: Sequence[str],
+        step_s: float,
+        failures: Sequence[RankFailure] = (),
+        repeat_before: float = 0,
     ) -> RestoreDecision:
-        """``usable``: the checkpoints, newest first; ``problems``: one for each of the others."""
+        """Plan a generation.
+
+        Args:
+            usable: the checkpoints, newest first.
+            problems: one for each of the other checkpoints.
+            failures: of the open incident.
+            repeat_before: before this step, the restart check may go back by one snapshot.
+        """
         memory = Memory(form.places, form.held, form.parity, form.reached, step_s)
         choice = self.bad_versions.choose(memory, usable, self._config)
-        plan, donors = needed_donors(form, with_replay(choice.plan, form.replay))
+        plan = with_replay(choice.plan, form.replay)
+        plan = replace(plan, unchecked=self._why_unchecked(plan, failures))
+        ordinary = not (plan.unchecked or form.parked) and plan.replay_until < 0
+        if ordinary and plan.version is not None and plan.version.step < repeat_before:
+            older = partial(self.bad_versions.plan_without, memory, usable)
+            plan = with_step_to_repeat(plan, memory, older)
+        plan, donors = needed_donors(form, plan)
         if error := dead_end(plan):
             return RestoreDecision(plan, error=error)
         if form.restarts:  # a rebuild at the start of a launch belongs to no incident
@@ -74,6 +103,13 @@ class RestorePolicy:
         ):  # a run with checkpoints never starts over silently
             error = self._none_usable(unusable)
         return RestoreDecision(plan, donors, warnings, unusable, error)
+
+    def _why_unchecked(self, plan: RestorePlan, failures: Sequence[RankFailure]) -> str:
+        if self._config.check == "off":
+            return "recovery.check is off"
+        if self._in_fleet:
+            return "a replica group's steps depend on the other groups"
+        return why_not_comparable(plan, failures)
 
     def decide_handover(
         self, request: PlanHandover, usable: Sequence[DurableVersion]

@@ -13,6 +13,7 @@ from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.device import PageLock, gpus_of
 from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.manifest import stated_version
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.tensors import StateTensor
@@ -309,6 +310,10 @@ class SnapshotBackend:
     def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
         """Scan each snapshot with ``check`` while it is copied."""
         self._engine.require_finite(check)
+
+    def watch_snapshots(self, on_complete: Callable[[int, ImageWriter], None]) -> None:
+        """See :attr:`CaptureEngine.on_complete`."""
+        self._engine.on_complete = on_complete
 
     def barrier(self) -> None:
         """To be called before any registered optimizer writes."""

@@ -251,6 +251,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "checkpoint.remote_bytes_per_s_max": _at_least(0),
     "checkpoint.remote_streams": (lambda v: 1 <= v <= 256, "from 1 to 256"),
     "checkpoint.remote_end_s": _at_least(0),
+    "recovery.check": (lambda v: v in ("warn", "stop", "off"), "warn, stop or off"),
     "recovery.norm_power": _at_least(0),
     "recovery.lr_scale": (lambda v: v > 0, "more than 0"),
     "recovery.rollback_steps_max": _at_least(0),

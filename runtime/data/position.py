@@ -195,7 +195,11 @@ class DataPosition:
 
     def keeps_own(self, part: object) -> bool:
         """Whether ``part`` belongs to the data and must not get another replica group's state."""
-        return not self.dealt and any(part is one for one in self._parts.parts.values())
+        return not self.dealt and self.is_part(part)
+
+    def is_part(self, value: object) -> bool:
+        """Whether ``value`` is the loader, or a sampler or dataset in it."""
+        return any(value is one for one in self._parts.parts.values())
 
     def join_group(self, group: int, *, shard: bool = True) -> None:
         """This rank is in replica group ``group``; ``shard``: :meth:`deal` may shard the data."""

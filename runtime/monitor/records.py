@@ -45,6 +45,7 @@ class StepRecords:
                 "in another directory, or name one with ftrain launch --run-dir"
             ) from None
         self.on_loss: Callable[[float], None] = lambda loss: None  # called in any thread
+        self.on_step_loss: Callable[[int, float], None] = lambda step, loss: None  # likewise
         self.on_timed: Callable[[float], None] = lambda median_s: None  # likewise, for each step
         self._path = directory / f"rank{rank}.jsonl"
         recover_pending(self._path)
@@ -113,6 +114,7 @@ class StepRecords:
     def _take_loss(self, step: int, loss: Any) -> None:
         if isinstance(loss, int | float):
             self.loss = step + 1, float(loss)
+            self.on_step_loss(step, float(loss))
 
     def note(self, text: str) -> None:
         """Write something a reader of this rank's records should know."""

@@ -12,8 +12,10 @@ from torch.optim import Optimizer
 from ftrain.comms.environment import VerifyPlan, verify_plan
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import WEIGHT_ONE, Word
+from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
+from ftrain.runtime.check.observer import RestartCheckObserver
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.monitor.step_counter import stop_counting
 from ftrain.runtime.monitor.step_trace import StepTrace
@@ -38,17 +40,23 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
     stage, plan = StageState.of(lifecycle.run.training), verify_plan()
     numerics = lifecycle.generation.environment.config.numerics
     context = lifecycle.generation.environment.context
+    checked = context is not None and context.telemetry_fd >= 0 and _checks_restarts(context.config)
     return [
         *([_PipelineObserver(lifecycle, stage)] if stage is not None else []),
         _JoinObserver(lifecycle),
         _DiagnosisObserver(lifecycle),
         _ProgressObserver(lifecycle),
         *([NonFiniteObserver(lifecycle), SpikeObserver(lifecycle)] if numerics.enabled else []),
+        *([RestartCheckObserver(lifecycle, context)] if context is not None and checked else []),
         *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),
         *([AuditObserver(lifecycle)] if numerics.audit_every_steps else []),
         _FaultObserver(lifecycle),
         *([NumericalFaultObserver(lifecycle, context)] if context is not None else []),
     ]
+
+
+def _checks_restarts(config: FtrainConfig) -> bool:
+    return config.recovery.check != "off" and not config.fleet.coordinator
 
 
 class _PipelineObserver(StepObserver):

@@ -126,3 +126,34 @@ def test_a_resize_does_not_save_a_snapshot_that_failed_to_restore():
     fail(policy, decide(policy, snapshots=[30]), "restore")
     handover, _ = policy.decide_handover(request, CHECKPOINTS)
     assert (handover.version, handover.checkpoint) == (None, VersionId(1, 20))
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "checkpoint", "kind", "end", "config", "expected"),
+    [
+        ([28, 29, 30], 20, "signal", 99, {}, 29),
+        ([26, 30], 20, "stall", 99, {}, 26),  # with gradient accumulation
+        ([30], 20, "signal", 99, {}, 30),
+        ([29, 30], 30, "signal", 99, {}, 30),  # never behind a checkpoint
+        ([29, 30], 20, "signal", 30, {}, 30),  # the run is complete
+        ([29, 30], 20, "desync", 99, {}, 30),
+        ([29, 30], 20, "signal", 99, {"check": "off"}, 30),
+    ],
+)
+def test_the_restart_check_goes_back_one_snapshot(
+    snapshots, checkpoint, kind, end, config, expected
+):
+    form = Form(2, (PLACE,), (report(snapshots=snapshots),), restarts=1, reached=30)
+    checkpoints = [DurableVersion(1, checkpoint, "", 1, 1)]
+    failures = [RankFailure(0, kind, "", 1)]
+    plan = new_policy(**config).decide(form, checkpoints, (), 1.0, failures, end).plan
+    assert (plan.level, plan.version.step, plan.check_steps) == ("memory", expected, 30 - expected)
+    assert bool(plan.unchecked) == (kind == "desync" or bool(config))
+
+
+@pytest.mark.parametrize(("bad", "expected"), [(29, 30), (30, 29)])
+def test_the_restart_check_adds_no_second_snapshot_to_one_that_was_bad(bad, expected):
+    policy = new_policy()
+    policy.bad_versions.withdraw([VersionId(1, bad)])
+    form = Form(2, (PLACE,), (report(snapshots=[28, 29, 30]),), restarts=1, reached=30)
+    assert policy.decide(form, CHECKPOINTS, (), 1.0, (), 99).plan.version.step == expected

@@ -45,6 +45,7 @@ from ftrain.comms.protocol.messages import (
     Order,
     Phases,
     RankFailure,
+    RestartCheck,
     VersionId,
     WriteTask,
 )
@@ -519,6 +520,10 @@ class NodeMember:
         """The optimizer steps of a script that runs no Session loop; else -1."""
         if self._phase not in _AT_REST:
             self._tell(counted_step=step)
+
+    def checked(self, check: RestartCheck) -> None:
+        """The local ranks have compared the steps that they repeat."""
+        self._tell_now(check=check)
 
     def traffic(self, sent: int, received: int) -> None:
         """Bytes that the ranks have exchanged with other replica groups."""

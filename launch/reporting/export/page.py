@@ -6,6 +6,7 @@ import base64
 import hashlib
 import json
 import time
+from collections import Counter
 from collections.abc import Iterator
 from importlib.resources import files
 from pathlib import Path
@@ -27,7 +28,7 @@ from ftrain.launch.common.events import (
     TracebackEvent,
     WithdrawnEvent,
 )
-from ftrain.launch.common.formatting import age_text, count_text, end_text, size_text
+from ftrain.launch.common.formatting import age_text, checks_text, count_text, end_text, size_text
 from ftrain.launch.reporting.diagnosis import syndrome_text
 from ftrain.launch.reporting.export import charts, heat_map
 from ftrain.launch.reporting.export.output import replacing
@@ -97,6 +98,8 @@ def _content(run: RunHistory) -> dict[str, Any]:
         "goodput": goodput(jobs),
         "recovery_s": np.median([one.restart_s for one in recovered]) if recovered else None,
         "recomputed": None if None in recomputed else sum(filter(None, recomputed)),
+        "checks": (checks := Counter(one.check for one in recovered if one.check)),
+        "checks_text": checks_text(checks),
         "spent": [(job, time_spent([job])) for job in jobs],
         "incident_count": len(incidents),
         "incidents": incidents[-ROWS_MAX:],

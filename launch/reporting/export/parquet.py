@@ -48,6 +48,8 @@ SCHEMAS = {
         reason=_TEXT,
         steps_recomputed=_INT,
         samples_lost=_INT,
+        check=_TEXT,
+        check_reason=_TEXT,
         tracebacks=pa.list_(_TEXT),
     ),
     "verdicts": _schema(

@@ -1,0 +1,97 @@
+"""Holds an incident's record back until the nodes have reported their restart checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from ftrain.comms.atomic_file import write_atomically
+from ftrain.comms.background import FileQueue
+from ftrain.comms.protocol.messages import CheckOutcome, NodeReport, RestartCheck
+from ftrain.comms.wire import BAD_INPUT
+from ftrain.launch.reporting.incidents import IncidentRecord
+from ftrain.recovery.protocol.restart_check import combined
+
+
+@dataclass(frozen=True, slots=True)
+class _Waiting:
+    launch: str
+    record: IncidentRecord
+    nodes: frozenset[int]
+
+
+class CheckedIncidents:
+    """Calls ``publish`` once for each incident, with its check.
+
+    A waiting record is also in the file ``path``, for the next coordinator if this one dies.
+    ``logged``: the generations whose incidents the event log already has.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        launch: str,
+        files: FileQueue,
+        publish: Callable[[IncidentRecord], None],
+        logged: Collection[int],
+    ) -> None:
+        self._path, self._launch, self._files, self._publish = path, launch, files, publish
+        self._checks: dict[int, RestartCheck] = {}  # the newest of each node
+        self._waiting: _Waiting | None = None
+        with suppress(OSError, *BAD_INPUT):
+            stored = msgspec.json.decode(path.read_bytes(), type=_Waiting)
+            if stored.launch == launch and stored.record.new_epoch not in logged:
+                self._waiting = stored
+
+    def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
+        """Every one of ``nodes`` has completed a step after this incident."""
+        self.give_up("another failure came first")
+        why = record.restore.unchecked
+        if not record.progress_known:
+            why = "the script runs no ftrain.Session loop"
+        self._waiting = _Waiting(self._launch, record, frozenset(() if why else nodes))
+        if self._is_complete():
+            self.give_up(why)
+        else:
+            self._files.submit(partial(self._store, msgspec.json.encode(self._waiting)))
+
+    def hear(self, report: NodeReport) -> None:
+        """Take a node's report."""
+        if report.check is not None:
+            self._checks[report.node] = report.check
+            if self._waiting is not None and self._is_complete():
+                self.give_up("")
+
+    def give_up(self, why: str) -> None:
+        """Wait no longer.  ``why`` is the reason to report if no node has a result."""
+        if (waiting := self._waiting) is None:
+            return
+        record, results = waiting.record, self._results()
+        unchecked = RestartCheck(record.new_epoch, CheckOutcome.UNCHECKED, why)
+        self._waiting = None
+        self._publish(replace(record, check=combined(results or [unchecked])))
+        self._files.submit(self._remove)
+
+    def _results(self) -> list[RestartCheck]:
+        assert self._waiting is not None
+        found = (self._checks.get(node) for node in self._waiting.nodes)
+        return [one for one in found if one and one.epoch == self._waiting.record.new_epoch]
+
+    def _is_complete(self) -> bool:
+        assert self._waiting is not None
+        epoch = self._waiting.record.new_epoch
+        found = (self._checks.get(node) for node in self._waiting.nodes)
+        return all(one is not None and one.epoch == epoch for one in found)
+
+    def _store(self, content: bytes) -> None:
+        with suppress(OSError):  # on a full disk the record stays in memory
+            write_atomically(self._path, content)
+
+    def _remove(self) -> None:
+        with suppress(OSError):
+            self._path.unlink()

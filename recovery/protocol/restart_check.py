@@ -1,0 +1,81 @@
+"""Plans the step that a restart repeats for its check, and combines the ranks' results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+
+from ftrain.comms.protocol.messages import (
+    CheckOutcome,
+    FailureKind,
+    RankFailure,
+    RestartCheck,
+    RestoreLevel,
+    RestorePlan,
+    VersionId,
+)
+from ftrain.recovery.protocol.planner import Memory
+
+# After these, the repeated steps are meant to come out differently.
+_WRONG_BEFORE = (
+    FailureKind.NON_FINITE,
+    FailureKind.SPIKE,
+    FailureKind.CORRUPTION,
+    FailureKind.LOSS,
+    FailureKind.DESYNC,
+)
+_SEVERITY = (CheckOutcome.UNCHECKED, CheckOutcome.EXACT, CheckOutcome.CLOSE, CheckOutcome.DIFFERS)
+
+
+def why_not_comparable(plan: RestorePlan, failures: Iterable[RankFailure]) -> str:
+    """Why the steps that ``plan`` repeats need not equal their first run; "" if they must."""
+    if plan.stages:
+        return "CheckFree is approximate"
+    if any(failure.kind in _WRONG_BEFORE for failure in failures):
+        return "the first run of the repeated steps may have been wrong"
+    return ""
+
+
+def with_step_to_repeat(
+    plan: RestorePlan, memory: Memory, plan_without: Callable[[Collection[VersionId]], RestorePlan]
+) -> RestorePlan:
+    """The plan for the previous snapshot, if ``plan`` repeats no step whose result is known.
+
+    A result is known once a rank has sealed the snapshot after the step.  The check never costs
+    more than that one snapshot interval, and never makes a restore come from a slower tier.
+    """
+    best = plan.version
+    if plan.level != RestoreLevel.MEMORY or best is None:
+        return plan
+    held = {one.version for records in memory.held.values() for one in records}
+    previous = max((one for one in held if one < best), default=None)
+    if previous is None or previous.epoch != best.epoch:
+        return plan
+    if any(one.epoch == best.epoch and one > best for one in held):
+        return plan
+    older = plan_without({one for one in memory.versions if one >= best})
+    if older.level != RestoreLevel.MEMORY or older.version != previous:
+        return plan
+    reason = f"{previous} from memory, so that the restart check can repeat a step"
+    return replace(
+        plan,
+        version=previous,
+        sources=older.sources,
+        nearest=older.nearest,
+        reason="; ".join([reason, *plan.reason.split("; ")[1:]]),
+        check_steps=best.step - previous.step,
+    )
+
+
+def combined(checks: Collection[RestartCheck]) -> RestartCheck:
+    """One result for several ranks or nodes: the worst of those that could compare something.
+
+    A rank without the fingerprint of its state may see only that a batch or a logged loss differs.
+    That is harmless if every rank with such a fingerprint has computed the same bits.
+    """
+    of_state = [one for one in checks if one.state_compared]
+    if of_state and all(one.outcome == CheckOutcome.EXACT for one in of_state):
+        checks = of_state
+    worst = max(checks, key=lambda one: (_SEVERITY.index(one.outcome), one.same_data is False))
+    known = {one.same_data for one in checks} - {None}
+    return replace(worst, same_data=all(known) if known else None, state_compared=bool(of_state))

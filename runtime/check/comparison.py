@@ -1,0 +1,156 @@
+"""Compares the steps that a restarted rank repeats with their first run, until it has a result."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint
+from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
+from ftrain.runtime.check.differences import (
+    BATCH,
+    LOSS,
+    Difference,
+    small_differences,
+    tensor_difference,
+)
+from ftrain.runtime.check.digests import SnapshotSampler
+
+_UPDATES_MAX = 8  # that it waits for a snapshot whose fingerprint is known
+_TEXT_MAX = 300  # characters of a name from the script
+
+
+@dataclass(frozen=True, slots=True)
+class Tolerance:
+    """The rounding errors that one update may have."""
+
+    loss: float  # relative to the loss
+    state: float  # relative to the update
+
+
+DETERMINISTIC = Tolerance(loss=1e-4, state=0.02)  # another CPU or thread count still rounds apart
+NONDETERMINISTIC = Tolerance(loss=1e-2, state=0.25)  # GPU kernels, possibly in 16 bits
+
+
+class Comparison:
+    """Each method takes the next fingerprint, and returns the result once there is one.
+
+    Args:
+        log: holds the first run's fingerprints, which must not be overwritten meanwhile.
+        step: the restored boundary.
+        unsaved: returns the names of values that are known to be in no snapshot.
+        ignored_objects: registered parts of the data, which prefetching changes at any time.
+    """
+
+    def __init__(
+        self,
+        log: FingerprintLog,
+        epoch: int,
+        rank: int,
+        step: int,
+        tolerance: Tolerance,
+        unsaved: Callable[[], Collection[str]],
+        ignored_objects: Collection[str],
+    ) -> None:
+        self._log, self._epoch, self._rank, self._start = log, epoch, rank, step
+        self._tolerance, self._unsaved, self._ignored = tolerance, unsaved, ignored_objects
+        self._states = log.states(step)
+        self._updates = 0
+        self._same_data: bool | None = None
+        self._first: tuple[int, Difference] | None = None  # of batches and losses; its step
+        self._same_losses = True
+        self._later_loss = False  # one was compared that depends on a repeated update
+        self._rounded = False  # a snapshot's digest differs, and no sample says by how much
+
+    def step_began(self, now: StepFingerprint) -> RestartCheck | None:
+        """The step has its batch."""
+        if (first := self._log.step(now.step)) is None:
+            return self.conclude("this rank has no fingerprint of the steps that it repeats")
+        if first.skipped != now.skipped:
+            return self.conclude(f"step {now.step} is skipped in only one of its runs")
+        if first.batch and now.batch and self._same_data is not False:
+            self._same_data = first.batch == now.batch
+            if not self._same_data:
+                self._first = self._first or (now.step, BATCH)
+        return None
+
+    def step_ended(self, now: StepFingerprint, *, updated: bool) -> RestartCheck | None:
+        """The step has its loss, and its snapshot has not begun."""
+        first = self._log.step(now.step)
+        if first is not None and not (math.isnan(first.loss) or math.isnan(now.loss)):
+            self._later_loss = self._updates > 0
+            self._same_losses &= first.loss == now.loss
+            tolerance = self._tolerance.loss * (self._updates + 1)
+            if not math.isclose(first.loss, now.loss, rel_tol=tolerance, abs_tol=1e-6):
+                subject = f"the loss ({now.loss:.6g}, before {first.loss:.6g})"
+                self._first = self._first or (now.step, Difference(subject, LOSS.remedy))
+        self._updates += updated
+        if self._awaits_snapshot(now.step, first):
+            return None
+        if self._later_loss or self._updates > 1 or self._log.step(now.step + 1) is None:
+            return self.conclude("no repeated step has a fingerprint of its result")
+        return None
+
+    def _awaits_snapshot(self, step: int, first: StepFingerprint | None) -> bool:
+        if self._updates > _UPDATES_MAX:
+            return False
+        if any(boundary > step for boundary in self._states):
+            return True
+        return first is not None and bool(first.tensors) and not self._rounded
+
+    def snapshot_complete(
+        self, now: StepFingerprint, sampler: SnapshotSampler, sample: StateSample
+    ) -> RestartCheck | None:
+        """The snapshot after the step is complete, and ``now`` has its digest."""
+        first, state = self._log.step(now.step), self._states.get(sample.step)
+        if first is None or not first.tensors or first.layout != now.layout:
+            return None
+        same, before = first.tensors == now.tensors, self._states.get(self._start)
+        if state is None:  # as after a restore from an old checkpoint
+            self._rounded = not same
+            return self._equal(now.step, CheckOutcome.EXACT, of_state=True) if same else None
+        tolerance = self._tolerance.state * max(1, self._updates)
+        small = small_differences(before, state, sample, tolerance, self._ignored)
+        found = [one for one in small if one.certain]
+        if not same:  # else another batch had no effect on training
+            if self._first is not None and self._first[1] is BATCH:
+                return self._differs(*self._first, of_state=True)
+            if tensor := tensor_difference(sampler, before, state, sample, tolerance):
+                # A loss only explains: the script may log a running mean that it does not save.
+                causes = [one for one in small if not one.computed]
+                found = [*causes, *([self._first[1]] if self._first else []), tensor]
+        if found:
+            return self._differs(now.step, found[0], of_state=True)
+        outcome = CheckOutcome.EXACT if same else CheckOutcome.CLOSE
+        return self._equal(now.step, outcome, of_state=True)
+
+    def conclude(self, why: str) -> RestartCheck:
+        """The result from the batches and losses so far; ``why`` there may be none."""
+        if self._first is not None:
+            return self._differs(*self._first, of_state=False)
+        if self._later_loss:
+            exact = self._same_losses and not self._rounded
+            outcome = CheckOutcome.EXACT if exact else CheckOutcome.CLOSE
+            return self._equal(self._start, outcome, of_state=False)
+        if self._rounded:
+            why = "the state has other bits, and no logged loss says whether that is rounding"
+        return RestartCheck(self._epoch, CheckOutcome.UNCHECKED, why, same_data=self._same_data)
+
+    def _equal(self, step: int, outcome: CheckOutcome, *, of_state: bool) -> RestartCheck:
+        subject = f"the state after step {step}" if of_state else f"the loss from step {step} on"
+        how = "is the same" if outcome is CheckOutcome.EXACT else "differs by rounding"
+        return RestartCheck(self._epoch, outcome, f"{subject} {how}", "", True, of_state)
+
+    def _differs(self, step: int, difference: Difference, *, of_state: bool) -> RestartCheck:
+        remedy = difference.remedy
+        if difference is not BATCH and (names := self._unsaved()):
+            remedy = f"no snapshot holds {_shown(', '.join(names))}: {LOSS.remedy}"
+        reason = f"{_shown(difference.subject)} of step {step} on rank {self._rank}"
+        return RestartCheck(
+            self._epoch, CheckOutcome.DIFFERS, reason, remedy, self._same_data, of_state
+        )
+
+
+def _shown(text: str) -> str:
+    return "".join(one if one.isprintable() else "?" for one in text[:_TEXT_MAX])

@@ -1,0 +1,159 @@
+"""Records every step's fingerprint, and after a restart compares the repeated steps."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import torch
+
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.comms.environment import RankContext
+from ftrain.comms.errors import RestartDiffersError
+from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint, Writer
+from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
+from ftrain.runtime.backends.snapshots import SnapshotBackend
+from ftrain.runtime.check.comparison import DETERMINISTIC, NONDETERMINISTIC, Comparison
+from ftrain.runtime.check.digests import SnapshotSampler, batch_digest, tensors_digest
+from ftrain.runtime.observers.base import StepObserver
+
+if TYPE_CHECKING:
+    from ftrain.runtime.lifecycle import StepLifecycle
+
+_OPEN_STEPS = 4  # whose loss or snapshot may still arrive
+
+
+class RestartCheckObserver(StepObserver):
+    """Snapshots arrive in the capture thread, and a GPU's losses in the thread of the records.
+
+    Until the check has its result, new fingerprints stay in this process.  If it dies meanwhile,
+    its successor therefore still compares with the first run.
+    """
+
+    def __init__(self, lifecycle: StepLifecycle, context: RankContext) -> None:
+        super().__init__(lifecycle)
+        self._context = context
+        self._lock = threading.Lock()
+        self._log: FingerprintLog | None = None
+        self._comparison: Comparison | None = None
+        self._sampler: SnapshotSampler | None = None
+        self._steps: dict[int, StepFingerprint] = {}
+        self._sample: StateSample | None = None  # the newest, during the comparison
+        self._error: RestartDiffersError | None = None
+
+    def loop_started(self) -> None:
+        """Begin to record, and to compare if this generation follows a failure."""
+        context, run, plan = self._context, self._run, self._context.formation.restore
+        rank = run.training.rank
+        writer = Writer.of(rank, run.training.world_size, context.epoch, plan.parent)
+        self._log = FingerprintLog(context.telemetry_fd, writer)
+        self._generation.records.on_step_loss = self._loss_read
+        if isinstance(backend := self._generation.backend, SnapshotBackend):
+            backend.watch_snapshots(self._snapshot_complete)
+        if plan.unchecked:
+            return
+        exact = run.training.device.type == "cpu" or torch.are_deterministic_algorithms_enabled()
+        self._comparison = Comparison(
+            self._log,
+            context.epoch,
+            rank,
+            run.step,
+            DETERMINISTIC if exact else NONDETERMINISTIC,
+            lambda: self._lifecycle.unsaved_names,
+            [name for name, one in run.training.objects.items() if run.data.is_part(one)],
+        )
+
+    def step_began(self, now_ns: int) -> None:
+        """Record the batch."""
+        lifecycle, step = self._lifecycle, self._run.step
+        self._finish_snapshot()
+        now = StepFingerprint(step, lifecycle.skipping, batch_digest(lifecycle.batch))
+        with self._lock:
+            self._steps[step] = now
+            self._steps.pop(step - _OPEN_STEPS, None)
+            self._take(now, lambda comparison: comparison.step_began(now))
+        self._raise_if_stopped()
+
+    def before_snapshot(self) -> None:
+        """Compare the loss, for which only a repeated step waits."""
+        if self._comparison is not None and (now := self._steps.get(self._run.step - 1)):
+            self._generation.records.flush()
+            with self._lock:
+                updated = self._lifecycle.stepped
+                self._take(now, lambda comparison: comparison.step_ended(now, updated=updated))
+        self._raise_if_stopped()
+
+    def before_finish(self) -> None:
+        """No further step will be compared."""
+        self._finish_snapshot()
+        with self._lock:
+            if self._comparison is not None:
+                self._publish(self._comparison.conclude("no step was left to repeat"))
+        self._raise_if_stopped()
+
+    def close(self) -> None:
+        """Unmap the records."""
+        with self._lock:
+            if self._log is not None:
+                self._log.close()
+            self._log = self._comparison = None
+
+    def _finish_snapshot(self) -> None:
+        """Once per restart, so that the comparison sees snapshots and steps in their order."""
+        if self._comparison is not None and self._steps:
+            self._generation.backend.drain()
+
+    def _loss_read(self, step: int, loss: float) -> None:
+        with self._lock:
+            if (now := self._steps.get(step)) is not None:
+                now.loss = loss
+                self._take(now, lambda comparison: None)
+
+    def _snapshot_complete(self, step: int, writer: ImageWriter) -> None:
+        """Raises RestartDiffersError, so that the snapshot is not kept, if the job has to stop."""
+        if self._sampler is None or not self._sampler.fits(writer):
+            self._sampler = SnapshotSampler(writer)
+        sampler = self._sampler
+        with self._lock:
+            self._sample = sample = sampler.sample(step, writer)
+            if self._log is not None and self._comparison is None:
+                self._log.put_state(sample)
+            if (now := self._steps.get(step - 1)) is not None:
+                now.layout, now.tensors = sampler.layout, tensors_digest(writer)
+                self._take(now, lambda one: one.snapshot_complete(now, sampler, sample))
+        if self._error is not None:
+            raise RestartDiffersError("it differs from the first run of its step")
+
+    def _take(
+        self, now: StepFingerprint, compare: Callable[[Comparison], RestartCheck | None]
+    ) -> None:
+        if self._comparison is None:
+            if self._log is not None:
+                self._log.put_step(now)
+            return
+        try:
+            check = compare(self._comparison)
+        except Exception as error:  # the script's values may be anything, and training goes on
+            why = f"the comparison failed with {type(error).__name__}"
+            check = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, why)
+        if check is not None:
+            self._publish(check)
+
+    def _publish(self, check: RestartCheck) -> None:
+        assert self._log is not None
+        self._comparison = None
+        self._log.put_result(check)
+        if check.outcome == CheckOutcome.DIFFERS and self._context.config.recovery.check == "stop":
+            self._error = RestartDiffersError(
+                f"the restart is not exact, and recovery.check is stop: {check.reason} differs "
+                f"from the step's first run; {check.remedy}"
+            )
+        for now in self._steps.values():
+            self._log.put_step(now)
+        if self._sample is not None:
+            self._log.put_state(self._sample)
+
+    def _raise_if_stopped(self) -> None:
+        if self._error is not None:
+            raise self._error

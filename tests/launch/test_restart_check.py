@@ -1,0 +1,106 @@
+"""After a SIGKILL, a repeated step is compared with its first run."""
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from launching import launched
+
+from ftrain.comms.events import read_events
+
+# What is not restored, and the first difference that the check has to name.
+DROPPED = {
+    "weights": "the loss (",
+    "5.weight": "the loss (",
+    "exp_avg": "/exp_avg of",
+    "exp_avg_sq": "/exp_avg_sq of",
+    "step": "/step of",
+    "lr": "the hyperparameter optimizer[0]['lr']",
+    "scheduler": "the registered object scheduler['last_epoch']",
+    "scaler": "the registered object scaler['_growth_tracker']",
+    "average": "average",
+    "small_average": "small_average",
+    "buffers": "the buffer model",
+    "session.state": "session.state['tokens']",
+    "random": "the torch RNG state",
+    "data": "the batch",
+}
+
+
+def source(attempts, **options):
+    folder = str(Path(__file__).parent)
+    call = f"checked_job.run({list(attempts)!r}, **{options!r})"
+    return f"import sys\nsys.path.insert(0, {folder!r})\nimport checked_job\n{call}\n"
+
+
+def incidents(launch):
+    return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
+
+
+def test_each_component_that_is_not_restored_is_noticed(tmp_path):
+    with launched(tmp_path, source(["", "", *DROPPED, ""])) as launch:
+        assert launch.wait() == 0
+        first, *dropped, last = incidents(launch)
+        for one in (first, last):
+            assert (one["check"], one["steps_recomputed"]) == ("exact", 1)
+            assert one["text"].endswith("1 step recomputed, 0 samples lost. Check: exact.")
+        for (flaw, name), one in zip(DROPPED.items(), dropped, strict=True):
+            assert (flaw, one["check"]) == (flaw, "differs")
+            assert name in one["check_reason"], flaw
+            assert ("0 samples lost" in one["text"]) == (flaw != "data")
+        assert launch.shown.count("THE RESTART IS NOT EXACT") == len(DROPPED)
+        assert "give a custom dataset or sampler state_dict()" in launch.shown
+        assert f"{len(DROPPED)} DIFFERS, 2 exact" in launch.shown
+    command = [sys.executable, "-m", "ftrain.launch.cli", "report", "run", "--json"]
+    report = json.loads(subprocess.check_output(command, cwd=tmp_path))
+    found = [(one["check"], one["samples_lost"]) for one in report["jobs"][0]["incidents"]]
+    assert found[-2:] == [("differs", None), ("exact", 0)]
+
+
+def test_rounding_is_close_and_still_hides_no_lost_state(tmp_path):
+    attempts = ["mean", "", "", "exp_avg_sq", "average"]
+    with launched(tmp_path, source(attempts, noise=1e-3)) as launch:
+        assert launch.wait() == 0
+        assert [one["check"] for one in incidents(launch)] == ["close"] * 2 + ["differs"] * 2
+
+
+def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_path):
+    options = ("--nproc-per-node", "2", "recovery.check=stop")
+    with launched(tmp_path, source(["local", "local"]), *options) as launch:
+        assert launch.wait() == 2
+        assert "the restart is not exact, and recovery.check is stop" in launch.shown
+        events = read_events(launch.run_dir / "events.jsonl")
+        saved = [e["version"] for e in events if e["kind"] == "published"]
+        assert saved[-1]["epoch"] == 1
+
+
+def test_without_the_check_no_step_is_repeated_and_nothing_is_claimed(tmp_path):
+    with launched(tmp_path, source(["", "data"]), "recovery.check=off") as launch:
+        assert launch.wait() == 0
+        (one,) = incidents(launch)
+        assert one["text"].endswith("0 steps recomputed. Check: unchecked (recovery.check is off).")
+
+
+@pytest.mark.slow
+def test_snapshots_every_few_steps_and_checkpoints_are_checked_too(tmp_path):
+    for number, option in enumerate(["snapshot.every_steps=5", "snapshot=off"]):
+        (folder := tmp_path / str(number)).mkdir()
+        every = "checkpoint.durable_every_steps=5"
+        with launched(folder, source(["", "", "exp_avg"]), option, every) as launch:
+            assert launch.wait() == 0
+            assert [one["check"] for one in incidents(launch)] == ["exact", "differs"]
+
+
+@pytest.mark.parametrize(
+    "restarts", [pytest.param(4, marks=pytest.mark.slow), pytest.param(100, marks=pytest.mark.soak)]
+)
+@pytest.mark.parametrize(("noise", "outcome"), [(0.0, "exact"), (1e-3, "close")])
+def test_a_correct_script_never_differs(tmp_path, restarts, noise, outcome):
+    """It has timers, a count of its starts, and logs a running mean that it does not save."""
+    script = source(["mean"] * (restarts + 1), noise=noise)
+    with launched(tmp_path, script, "--local-nodes=2", "detection.node_lease_s=60") as launch:
+        assert launch.wait(280) == 0
+        assert Counter(one["check"] for one in incidents(launch)) == {outcome: restarts}
