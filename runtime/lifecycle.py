@@ -216,7 +216,7 @@ class StepLifecycle:
         has_peers = self.run.training.world_size > 1 and launcher() is not None
         if has_peers and error.kind == FailureKind.NON_FINITE and not error.origin:
             with self.in_phase(Phase.UNTRACKED):
-                time.sleep(_ORIGIN_TIMEOUT_S)
+                time.sleep(_ORIGIN_TIMEOUT_S)  # the kill that ends it has no event to wait for
 
     @recorded
     def check_state(self) -> None:

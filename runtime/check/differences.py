@@ -90,9 +90,11 @@ def tensor_difference(
             if enough and error.median() > _ONE_TENSOR_FACTOR * change.max():
                 found.append(segment.name)
             kinds[_kind(segment.name)].append((segment.name, _ratios(error, change)))
-    for tensors in kinds.values():
-        if _exceeds(torch.cat([ratios for _, ratios in tensors]), tolerance):
-            found.append(next(name for name, ratios in tensors if (ratios > tolerance).any()))
+    found += [
+        next(name for name, ratios in tensors if (ratios > tolerance).any())
+        for tensors in kinds.values()
+        if _exceeds(torch.cat([ratios for _, ratios in tensors]), tolerance)
+    ]
     return _tensor(max(found, key=lambda name: len(_kind(name)))) if found else None
 
 

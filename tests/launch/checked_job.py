@@ -45,7 +45,7 @@ def drop(flaw, session, initial, model, optimizer, objects):
     with torch.no_grad():
         for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
             kind = "buffers" if "running" in name or "num_batches" in name else "weights"
-            if flaw == kind or flaw == name:
+            if flaw in (kind, name):
                 tensor.copy_(initial["model"][name])
     for state in optimizer.state.values():
         if flaw in state:

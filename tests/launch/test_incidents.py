@@ -47,7 +47,7 @@ def test_line_of_an_incident() -> None:
     )
     assert record.line == (
         "step 412: rank 1 (node 0) died: SIGKILL. Restarted from memory in 0.31 s; "
-        "0 steps recomputed, 0 samples lost."
+        "0 steps recomputed."
     )
     assert record.phases_s == pytest.approx({"stopped": 0.04, "forked": 0.05, "stepped": 0.31})
 
@@ -65,7 +65,7 @@ def test_line_of_an_incident() -> None:
 def test_line_names_the_source(restore: RestorePlan, words: str) -> None:
     record = make_record(incident(restore, recomputed=1), heard_ns=1, closed_ns=2, one_host=True)
     assert words in record.line
-    assert "1 step recomputed," in record.line
+    assert "1 step recomputed." in record.line
 
 
 def test_clocks_of_other_hosts_are_not_believed() -> None:

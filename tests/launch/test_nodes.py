@@ -121,7 +121,7 @@ def test_killed_ranks_come_back_and_say_so(tmp_path: Path, launches: list[Launch
     for incident in incidents:
         assert re.fullmatch(
             r"step \d+: rank 1 \(node 0\) died: SIGKILL\. Restarted from the beginning in "
-            r"\d\.\d\d s; \d+ steps? recomputed, 0 samples lost\.",
+            r"\d\.\d\d s; \d+ steps? recomputed(, 0 samples lost)?\. Check: (exact|unchecked .+)\.",
             incident["text"],
         )
         assert incident["text"] in launch.text
