@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import random
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import ModuleType
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -14,6 +15,8 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
+from ftrain.runtime.data.libraries import library_state
+from ftrain.runtime.data.libraries.base import LibraryState
 from ftrain.runtime.data.sampling import from_torchdata
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
 
@@ -23,11 +26,15 @@ Encoded = dict[str, bytes]
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _PART_NAMES = {"sampler", "batch_sampler", "dataset", "collate_fn", "transform", "transforms"}
 _PART_NAMES |= {"data_collator"}  # inside the collate function of Hugging Face's Trainer
+_PART_LISTS = {"transforms", "datasets", "pipeline"}
 _ATTRIBUTE_ITEMS_MAX = 100_000  # a changed attribute is part of every snapshot
 
 
 class DataParts:
     """Everything nested in ``data``, named by attribute path.
+
+    An object's ``state_dict`` is the authority for what is inside it, so that of a nested object is
+    not called.  torchdata's loader is the exception: between epochs its state is not used.
 
     Args:
         root_state: whether to use the ``state_dict`` of ``data`` itself.
@@ -35,34 +42,55 @@ class DataParts:
 
     def __init__(self, data: Any, *, root_state: bool = True) -> None:
         self.parts = dict(_walk("data", data, set()))  # outermost first
-        self.stateful = {
-            name: part
-            for name, part in self.parts.items()
-            if has_state(part) and (root_state or part is not data)
+        self.libraries = {
+            name: state for name, part in self.parts.items() if (state := library_state(part))
         }
-        self.stateful_loaders = [
-            k for k, one in self.stateful.items() if isinstance(one, DataLoader)
-        ]
+        self._find_states(set() if root_state else {"data"})
         self._generators: dict[str, tuple[Any, str]] = {}
         self.find_generators()
         self._attributes = {
             f"{name}.{key}": (part, key, encode_tree(value))
             for name, part in self.parts.items()
             if _decides_order(part) and not has_state(part)
+            if not (name in self.libraries and hasattr(part, "state_dict"))
             for key, value in _vars(part).items()
             if _is_counter_or_indices(value)
         }
 
+    def _find_states(self, ignored: set[str]) -> None:
+        self.stateful: dict[str, Any] = {}  # saved through their own state_dict
+        self._saved_libraries: dict[str, LibraryState] = {}
+        self.has_stateful_loader = False
+        owners: tuple[str, ...] = ()
+        for name, part in self.parts.items():
+            library = self.libraries.get(name)
+            if name in ignored or not (library or has_state(part)):
+                continue
+            self.has_stateful_loader |= isinstance(part, DataLoader)
+            own = getattr(part, "state_dict", None)
+            if own is not None and name.startswith(owners):
+                continue
+            if library is None:
+                self.stateful[name] = part
+            else:
+                self._saved_libraries[name] = library
+            if own is not None and not (isinstance(part, DataLoader) and from_torchdata(own)):
+                owners += (f"{name}.",)
+        self.stateful_loaders = [
+            k for k, one in self.stateful.items() if isinstance(one, DataLoader)
+        ]
+
     def ignore_loader_states(self) -> None:
         """Neither save nor load the ``state_dict`` of any DataLoader."""
-        for name in self.stateful_loaders:
-            del self.stateful[name]
-        self.stateful_loaders = []
+        self._find_states({k for k, one in self.parts.items() if isinstance(one, DataLoader)})
 
-    def set_epoch(self, epoch: int) -> None:
+    def set_epoch(self, epoch: int, *, libraries: bool = True) -> None:
         """Call every ``set_epoch``, innermost first: what a wrapper passes on takes precedence."""
-        for part in reversed(self.parts.values()):
-            if callable(getattr(part, "set_epoch", None)):
+        # A library's own loader counts the epochs of its dataset, and LitData's begins with 1.
+        counted = {f"{k}.dataset" for k in self.libraries if isinstance(self.parts[k], DataLoader)}
+        for name, part in reversed(self.parts.items()):
+            wanted = name not in self.libraries or (libraries and name not in counted)
+            if wanted and callable(getattr(part, "set_epoch", None)):
                 part.set_epoch(epoch)
 
     def save(self, *, loaders: bool = True) -> dict[str, Encoded]:
@@ -71,6 +99,8 @@ class DataParts:
         for name in self.stateful_loaders if loaders else ():
             loader = self.stateful[name]
             states[name] = encode_tree({} if _starts_afresh(loader) else loader.state_dict())
+        for name, library in self._saved_libraries.items() if loaders else ():
+            states[name] = encode_tree(library.start())
         return {"random": generators, "states": states, "attributes": self.attributes()}
 
     def restore(self, saved: Mapping[str, Encoded]) -> None:
@@ -91,13 +121,41 @@ class DataParts:
                 except StateError as error:
                     where = f"{type(part).__name__}.state_dict() ({name})"
                     raise StateError(f"{where} can't be saved: {error}") from None
+        for name, library in self._saved_libraries.items() if loaders else ():
+            if library.has_cursor:
+                found[name] = encode_tree(library.state())
         return found
 
     def set_states(self, states: Encoded) -> None:
         """Call ``load_state_dict``, innermost first."""
-        for name, part in reversed(self.stateful.items()):
-            if name in states:
+        for name, part in reversed(self.parts.items()):
+            if name not in states:
+                continue
+            if name in self._saved_libraries:
+                self._saved_libraries[name].load(decode_tree(states[name]))
+            elif name in self.stateful:
                 part.load_state_dict(decode_tree(states[name]))
+
+    # ---- streaming libraries
+
+    def after_draw(self) -> None:
+        """The loop has drawn a batch."""
+        for library in self._saved_libraries.values():
+            library.after_draw()
+
+    def seed_libraries(self, seed: int, epoch: int) -> None:
+        """Seed what the libraries would seed from the clock."""
+        for number, library in enumerate(self.libraries.values()):
+            library.seed(mix(seed, number), epoch)
+
+    @property
+    def collective(self) -> bool:
+        """Whether all ranks must create the same iterators."""
+        return any(library.collective for library in self.libraries.values())
+
+    def reason(self, kind: Literal["slow", "inexact", "unrepeatable"]) -> str:
+        """That attribute of the first :class:`LibraryState` that has it set; else ""."""
+        return next(filter(None, (getattr(one, kind) for one in self.libraries.values())), "")
 
     # ---- samplers and streams without state_dict
 
@@ -181,7 +239,15 @@ def has_state(part: Any) -> bool:
         return False
     if getattr(part, "use_stateful_dataloader", None) is False:  # Accelerate's would raise
         return False
-    return all(callable(getattr(part, name, None)) for name in ("state_dict", "load_state_dict"))
+    if not all(callable(getattr(part, name, None)) for name in ("state_dict", "load_state_dict")):
+        return False
+    try:
+        inspect.signature(part.state_dict).bind()
+    except TypeError:  # it must be told the position, which only its own loader knows
+        return False
+    except ValueError:  # a method written in C may have no signature
+        pass
+    return True
 
 
 def _starts_afresh(loader: Any) -> bool:
@@ -190,7 +256,7 @@ def _starts_afresh(loader: Any) -> bool:
     if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
         return False
     running = loader.persistent_workers and loader._iterator is not None
-    return not (running and has_state(loader.dataset))
+    return not (running and has_state(loader.dataset) and not library_state(loader.dataset))
 
 
 def _vars(part: Any) -> Mapping[str, Any]:
@@ -202,13 +268,16 @@ def _walk(name: str, part: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
         return
     seen.add(id(part))
     yield name, part
+    closed = library_state(part) is not None
     for key, value in _vars(part).items():
-        if isinstance(part, DataLoader) and key == "_iterator":
+        if (closed and key.startswith("_")) or (
+            isinstance(part, DataLoader) and key == "_iterator"
+        ):
             continue
         if type(value) in (list, tuple, dict):
             items = value.values() if isinstance(value, dict) else value
             # Only the first item is examined: the container may hold millions of samples.
-            if key == "transforms" or _is_part(next(iter(items), None)) or key == "datasets":
+            if key in _PART_LISTS or _is_part(next(iter(items), None)):
                 for number, item in enumerate(items):
                     yield from _walk(f"{name}.{key}.{number}", item, seen)
         elif key in _PART_NAMES or _is_part(value):

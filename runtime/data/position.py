@@ -21,10 +21,11 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.data.notices import library_notice, mismatch_remedy
 from ftrain.runtime.data.parts import DataParts, has_state
 from ftrain.runtime.data.replay import RELOADED_MAX, RecordedIterator, digest
 from ftrain.runtime.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
-from ftrain.runtime.data.workers import Workers, replaced
+from ftrain.runtime.data.workers import Workers, has_worker_processes, replaced
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
 
 
@@ -68,7 +69,7 @@ class DataPosition:
         self._workers = {
             name: Workers(part, rank_pid)
             for name, part in self._parts.parts.items()
-            if isinstance(part, DataLoader) and vars(part).get("num_workers")
+            if has_worker_processes(part)
         }
         self._seeding = digest([self.seed, self._parts.generators()])  # equal: seeded alike
         self._stretch = Stretch(world_size, 1)
@@ -88,6 +89,9 @@ class DataPosition:
         self._old_epoch = False
         self._old_stateful = False
         self._old_random: dict[str, Any] | None = None
+        self._group = 0  # the replica group
+        if not rank and (notice := library_notice(self._parts)):
+            warnings.warn(notice, stacklevel=4)  # where Session is made
 
     def state(self) -> dict[str, Any]:
         """The position at this boundary."""
@@ -203,6 +207,7 @@ class DataPosition:
 
     def join_group(self, group: int, *, shard: bool = True) -> None:
         """This rank is in replica group ``group``; ``shard``: :meth:`deal` may shard the data."""
+        self._group = group
 
     @property
     def dealt(self) -> bool:
@@ -328,6 +333,7 @@ class DataPosition:
     def _starting_workers(self) -> Iterator[None]:
         saved = self._saved or {}
         seeds, epoch = saved.get("workers", {}), 0 if self._old_epoch else self.epoch
+        self._parts.seed_libraries(mix(self.seed, self._group, self._place[0]), epoch)
         with ExitStack() as stack:
             for name, workers in () if self._old_stateful else self._workers.items():
                 stack.enter_context(workers.starting(epoch, seeds.get(name, -1)))
@@ -373,9 +379,10 @@ class DataPosition:
     def _restore_boundary(self, saved: dict[str, Any]) -> None:
         """Load what the replay has not reproduced, such as changes that the training loop made."""
         parts = self._parts
-        if saved.get("states") and not parts.stateful_loaders:
-            live = parts.states()
-            parts.set_states({k: one for k, one in saved["states"].items() if one != live.get(k)})
+        if saved.get("states") and not parts.has_stateful_loader:
+            live = parts.states(loaders=False)
+            changed = {k: one for k, one in saved["states"].items() if one != live.get(k, one)}
+            parts.set_states(changed)
         if "attributes" in saved:
             parts.set_attributes(saved["attributes"])
         parts.find_generators()
@@ -406,9 +413,8 @@ class DataPosition:
         elif not recorded.resume(record):
             warnings.warn(
                 f"rank {self._place[0]} could not reproduce batch {saved['at'] - 1} of epoch "
-                f"{self.epoch}, so samples of this epoch may be repeated or left out: give the "
-                "sampler or stream a seeded generator of its own, or a state_dict() with all "
-                "that decides its order",
+                f"{self.epoch}, so samples of this epoch may be repeated or left out: "
+                f"{mismatch_remedy(self._parts, count)}",
                 stacklevel=2,
             )
         recorded.skip_to(count)
@@ -486,7 +492,7 @@ class LoaderPosition(DataPosition):
         self._own = self._sampler.seat or (world_size, rank)  # inside the replica group
         # Among all of them, with the batches of a round; None: nothing was dealt out yet.
         self._seat: tuple[int, int, int] | None = None
-        self._group, self._shard = 0, True
+        self._shard = True
         self._seed_given = seed is not None and not has_state(loader)
         self._user_generators = [
             (owner, owner.generator)
@@ -753,7 +759,8 @@ def open_data(
     if inspect.isgenerator(data) or (isinstance(data, Iterator) and not hasattr(data, "__dict__")):
         return IteratorPosition(data, seed, rank, world_size, rank_pid)
     stream = isinstance(data, DataLoader) and isinstance(data.dataset, IterableDataset)
-    if stream and (data.num_workers or not DataParts(data.dataset).stateful):
+    parts = DataParts(data.dataset if stream else None)
+    if stream and not parts.libraries and (data.num_workers or not parts.stateful):
         warnings.warn(
             "the DataLoader's dataset is an IterableDataset: resuming draws and drops every "
             "batch before the position; give it state_dict()/load_state_dict() to skip at once "

@@ -83,8 +83,15 @@ class RecordedIterator:
         replays: list[Callable[[int, Mapping[str, Any]], bool]] = [self._from_start]
         if self._parts.stateful:
             replays.append(self._after_reset)
+        if self._parts.collective:  # one attempt, which the count alone decides
+            far = last["after"] and count > RELOADED_MAX
+            reproduced = (self._from_cursor if far else self._from_start)(count, last)
+            self._draws[count - 1] = last
+            return reproduced
         if not last["after"]:
             attempts = replays
+        elif self._parts.reason("inexact"):  # one batch could match by chance
+            attempts = replays if count <= RELOADED_MAX else []
         elif count <= self._cheap:
             attempts = [*replays, self._from_cursor]
         else:
@@ -108,6 +115,7 @@ class RecordedIterator:
             if self._count in self._log:
                 self._parts.set_random(self._log[self._count])
             self._ended = next(self._iterator, _END) is _END
+            self._parts.after_draw()
             self._count += not self._ended
         if self._count < count:
             self._expected = self._parts.random()
@@ -123,6 +131,7 @@ class RecordedIterator:
         parts.set_random(self._log.get(number, {}))
         random, before = parts.random(), parts.states()
         item = next(self._iterator, _END)
+        parts.after_draw()
         used = self._log_random(random)
         if item is _END:
             self._ended = True
@@ -158,7 +167,8 @@ class RecordedIterator:
 
     def _reopen(self, count: int, states: Encoded) -> None:
         self._iterator = iter(())  # a generator's cleanup must not run after the restore
-        self._parts.restore({**self._start, "states": states})
+        starts = {k: one for k, one in self._start["states"].items() if k in self._parts.libraries}
+        self._parts.restore({**self._start, "states": starts | states})
         self._open(count)
 
     def _from_start(self, count: int, last: Mapping[str, Any] | None) -> bool:
@@ -189,10 +199,10 @@ class RecordedIterator:
             draw is not None
             and draw["digest"] == last["digest"]
             and all(
-                states.get(name) == state
+                states.get(name, state) == state
                 for name, state in last["after"].items()
                 # A loader's state has bookkeeping that differs after a load.
-                if state != last["before"][name] and not self._parts.stateful_loaders
+                if state != last["before"][name] and not self._parts.has_stateful_loader
             )
         )
 

@@ -33,6 +33,12 @@ def replaced(loader: Any, **attributes: Any) -> Iterator[None]:
         vars(loader).update(before)
 
 
+def has_worker_processes(part: Any) -> bool:
+    """Whether ``part`` is a loader whose workers are processes; LitData's may be threads."""
+    loader = isinstance(part, DataLoader) and bool(vars(part).get("num_workers"))
+    return loader and getattr(part, "backend", None) != "thread"
+
+
 class Workers:
     """The rank's side of one loader's workers.  Raises SessionError if they can't be resumed."""
 
@@ -131,6 +137,9 @@ class _WorkerSetup:
             self.user_init(worker)
         kinds: Any = torch.utils.data._DatasetKind
         create, first_epoch = kinds.create_fetcher, int(self.shared[_EPOCH])
+        libraries = DataParts(info.dataset).libraries.values()
+        for library in libraries:
+            library.start_in_worker(worker)
 
         def create_fetcher(kind: Any, dataset: Any, batched: bool, collate: Any, *more: Any) -> Any:
             if dataset is not info.dataset:  # a loader inside the dataset
@@ -141,8 +150,10 @@ class _WorkerSetup:
                 if not (self.restores_dataset and parts.stateful):
                     parts.seed_generators(mix(info.seed, epoch))
                 if not self.restores_dataset or epoch != first_epoch:
-                    parts.set_epoch(epoch)
+                    parts.set_epoch(epoch, libraries=False)
                     parts.find_generators()
+                for library in libraries:
+                    library.restart_in_worker(epoch, first_epoch)
             fetcher = create(kind, dataset, batched, collate, *more)
             fetcher.fetch = _SeededFetch(fetcher.fetch, parts)
             return fetcher

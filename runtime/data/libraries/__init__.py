@@ -1,0 +1,19 @@
+"""Streaming libraries whose objects can't be resumed through a plain ``state_dict``.
+
+No module here imports its library: an object is recognized by the module that defines its methods.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ftrain.runtime.data.libraries import huggingface, litdata, mosaic, webdataset
+from ftrain.runtime.data.libraries.base import LibraryState
+
+
+def library_state(part: Any) -> LibraryState | None:
+    """A new :class:`LibraryState` for ``part``, if it is an object of one of these libraries."""
+    for library in (huggingface, litdata, mosaic, webdataset):
+        if (state := library.recognize(part)) is not None:
+            return state
+    return None

@@ -1,0 +1,61 @@
+"""The ``IterableDataset`` of Hugging Face ``datasets``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ftrain.runtime.data.libraries.base import LibraryState, defined_in
+
+
+def recognize(part: Any) -> LibraryState | None:
+    """The state of ``part``, if it is a stream of this library."""
+    ours = defined_in(part, "state_dict", "datasets") and hasattr(part, "_starting_state_dict")
+    return _Stream(part) if ours else None
+
+
+class _Stream(LibraryState):
+    """Every new iterator begins from the state that was loaded last, if its epoch is the same."""
+
+    def __init__(self, part: Any) -> None:
+        super().__init__(part)
+        self._scripts_state = part._starting_state_dict
+        self._iteration = part._state_dict  # each iterator replaces this object when it begins
+        self.has_cursor = not _has_shuffle_buffer(part._ex_iterable)
+        if self.has_cursor:
+            self.slow = "torch's DataLoader can't reach the state of its workers; torchdata's "
+            self.slow += "StatefulDataLoader continues at once"
+        else:
+            omitted = "the state_dict() of a datasets stream omits its shuffle buffer"
+            self.slow = f"{omitted}; torchdata's StatefulDataLoader continues at once, without the "
+            self.slow += "samples in the buffer"
+            self.inexact = f"{omitted}: shuffle the files beforehand and leave out shuffle(), or "
+            self.inexact += "pass the stream to torch's DataLoader, which is replayed exactly"
+
+    def restart_in_worker(self, epoch: int, first_epoch: int) -> None:
+        # The epoch is in shared memory, and the rank has set it.
+        if epoch != first_epoch:
+            self.part.load_state_dict(None)
+
+    def _start(self) -> Any:
+        self._iteration = self.part._state_dict
+        return self.part._starting_state_dict
+
+    def _cursor(self) -> Any:
+        return self.part.state_dict()
+
+    def _load(self, state: Any) -> None:
+        self._iteration = self.part._state_dict
+        self.part.load_state_dict(state)
+
+    def _settle(self) -> bool:
+        begun = self.part._state_dict is not self._iteration
+        if begun:
+            self.part.load_state_dict(self._scripts_state)
+        return begun
+
+
+def _has_shuffle_buffer(iterable: Any) -> bool:
+    if type(iterable).__name__ == "BufferShuffledExamplesIterable":
+        return True
+    inner = [getattr(iterable, "ex_iterable", None), *getattr(iterable, "ex_iterables", ())]
+    return any(_has_shuffle_buffer(one) for one in inner if one is not None)
