@@ -46,6 +46,7 @@ from ftrain.launch.agent.uploader import Uploader
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.heartbeat import answer_heartbeats
 from ftrain.launch.common.parity_groups import rack_of
+from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.recovery.node_file import NodeFile, write_node_file
 
 TICK_S = 0.1
@@ -76,6 +77,7 @@ class Agent:
         )
         self._loop = asyncio.get_running_loop()
         self._reaper = Reaper()
+        remove_segments()  # of an agent that this one replaces
         self._files = FileQueue("ftrain-node-file")
         self._snapshots: NodeSnapshots = NodeSnapshots(
             job,
@@ -161,6 +163,7 @@ class Agent:
             self._manager.close()
         if not await self._reaper.kill_all():
             print(f"ftrain: node {self._node}: a process can't be killed", file=sys.stderr)
+        remove_segments()
         self._ranks.close()
 
     def _leave(self, code: int) -> None:

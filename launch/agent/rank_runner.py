@@ -49,6 +49,7 @@ from ftrain.launch.agent.ranks import (
 )
 from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.snapshots import NodeSnapshots
+from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.launch.worker.agent_link import (
     NextGeneration,
     RankAudit,
@@ -517,4 +518,5 @@ class RankRunner:
 
     def _stopped(self) -> None:
         self._stopped_ns = time.monotonic_ns()
+        remove_segments()
         self._snapshots.take_inventory()

@@ -41,6 +41,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.launch.common.devices import bind_to_numa_node
+from ftrain.launch.common.shared_segments import mark_segments
 from ftrain.launch.worker.agent_link import AgentLink
 from ftrain.launch.worker.shutdown import exit_process
 from ftrain.runtime import entry
@@ -65,6 +66,7 @@ class Program:
 def run(program: Program, error_file: str) -> NoReturn:
     """Run the program as ``__main__`` and end the process with its exit code."""
     record_errors()
+    mark_segments(os.getppid())
     context = launch_context()
     if context is not None:
         obey_disk_faults(Path(context.run_dir, "state"))

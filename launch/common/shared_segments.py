@@ -1,0 +1,79 @@
+"""Removes the named shared memory that a script leaves behind when its ranks are killed.
+
+Python's resource tracker would do that, but it is killed with the rank's process group.  A segment
+that stays can stop every restart: MosaicML Streaming takes it for another job that uses its cache
+directory.  So each segment that a rank's processes create, and leave to the tracker, gets a
+symbolic link beside it, with the agent in its name and the segment's inode number as its target.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+from contextlib import suppress
+from multiprocessing import resource_tracker
+from pathlib import Path
+from typing import Any
+
+_FOLDER = Path("/dev/shm")
+_MARKER = re.compile(r"\.(?P<segment>.+)\.agent-(?P<namespace>\d+)-(?P<pid>\d+)")
+
+
+def mark_segments(agent_pid: int) -> None:
+    """In a rank: mark the segments that it and its forked children create from now on."""
+    posix: Any = importlib.import_module("_posixshmem")
+    tracker: Any = resource_tracker
+    shm_open, register, unregister = posix.shm_open, tracker.register, tracker.unregister
+    owner = f"agent-{_pid_namespace()}-{agent_pid}"
+    created: dict[str, int] = {}  # inode numbers; a segment that is only opened is another's
+
+    def marker(name: str) -> Path:
+        return _FOLDER / f".{name.lstrip('/')}.{owner}"
+
+    def noting_open(path: str, flags: int, mode: int = 0o777) -> Any:
+        descriptor = shm_open(path, flags, mode=mode)
+        if flags & os.O_EXCL:
+            created[path] = os.fstat(descriptor).st_ino
+        return descriptor
+
+    def marking_register(name: str, kind: str) -> None:
+        if (inode := created.pop(name, None)) is not None:
+            with suppress(OSError):
+                marker(name).unlink(missing_ok=True)
+                marker(name).symlink_to(str(inode))
+        register(name, kind)
+
+    def unmarking_unregister(name: str, kind: str) -> None:
+        with suppress(OSError):
+            marker(name).unlink()
+        unregister(name, kind)
+
+    posix.shm_open = noting_open
+    tracker.register, tracker.unregister = marking_register, unmarking_unregister
+
+
+def remove_segments() -> None:
+    """In an agent without live ranks: remove its ranks' segments, and those of dead agents."""
+    namespace = _pid_namespace()
+    for marker in _FOLDER.glob(".*.agent-*"):
+        found = _MARKER.fullmatch(marker.name)
+        if found is None or int(found["namespace"]) != namespace:
+            continue
+        if int(found["pid"]) != os.getpid() and Path("/proc", found["pid"]).exists():
+            continue
+        segment = _FOLDER / found["segment"]
+        with suppress(OSError):  # it is gone already, or another user's
+            same_user = marker.lstat().st_uid == os.getuid()
+            if same_user and str(segment.lstat().st_ino) == os.readlink(marker):
+                segment.unlink()
+        with suppress(OSError):
+            marker.unlink()
+
+
+def _pid_namespace() -> int:
+    """Containers may share /dev/shm, and have agents with equal process ids."""
+    try:
+        return os.stat("/proc/self/ns/pid").st_ino
+    except OSError:
+        return 0
