@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from ftrain.runtime.pipeline.module import Pipeline
     from ftrain.runtime.replicas.identity import replica_group
     from ftrain.runtime.session import Session
+    from ftrain.runtime.state.kept import keep
 
 __all__ = [
     "AuthenticationError",
@@ -56,6 +57,7 @@ __all__ = [
     "UsageError",
     "__version__",
     "attach",
+    "keep",
     "replica_group",
 ]
 __version__ = "0.2.0"
@@ -72,6 +74,10 @@ def __getattr__(name: str) -> Any:
         from ftrain.runtime.integrations.attach import attach
 
         return attach
+    if name == "keep":
+        from ftrain.runtime.state.kept import keep
+
+        return keep
     if name == "Pipeline":
         from ftrain.runtime.pipeline.module import Pipeline
 

@@ -42,6 +42,7 @@ from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, Str
 from ftrain.runtime.replicas.sync import SyncStrategy
 from ftrain.runtime.restore.imported import IMPORTED
 from ftrain.runtime.rollback import Rollback
+from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
 
@@ -258,6 +259,7 @@ class StepLifecycle:
         if self.stage is not Stage.NEW:
             return
         self.stage = Stage.BETWEEN_STEPS
+        KEPT.start()
         for call in self._on.loop_started:
             call()
         self.run.hooks.start(self.warn)
@@ -505,6 +507,7 @@ class StepLifecycle:
         if not (self.rollback.pending and self.rollback.in_loop):
             self.stage = Stage.FINISHED
             self.leave()
+            KEPT.clear()
 
     def leave(self) -> None:
         """The loop was left: complete the snapshot in progress, and leave the fleet."""
@@ -525,6 +528,8 @@ class StepLifecycle:
         self.leave()
         self._close_observers()
         self._hooks.close()
+        if self.stage is not Stage.FINISHED:  # else they may be the next Session's
+            KEPT.clear()
         if self._generation_open:
             self.generation.end_training()
 

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user_state import remember
@@ -94,6 +95,7 @@ class Rewind:
         self._writes = self._count_writes()
         self._user_state = ExitStack()  # closing it resets session.state
         remember(run.user, self._user_state)
+        KEPT.remember(self._user_state, training.device)
 
     def undo(self) -> bool:
         """Go back to that state; False if parameters or optimizer state were written to since."""

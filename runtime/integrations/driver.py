@@ -28,7 +28,6 @@ from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
-from ftrain.runtime.integrations.unsaved import UnsavedAttributes
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
 
@@ -42,6 +41,8 @@ class FrameworkState(Protocol):
     def save(self) -> dict[str, Any]: ...
 
     def load(self, saved: dict[str, Any]) -> None: ...
+
+    def objects(self) -> list[Any]: ...
 
 
 class StepDriver:
@@ -68,7 +69,7 @@ class StepDriver:
         self._lifecycle: StepLifecycle | None = None
         self._state: FrameworkState | None = None
         self._rewind: Rewind | None = None
-        self._unsaved = UnsavedAttributes(())
+        self._stateless: set[int] = set()
         self._ended: dict[str, Any] | None = None
         self._loss: Any = None
         self.batches = 0  # that the current step has drawn
@@ -121,7 +122,7 @@ class StepDriver:
                 f"were launched: start it with `ftrain launch --nproc-per-node {world_size}`, or "
                 "configure the trainer for distributed training"
             )
-        self._state, self._unsaved, self._model = state, UnsavedAttributes(watched), held["model"]
+        self._state, self._stateless, self._model = state, set(map(id, watched)), held["model"]
         self._session = Session(**held, trainer=self, **self._arguments)
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
@@ -157,6 +158,11 @@ class StepDriver:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Keep it until the framework is ready for it."""
         self.saved = state
+
+    def watched(self) -> list[tuple[Any, bool]]:
+        """The trainer and its callbacks, each with whether its methods for saving are called."""
+        assert self._state is not None
+        return [(one, id(one) not in self._stateless) for one in self._state.objects()]
 
     # ---- resuming
 
@@ -234,8 +240,6 @@ class StepDriver:
     def _begin_step(self, position: WrappedPosition) -> Any:
         lifecycle = self.lifecycle
         self._end_step()
-        if message := self._unsaved.check():
-            lifecycle.warn(message)
         if lifecycle.run.finished:  # a callback has raised the trainer's limit
             lifecycle.run.total_steps = None
         if not lifecycle.begin_step(position.next_in_epoch):

@@ -82,7 +82,7 @@ class HuggingFaceAdapter:
             self._progress,
             args.world_size,
             state.global_step,
-            stateless_callbacks(trainer),
+            [trainer, *stateless_callbacks(trainer)],
             model=trainer.model_wrapped,
             optimizer=trainer.optimizer,
             scheduler=trainer.lr_scheduler,

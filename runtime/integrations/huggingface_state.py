@@ -81,6 +81,10 @@ class TrainerProgress:
         self.steps_left_out = saved.get("steps_left_out", 0)
         self._earlier_s, self._evaluation_workers = saved["seconds"], saved["evaluation_workers"]
 
+    def objects(self) -> list[Any]:
+        """Those whose attributes the script's hooks may use."""
+        return [self._trainer, *self._trainer.callback_handler.callbacks]
+
     def leave_out_step(self) -> None:
         """Keep the newest step out of the means that Trainer reports as its loss."""
         self._trainer._globalstep_last_logged += 1

@@ -76,6 +76,11 @@ class FitProgress:
         self._to_hooks(saved["hooks"])
         self._metrics.load(saved["metrics"])
 
+    def objects(self) -> list[Any]:
+        """Those whose attributes the script's hooks may use."""
+        trainer = self._trainer
+        return [trainer, trainer.lightning_module, trainer.datamodule, *trainer.callbacks]
+
     def stand_before_epoch(self, epoch: int) -> None:
         """Set the counters so that Lightning begins ``epoch`` next."""
         loop = self._trainer.fit_loop

@@ -1,4 +1,4 @@
-"""Finds state in callbacks that offer no way to save it."""
+"""A released class, for programs that import it.  ftrain uses ``ftrain.runtime.unsaved``."""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ from ftrain.runtime.numerics.non_finite import NonFiniteObserver
 from ftrain.runtime.numerics.spikes import SpikeObserver
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.pipeline.stage import StageState
+from ftrain.runtime.unsaved.check import UnsavedObserver
 
 if TYPE_CHECKING:
     from ftrain.runtime.lifecycle import StepLifecycle
@@ -50,6 +51,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         *([RestartCheckObserver(lifecycle, context)] if context is not None and checked else []),
         *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),
         *([AuditObserver(lifecycle)] if numerics.audit_every_steps else []),
+        UnsavedObserver(lifecycle),
         _FaultObserver(lifecycle),
         *([NumericalFaultObserver(lifecycle, context)] if context is not None else []),
     ]

@@ -25,9 +25,10 @@ class HeldValue:
     a batch or a parameter.
     """
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: Any, *, deep: bool = True) -> None:
         self._value = value
-        self._children = {key: HeldValue(child) for key, child in _children(value).items()}
+        held = _children(value) if deep else {}
+        self._children = {key: HeldValue(child) for key, child in held.items()}
 
     def refill(self, live: Any, saved: Any) -> Any:
         """What replaces ``live``: itself with the content of ``saved`` if it is the held value."""

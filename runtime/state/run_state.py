@@ -14,6 +14,7 @@ from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.restore.imported import IMPORTED, telling
 from ftrain.runtime.state.comm_hooks import HookStates
 from ftrain.runtime.state.ddp import Layouts
+from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user_state import ValueCheck
@@ -68,6 +69,8 @@ class RunState:
             "session.state": Named(self.user, "session.state", self._check),
             "epoch_random": self.epoch_random,
         }
+        if kept := KEPT.state():
+            small["kept"] = Named(kept, "ftrain.keep()", self._check)
         self.described = tensors, LateTree.encode(small)
         return self.described
 
@@ -136,6 +139,7 @@ class RunState:
         )
         self.user.clear()  # in place: the script may hold a reference
         self.user.update(small.get("session.state", {}))
+        KEPT.load(small.get("kept", {}), self.training.device)
 
     def _load_position(self, small: Mapping[str, Any]) -> None:
         self.step = small["step"]

@@ -1,0 +1,1 @@
+"""Finds values that carry over between steps and are in no snapshot."""

@@ -1,0 +1,111 @@
+"""Looks at the script in its first steps, and warns of unsaved values once per job."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+from weakref import WeakSet
+
+import torch
+
+from ftrain.runtime.generation import note
+from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.replicas.identity import group_of
+from ftrain.runtime.unsaved.advice import name_of, warning
+from ftrain.runtime.unsaved.findings import Finding, Findings, Sample
+from ftrain.runtime.unsaved.values import is_driver, look_at
+
+if TYPE_CHECKING:
+    from ftrain.runtime.lifecycle import StepLifecycle
+
+UPDATES = 4  # that are observed
+
+_looked: WeakSet[StepLifecycle] = WeakSet()
+
+
+class UnsavedObserver(StepObserver):
+    """Every rank looks, since ranks may run different code.
+
+    Under a launcher each distinct result is a file in the run directory.  The rank that creates the
+    file shows the warning, and restarted ranks read the files instead of looking again.
+    """
+
+    def __init__(self, lifecycle: StepLifecycle) -> None:
+        super().__init__(lifecycle)
+        self._samples: list[Sample] | None = []  # None: done
+        self._updates = -1  # at the newest sample
+        self._environment = environment = self._generation.environment
+        self._folder = (
+            Path(environment.context.run_dir, "state", "unsaved") if environment.context else None
+        )
+
+    def restored(self) -> None:
+        """Take over what earlier generations of this launch have found."""
+        environment = self._environment
+        if self._lifecycle in _looked:  # a rollback in place
+            self._samples = None
+        if self._folder is None or self._samples is None:
+            return
+        with suppress(OSError):
+            for path in sorted(self._folder.iterdir()):
+                if environment.restart_count:
+                    self._add_names(path.read_text("utf-8", "replace").split())
+                    self._samples = None
+                elif not environment.local_rank and not path.name.startswith(self._prefix()):
+                    path.unlink(missing_ok=True)  # an earlier launch's, whose code may differ
+
+    def step_began(self, now_ns: int) -> None:
+        """Look once before each of the first updates, and once after the last of them."""
+        if self._samples is None:
+            return
+        lifecycle = self._lifecycle
+        if self._updates == lifecycle.optimizer_steps and not lifecycle.graphed:
+            return
+        self._updates = lifecycle.optimizer_steps
+        try:
+            with torch._C.DisableTorchFunction():
+                self._look(self._samples)
+        except Exception as error:  # a check must not end training
+            self._samples = None
+            lifecycle.warn(f"the check for unsaved values failed, and is skipped: {error!r}")
+
+    def _look(self, samples: list[Sample]) -> None:
+        look = look_at(self._run)
+        samples.append(Sample(self._run.data.epoch, look.summaries))
+        if len(samples) <= UPDATES:
+            return
+        self._samples = None
+        _looked.add(self._lifecycle)
+        has_trainer = is_driver(self._run.training.objects.get("trainer"))
+        found: list[Finding] = list(Findings(look, samples, has_trainer=has_trainer))
+        names = sorted({name_of(one) for one in found})
+        self._add_names(names)
+        if self._is_first(names) and found and not group_of(self._environment):
+            note(warning(found, has_trainer=has_trainer))
+
+    def _add_names(self, names: list[str]) -> None:
+        known = self._lifecycle.unsaved_names
+        known += [name for name in names if name not in known]
+
+    def _prefix(self) -> str:
+        context = self._environment.context
+        return f"{context.epoch if context else 0}-"
+
+    def _is_first(self, names: list[str]) -> bool:
+        """Record the result; returns whether no other rank has done so."""
+        is_rank_0 = not self._environment.rank
+        if self._folder is None or not (names or is_rank_0):
+            return is_rank_0
+        text = "\n".join(names)
+        digest = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+        try:
+            self._folder.mkdir(exist_ok=True)
+            with (self._folder / f"{self._prefix()}{digest}").open("x", encoding="utf-8") as file:
+                file.write(text)
+        except FileExistsError:
+            return False
+        except OSError:
+            return is_rank_0
+        return True

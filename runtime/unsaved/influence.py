@@ -1,0 +1,249 @@
+"""Which variables and attributes can influence training, as opposed to only prints and logs.
+
+Values flow through assignments, calls and conditions, in any order.  A flow counts once it reaches
+an effect: a call that is made for its effect and is not logging, a write into an object that the
+code has not created, or a result that a library receives.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from collections.abc import Iterable
+
+from ftrain.runtime.unsaved.program import (
+    Name,
+    Program,
+    Scope,
+    chain,
+    container,
+    is_self,
+    last_name,
+    mutates,
+    paired,
+    words,
+)
+
+_EFFECT: Name = ("", "effect")
+_CLOCK: Name = ("", "clock")
+_CLOCKS = {"time", "perf_counter", "monotonic", "process_time", "now", "utcnow", "default_timer"}
+_LOGGING = {"print", "pprint", "log", "logs", "logger", "logging", "warn", "warning", "echo"}
+_LOGGING |= {"write", "writer", "writerow", "stdout", "stderr", "console", "report", "plt", "plot"}
+_LOGGING |= {
+    "tqdm",
+    "trange",
+    "pbar",
+    "bar",
+    "progress",
+    "wandb",
+    "mlflow",
+    "tensorboard",
+    "scalar",
+}
+_NO_EFFECT = {"barrier", "synchronize", "empty_cache", "collect", "flush", "sleep", "mkdir"}
+_NO_EFFECT |= {"makedirs", "wait_for_everyone", "reset_peak_memory_stats", "set_postfix"}
+_COLLECTIVES = {"all_reduce", "reduce", "broadcast", "all_gather", "all_gather_object"}
+_TRAINING = {"train", "training", "step", "backward", "forward", "fit", "optimize"}
+_CREATORS = {
+    "list",
+    "dict",
+    "set",
+    "deque",
+    "defaultdict",
+    "OrderedDict",
+    "Counter",
+    "float",
+    "int",
+}
+_CREATORS |= {"SimpleNamespace", "Namespace", "parse_args", "field", "tensor", "array", "clone"}
+_CREATORS |= {"zeros", "ones", "empty", "full", "zeros_like", "ones_like", "empty_like"}
+
+
+class Influence:
+    """The flows of a whole program."""
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+        self._sources: dict[Name, set[Name]] = defaultdict(set)
+        self._assigned: dict[Name, set[Name]] = defaultdict(set)  # what is computed from a name
+        self._called: set[Scope] = set()
+        self._loops: list[Name] = []
+        for self._scope in program.scopes:
+            self._block(self._scope.body, {(self._scope.key, "<runs>")})
+        for scope in program.scopes:
+            if scope.name == "forward" or not (scope in self._called or _is_logging(scope.name)):
+                self._sources[_EFFECT].add((scope.key, "<result>"))
+        self.relevant = _reachable(self._sources, _EFFECT)
+        self.timers = _reachable(self._assigned, _CLOCK)
+
+    # ---- statements; ``control`` is what decides whether they run
+
+    def _block(self, body: Iterable[ast.stmt], control: set[Name]) -> None:
+        for node in body:
+            if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign):
+                for targets in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                    for target, value in paired(targets, node.value):
+                        self._assign(target, self._reads(value, control), control)
+            elif isinstance(node, ast.Expr):
+                self._discarded(node.value, control)
+            elif isinstance(node, ast.If):
+                self._block([*node.body, *node.orelse], control | self._reads(node.test, control))
+            elif isinstance(node, ast.For | ast.While):
+                self._loop(node, control)
+            elif isinstance(node, ast.Break | ast.Continue):
+                self._sources[self._loops[-1]] |= control
+            elif isinstance(node, ast.Return):
+                self._sources[self._scope.key, "<runs>"] |= control
+                if node.value is not None and last_name(node.value) != "control":  # a callback's
+                    self._sources[self._scope.key, "<result>"] |= self._reads(node.value, control)
+                    self._sources[self._scope.key, "<result>"] |= control
+            elif isinstance(node, ast.Raise):
+                self._sources[self._scope.key, "<runs>"] |= control
+            elif not isinstance(node, ast.FunctionDef | ast.ClassDef | ast.Assert):
+                self._compound(node, control)
+
+    def _loop(self, node: ast.For | ast.While, control: set[Name]) -> None:
+        self._loops.append(runs := (self._scope.key, f"<loop {node.lineno}>"))
+        read = self._reads(node.iter if isinstance(node, ast.For) else node.test, control)
+        self._sources[runs] |= read | control
+        if isinstance(node, ast.For):
+            for target, _ in paired(node.target, None):
+                self._assign(target, read, control)
+        self._block(node.body, {runs})
+        self._loops.pop()
+        self._block(node.orelse, {runs})
+
+    def _compound(self, node: ast.AST, control: set[Name]) -> None:
+        for child in ast.iter_child_nodes(node):
+            if isinstance(child, ast.stmt):
+                self._block([child], control)
+            elif isinstance(child, ast.expr):
+                control = control | self._reads(child, control)
+            elif isinstance(child, ast.withitem):
+                self._reads(child.context_expr, control)
+            else:
+                self._compound(child, control)
+
+    def _assign(self, target: ast.expr, read: set[Name], control: set[Name]) -> None:
+        if isinstance(target, ast.Subscript):
+            self._write_into(target, read | control | self._reads(target.slice, control))
+            return
+        for name in self._program.names(target, self._scope):
+            self._sources[name] |= read | control
+            for source in read:
+                self._assigned[source].add(name)
+        if isinstance(target, ast.Attribute) and not is_self(target.value):
+            is_known = len(self._program.names(target, self._scope)) > 1
+            if not (is_known or self._is_own(container(target.value))):
+                self._sources[_EFFECT] |= read | control
+
+    def _write_into(self, target: ast.AST, read: set[Name]) -> None:
+        changed = container(target)
+        for name in self._program.names(changed, self._scope):
+            self._sources[name] |= read
+        if not self._is_own(changed):
+            self._sources[_EFFECT] |= read
+
+    def _discarded(self, node: ast.expr, control: set[Name]) -> None:
+        """An expression that is there for its effect."""
+        if not isinstance(node, ast.Call):
+            self._reads(node, control)
+            return
+        name, read = last_name(node.func), self._reads(node, control) | control
+        callees = self._program.callees(node.func, self._scope)
+        if name in _NO_EFFECT or self._logs(node.func):
+            return
+        if name in _COLLECTIVES and node.args:
+            self._write_into(node.args[0], read)
+        elif mutates(name) and isinstance(node.func, ast.Attribute):
+            self._write_into(node.func.value, read)
+        elif not (callees or _is_logging(self._scope.name)):
+            self._sources[_EFFECT] |= read
+
+    # ---- expressions
+
+    def _reads(self, node: ast.AST | None, control: set[Name]) -> set[Name]:
+        """What the value of ``node`` is computed from."""
+        if node is None or isinstance(node, ast.Constant):
+            return set()
+        read = set(self._program.names(node, self._scope))
+        if isinstance(node, ast.Name):
+            return set() if is_self(node) else read
+        if isinstance(node, ast.Call):
+            return self._call(node, control)
+        for child in ast.iter_child_nodes(node):
+            read |= self._reads(child, control)
+        if isinstance(node, ast.Attribute):
+            getters = self._program.callees(node, self._scope, getters=True)
+            self._called.update(getters)
+            read.update((one.key, "<result>") for one in getters)
+        elif isinstance(node, ast.NamedExpr):
+            self._assign(node.target, read, control)
+        elif isinstance(node, ast.Yield | ast.YieldFrom):
+            self._sources[self._scope.key, "<result>"] |= read | control
+        return read
+
+    def _call(self, node: ast.Call, control: set[Name]) -> set[Name]:
+        name, receiver = last_name(node.func), self._reads(node.func, control)
+        given: dict[int | str | None, set[Name]] = {
+            **{number: self._reads(one, control) for number, one in enumerate(node.args)},
+            **{one.arg: self._reads(one.value, control) for one in node.keywords},
+        }
+        read = receiver.union(*given.values())
+        callees = self._program.callees(node.func, self._scope)
+        inherited = any(last_name(part) == "super" for part in chain(node.func))
+        for callee in callees:
+            if not inherited:
+                self._called.add(callee)
+            read.add((callee.key, "<result>"))
+            if not _is_logging(name):
+                self._pass(given, callee)
+                self._sources[callee.key, "<runs>"] |= control | receiver
+        trains = name in ("step", "backward") or (not callees and words(name) & _TRAINING)
+        if trains and not self._logs(node.func):
+            self._sources[_EFFECT] |= read | control
+        return read | {_CLOCK} if name.removesuffix("_ns") in _CLOCKS else read
+
+    def _pass(self, given: dict[int | str | None, set[Name]], callee: Scope) -> None:
+        parameters = [one for one in callee.parameters if one not in ("self", "cls")]
+        for place, read in given.items():
+            if isinstance(place, int):
+                receiving = parameters[place : place + 1] or parameters
+            else:
+                receiving = [place] if place in parameters else parameters
+            for parameter in receiving:
+                self._sources[callee.key, parameter] |= read
+
+    def _logs(self, function: ast.expr) -> bool:
+        """Whether it is a logging function, or a method of a logger, a file or a progress bar."""
+        for part in chain(function):
+            values = self._program.values(part, self._scope)
+            made_by = [last_name(v.func) for v in values if isinstance(v, ast.Call)]
+            if "open" in made_by or any(map(_is_logging, (last_name(part), *made_by))):
+                return True
+        return False
+
+    def _is_own(self, node: ast.AST) -> bool:
+        """Whether the code creates this value, so that no library sees a write into it."""
+        values = self._program.values(node, self._scope)
+        test = any if isinstance(node, ast.Attribute) else all
+        return bool(values) and test(map(self._creates, values))
+
+    def _creates(self, value: ast.expr | None) -> bool:
+        if not isinstance(value, ast.Call):
+            return not isinstance(value, ast.Name | ast.Attribute | ast.Subscript | None)
+        called = map(last_name, chain(value))
+        return any(name in _CREATORS or self._program.family(name) for name in called)
+
+
+def _is_logging(name: str) -> bool:
+    return not _LOGGING.isdisjoint(words(name))
+
+
+def _reachable(edges: dict[Name, set[Name]], start: Name) -> set[Name]:
+    found, pending = {start}, [start]
+    while pending:
+        new = edges.get(pending.pop(), set()) - found
+        found |= new
+        pending += new
+    return found

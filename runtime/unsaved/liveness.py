@@ -1,0 +1,235 @@
+"""Which variables and attributes a step reads before it has set them."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+
+from ftrain.runtime.unsaved.program import (
+    Name,
+    Program,
+    Scope,
+    container,
+    is_self,
+    last_name,
+    mutates,
+    paired,
+    words,
+)
+
+_RESETS = {"clear", "zero_", "fill_", "fill", "copy_", "seed", "manual_seed", "reset"}
+_RESETS |= {"normal_", "uniform_", "set_state", "setstate", "load_state_dict"}
+_COUNTING = {"step", "steps", "epoch", "iter", "iteration", "it", "idx"}
+
+
+@dataclass
+class Accesses:
+    """Of a piece of code, and of the known functions that it calls."""
+
+    may_read: set[Name] = field(default_factory=set)  # on some path, before it is set
+    reads_first: set[Name] = field(default_factory=set)  # before any statement that may set it
+    always_set: set[Name] = field(default_factory=set)
+    may_set: set[Name] = field(default_factory=set)  # whole, from other values
+    written: set[Name] = field(default_factory=set)  # set or changed, whatever the settings are
+    periodic: set[Name] = field(default_factory=set)  # likewise, but only in some steps
+    advanced: set[Name] = field(default_factory=set)  # by next()
+
+    def then(self, later: Accesses, *, always: bool = True) -> None:
+        """Append code that follows; ``always``: on every path."""
+        self.may_read |= later.may_read - self.always_set
+        self.reads_first |= later.reads_first - self.may_set
+        self.may_set |= later.may_set
+        self.written |= later.written
+        self.periodic |= later.periodic
+        self.advanced |= later.advanced
+        if always:
+            self.always_set |= later.always_set
+
+
+def unordered(parts: Collection[Accesses]) -> Accesses:
+    """Of functions that run in an unknown order: what one only reads, another has set."""
+    whole = Accesses()
+    for part in parts:
+        whole.then(Accesses(always_set=part.always_set - part.may_read))
+        whole.then(Accesses(may_set=part.may_set - part.reads_first))
+    for part in parts:
+        whole.then(part)
+    return whole
+
+
+class Liveness:
+    """``models``: the names of variables and attributes that hold a ``torch.nn.Module``."""
+
+    def __init__(self, program: Program, models: Collection[str]) -> None:
+        self._program, self._models = program, models
+        self._functions: dict[Scope, Accesses] = {}
+        self._keys: set[tuple[Name, object]] = set()  # items that were set under a constant key
+        self._in_forward = False
+
+    def of_loop(self, loop: ast.For | ast.While, scope: Scope) -> Accesses:
+        """One iteration."""
+        seen = Accesses()
+        if isinstance(loop, ast.For):
+            self._set(loop.target, scope, seen)
+        else:
+            self._read(loop.test, scope, seen)
+        self._block(loop.body, scope, seen)
+        return seen
+
+    def of_methods(self, names: Iterable[str], family: str | None = None) -> Accesses:
+        """The methods with these names, of all classes or of one family."""
+        found = [one for name in names for one in self._program.functions.get(name, ())]
+        found = [one for one in found if one.is_method and family in (None, one.family)]
+        return unordered([self._function(one) for one in found])
+
+    def of_forward(self) -> Accesses:
+        """A call of a model.  What it writes in some steps only is usually a cache."""
+        if self._in_forward:
+            return Accesses()
+        self._in_forward = True
+        seen = self.of_methods(["forward"])
+        self._in_forward, seen.periodic, seen.written = False, set(), set()
+        return seen
+
+    def _function(self, scope: Scope) -> Accesses:
+        if scope not in self._functions:
+            self._functions[scope], seen = Accesses(), Accesses()  # for recursive calls
+            self._block(scope.body, scope, seen)
+            self._functions[scope] = seen
+        return self._functions[scope]
+
+    # ---- statements
+
+    def _block(self, body: Iterable[ast.AST], scope: Scope, seen: Accesses) -> Accesses:
+        statements = list(body)
+        for number, node in enumerate(statements):
+            if isinstance(node, ast.If):
+                leaves = isinstance(node.body[-1], ast.Return | ast.Continue | ast.Break)
+                rest = statements[number + 1 :] if leaves else []
+                self._branch(node, rest, scope, seen)
+                if leaves:
+                    break
+            elif isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+                self._read(node.value, scope, seen)
+                for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                    self._set(target, scope, seen)
+            elif isinstance(node, ast.AugAssign):
+                self._read(node.target, scope, seen)
+                self._read(node.value, scope, seen)
+                seen.written.update(self._program.names(container(node.target), scope))
+            elif isinstance(node, ast.For | ast.comprehension):  # taken to run at least once
+                self._read(node.iter, scope, seen)
+                self._set(node.target, scope, seen)
+                self._block(node.body if isinstance(node, ast.For) else node.ifs, scope, seen)
+            elif isinstance(node, ast.withitem):
+                self._read(node.context_expr, scope, seen)
+                if node.optional_vars is not None:
+                    self._set(node.optional_vars, scope, seen)
+            elif isinstance(node, ast.expr):
+                self._read(node, scope, seen)
+            elif not isinstance(
+                node, ast.FunctionDef | ast.ClassDef | ast.ExceptHandler | ast.Delete
+            ):
+                self._block(ast.iter_child_nodes(node), scope, seen)
+        return seen
+
+    def _branch(self, node: ast.If, rest: list[ast.AST], scope: Scope, seen: Accesses) -> None:
+        """``rest``: the statements after it, if only its ``else`` gets to them."""
+        self._read(node.test, scope, seen)
+        taken = self._block(node.body, scope, Accesses())
+        other = self._block([*node.orelse, *rest], scope, Accesses())
+        if _is_setting(node.test):  # the code may be turned off
+            taken.written, taken.periodic = set(), set()
+            if not rest:
+                other.written, other.periodic = set(), set()
+        else:
+            taken.periodic, other.periodic = taken.written, other.written
+        either = Accesses(**{key: one | vars(other)[key] for key, one in vars(taken).items()})
+        either.always_set = other.always_set if rest else taken.always_set & other.always_set
+        seen.then(either)
+
+    def _set(self, targets: ast.expr, scope: Scope, seen: Accesses) -> None:
+        for target, _ in paired(targets, None):
+            names = self._program.names(container(target), scope)
+            seen.written.update(names)
+            if isinstance(target, ast.Subscript):
+                self._read(target.slice, scope, seen)
+                if isinstance(target.slice, ast.Constant) and target.slice.value is not ...:
+                    self._keys.update((name, target.slice.value) for name in names)
+                    names = [(f"{home}[]", name) for home, name in names]
+                elif ast.unparse(target.slice) not in (":", "..."):
+                    continue
+            seen.always_set.update(names)
+            seen.may_set.update(names)
+
+    # ---- expressions
+
+    def _read(self, node: ast.AST, scope: Scope, seen: Accesses) -> None:
+        if isinstance(node, ast.Name | ast.Attribute):
+            names = self._program.names(node, scope)
+            self._use([(h, n) for h, n in names if (f"{h}[]", n) not in seen.may_set], seen)
+            for function in self._program.callees(node, scope, getters=True):
+                seen.then(self._function(function))  # a function runs also if it is passed on
+            if isinstance(node, ast.Attribute):
+                self._read(node.value, scope, seen)
+        elif isinstance(node, ast.Call):
+            self._call(node, scope, seen)
+        elif isinstance(node, ast.NamedExpr):
+            self._read(node.value, scope, seen)
+            self._set(node.target, scope, seen)
+        elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+            parts = [node.key, node.value] if isinstance(node, ast.DictComp) else [node.elt]
+            self._block([*node.generators, *parts], scope, seen)
+        elif isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
+            names = self._program.names(node.value, scope)
+            self._use([name for name in names if (name, node.slice.value) not in self._keys], seen)
+            self._read(node.value, scope, seen)
+        elif isinstance(node, ast.Compare) and _compares_with_none(node):
+            self._read(node.left, scope, test := Accesses())
+            test.reads_first = set()
+            seen.then(test)
+        else:
+            for child in ast.iter_child_nodes(node):
+                self._read(child, scope, seen)
+
+    def _use(self, names: list[Name], seen: Accesses) -> None:
+        seen.may_read.update(name for name in names if name not in seen.always_set)
+        seen.reads_first.update(name for name in names if name not in seen.may_set)
+
+    def _call(self, node: ast.Call, scope: Scope, seen: Accesses) -> None:
+        function, name = node.func, last_name(node.func)
+        self._block([*node.args, *node.keywords], scope, seen)
+        methods = [one for one in self._program.callees(function, scope) if one.is_method]
+        if isinstance(function, ast.Attribute) and name in _RESETS and not methods:
+            self._set(function.value, scope, seen)
+        self._read(function, scope, seen)
+        seen.then(unordered([self._function(one) for one in methods]))
+        if isinstance(function, ast.Attribute) and mutates(name):
+            seen.written.update(self._program.names(container(function.value), scope))
+        if name == "next" and node.args:
+            seen.advanced.update(self._program.names(node.args[0], scope))
+        if name in self._models or is_self(function):
+            seen.then(self.of_forward())
+        else:
+            for family in self._program.made(function, scope):
+                seen.then(self.of_methods(["__call__"], family))
+
+
+def _compares_with_none(node: ast.Compare) -> bool:
+    other = node.comparators[0]
+    return isinstance(other, ast.Constant) and other.value is None
+
+
+def _is_setting(test: ast.expr) -> bool:
+    """Whether a condition looks like an option, which may be false for the whole run."""
+    if isinstance(test, ast.BoolOp):
+        return (any if isinstance(test.op, ast.And) else all)(map(_is_setting, test.values))
+    if isinstance(test, ast.UnaryOp):
+        return _is_setting(test.operand)
+    if isinstance(test, ast.Compare):
+        constant = isinstance(test.comparators[0], ast.Constant | ast.Tuple | ast.List)
+        return constant and (_compares_with_none(test) or _is_setting(test.left))
+    if isinstance(test, ast.Call):
+        return last_name(test.func) in ("hasattr", "getattr", "isinstance")
+    return isinstance(test, ast.Name | ast.Attribute) and not words(last_name(test)) & _COUNTING

@@ -1,0 +1,258 @@
+"""The syntax trees of a script's modules, with names resolved to variables and attributes.
+
+Nothing is known of types.  ``self.x`` is the attribute of that class and its relatives, and
+``other.x`` stands for every attribute called ``x``.  Calls are resolved by name in the same way.
+"""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import re
+import warnings
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+Name = tuple[str, str]
+"""A scope and a variable in it, or "." plus a family of classes, and an attribute."""
+
+MUTATORS = frozenset(
+    {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "remove", "discard"}
+    | {"pop", "popleft", "clear", "sort", "reverse", "rotate", "fill"}
+)
+_WORDS = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+
+
+@dataclass(eq=False)
+class Scope:
+    """A module or a function."""
+
+    key: str  # the module's name, and a function's qualified name
+    body: list[ast.stmt]
+    name: str = ""  # of the function
+    parent: Scope | None = None
+    family: str = ""  # of the class whose method it is, or is nested in
+    parameters: list[str] = field(default_factory=list)
+    is_method: bool = False
+    is_property: bool = False
+    nodes: list[ast.AST] = field(default_factory=list)  # without those of nested functions
+    variables: set[str] = field(default_factory=set)
+
+
+class Program:
+    """``modules``: the globals of each.  One whose source can't be read is left out."""
+
+    def __init__(self, modules: Iterable[Mapping[str, Any]]) -> None:
+        self.scopes: list[Scope] = []
+        self.functions: dict[str, list[Scope]] = defaultdict(list)
+        self.bindings: dict[Name, list[ast.expr | None]] = defaultdict(list)  # None: not known
+        self._bases: dict[str, list[str]] = {}
+        self._families: dict[str, set[str]] = defaultdict(set)  # that set an attribute
+        trees = {str(one.get("__name__")): _parse(one) for one in modules}
+        classes = [n for tree in trees.values() for n in _classes(tree.body)]
+        self._bases = {one.name: [last_name(base) for base in one.bases] for one in classes}
+        for module, tree in trees.items():
+            self._add(Scope(module, tree.body), f"{module}:")
+        self._find_bindings(classes)
+
+    def family(self, name: str) -> str:
+        """The most basic known class that the class ``name`` derives from; "" if it is unknown."""
+        if name not in self._bases:
+            return ""
+        for _ in self._bases:  # classes of one name may seem to derive from each other
+            name = next((base for base in self._bases[name] if base in self._bases), name)
+        return name
+
+    def attribute(self, family: str, name: str) -> Name:
+        """An attribute of an instance of ``family``."""
+        return f".{family}" if family in self._families.get(name, ()) else ".", name
+
+    def names(self, node: ast.AST, scope: Scope) -> list[Name]:
+        """What a variable or an attribute expression may stand for; nothing for other nodes."""
+        if isinstance(node, ast.Name):
+            while node.id not in scope.variables and scope.parent is not None:
+                scope = scope.parent
+            return [(scope.key, node.id)]
+        if not isinstance(node, ast.Attribute):
+            return []
+        if is_self(node.value):
+            return [self.attribute(scope.family, node.attr)]
+        return [(f".{one}", node.attr) for one in ("", *self._families.get(node.attr, ()))]
+
+    def callees(self, function: ast.expr, scope: Scope, *, getters: bool = False) -> list[Scope]:
+        """The known functions that a call of ``function`` may run, or else its ``getters``."""
+        found = self.functions.get(last_name(function), [])
+        if isinstance(function, ast.Name):
+            home = self.names(function, scope)[0][0]
+            return [
+                one for one in found if not one.is_method and one.parent and one.parent.key == home
+            ]
+        if not isinstance(function, ast.Attribute):
+            return []
+        if isinstance(function.value, ast.Call) and last_name(function.value.func) == "super":
+            return [one for one in found if one.family == scope.family and one is not scope]
+        found = [one for one in found if one.is_method and one.is_property == getters]
+        if not found:
+            return []
+        families = {scope.family} if is_self(function.value) else self.made(function.value, scope)
+        of_tensors = hasattr(torch.Tensor, function.attr) and not mutates(function.attr)
+        return [one for one in found if one.family in families or not (families or of_tensors)]
+
+    def made(self, node: ast.expr, scope: Scope) -> set[str]:
+        """The families of the known classes whose instances are assigned to ``node``."""
+        calls = [one for one in self.values(node, scope) if isinstance(one, ast.Call)]
+        return {self.family(last_name(one.func)) for one in calls} - {""}
+
+    def values(self, node: ast.AST, scope: Scope) -> list[ast.expr | None]:
+        """All that is assigned to a variable or an attribute."""
+        return [value for name in self.names(node, scope) for value in self.bindings.get(name, ())]
+
+    def _add(self, scope: Scope, prefix: str) -> None:
+        self.scopes.append(scope)
+        scope.variables, shared = set(scope.parameters), set()
+        pending: list[ast.AST] = list(scope.body)
+        for node in pending:
+            if isinstance(node, ast.FunctionDef | ast.ClassDef):
+                scope.variables.add(node.name)
+                self._define(node, scope, prefix, "")
+                continue
+            scope.nodes.append(node)
+            if isinstance(node, ast.Name):
+                if not isinstance(node.ctx, ast.Load):
+                    scope.variables.add(node.id)
+            elif isinstance(node, ast.Global | ast.Nonlocal):
+                shared.update(node.names)
+            elif not isinstance(node, ast.Constant):
+                pending += ast.iter_child_nodes(node)
+        scope.variables -= shared
+
+    def _define(self, node: ast.stmt, parent: Scope, prefix: str, family: str) -> None:
+        if isinstance(node, ast.ClassDef):
+            for member in node.body:
+                self._define(member, parent, f"{prefix}{node.name}.", self.family(node.name))
+        elif isinstance(node, ast.FunctionDef):
+            given = node.args
+            parameters = [
+                *given.posonlyargs,
+                *given.args,
+                given.vararg,
+                *given.kwonlyargs,
+                given.kwarg,
+            ]
+            scope = Scope(prefix + node.name, node.body, node.name, parent, family or parent.family)
+            scope.parameters = [one.arg for one in parameters if one is not None]
+            scope.is_method = bool(family)
+            scope.is_property = any("property" in last_name(one) for one in node.decorator_list)
+            self.functions[node.name].append(scope)
+            self._add(scope, f"{scope.key}.<locals>.")
+
+    def _find_bindings(self, classes: list[ast.ClassDef]) -> None:
+        found = [(scope, *one) for scope in self.scopes for n in scope.nodes for one in _bound(n)]
+        for scope, target, _ in found:
+            if isinstance(target, ast.Attribute) and is_self(target.value):
+                self._families[target.attr].add(scope.family)
+        for one in classes:
+            for target, value in (pair for member in one.body for pair in _bound(member)):
+                self._families[last_name(target)].add(family := self.family(one.name))
+                self.bindings[f".{family}", last_name(target)].append(value)
+        for scope, target, value in found:
+            for name in self.names(target, scope):
+                self.bindings[name].append(value)
+        for scope in self.scopes:
+            for parameter in scope.parameters:
+                self.bindings[scope.key, parameter].append(None)
+
+
+def _parse(module: Mapping[str, Any]) -> ast.Module:
+    lines = linecache.getlines(str(module.get("__file__")), dict(module))
+    with warnings.catch_warnings(action="ignore"):  # Python has shown them already
+        try:
+            return ast.parse("".join(lines))
+        except SyntaxError:  # the file is being edited
+            return ast.parse("")
+
+
+def _classes(body: Iterable[ast.AST]) -> Iterator[ast.ClassDef]:
+    for node in body:
+        if isinstance(node, ast.ClassDef):
+            yield node
+        for block in ("body", "orelse", "handlers", "finalbody", "cases"):
+            yield from _classes(getattr(node, block, ()))
+
+
+def _bound(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr | None]]:
+    """The targets that ``node`` gives a new value, with that value."""
+    if isinstance(node, ast.Assign):
+        for target in node.targets:
+            yield from paired(target, node.value)
+    elif isinstance(node, ast.AnnAssign | ast.NamedExpr):
+        yield node.target, node.value
+    elif isinstance(node, ast.For | ast.comprehension):
+        yield from paired(node.target, None)
+    elif isinstance(node, ast.withitem) and node.optional_vars is not None:
+        yield from paired(node.optional_vars, node.context_expr)
+    elif isinstance(node, ast.Call) and last_name(node.func) == "register_buffer":
+        name = getattr(node.args[0], "value", None) if node.args else None
+        if isinstance(name, str) and isinstance(node.func, ast.Attribute):
+            yield ast.Attribute(node.func.value, name), node.args[-1]
+
+
+def paired(target: ast.expr, value: ast.expr | None) -> Iterator[tuple[ast.expr, ast.expr | None]]:
+    """The single targets of an assignment, each with the part of ``value`` that it may get."""
+    if isinstance(target, ast.Starred):
+        yield from paired(target.value, value)
+    elif not isinstance(target, ast.Tuple | ast.List):
+        yield target, value
+    elif isinstance(value, ast.Tuple | ast.List) and len(value.elts) == len(target.elts):
+        for pair in zip(target.elts, value.elts, strict=True):
+            yield from paired(*pair)
+    else:
+        for one in target.elts:
+            yield from paired(one, value)
+
+
+def is_self(node: ast.AST) -> bool:
+    """Whether it is the name ``self``."""
+    return isinstance(node, ast.Name) and node.id == "self"
+
+
+def last_name(node: ast.AST | None) -> str:
+    """Of a variable or an attribute; "" for other nodes."""
+    return node.id if isinstance(node, ast.Name) else str(getattr(node, "attr", ""))
+
+
+def chain(node: ast.AST) -> Iterator[ast.Name | ast.Attribute]:
+    """The named parts of an expression such as ``a.b[0].c()``, from the last to the first."""
+    while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
+        if isinstance(node, ast.Attribute):
+            yield node
+        node = node.func if isinstance(node, ast.Call) else node.value
+    if isinstance(node, ast.Name):
+        yield node
+
+
+def container(node: ast.AST) -> ast.AST:
+    """What a write into ``node`` changes: ``a.b`` for ``a.b[0].data`` and for ``a.b.mul_(2)``."""
+    while True:
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            node = node.func.value
+        elif isinstance(node, ast.Subscript) or (
+            isinstance(node, ast.Attribute) and node.attr == "data"
+        ):
+            node = node.value
+        else:
+            return node
+
+
+def mutates(method: str) -> bool:
+    """Whether a container's or a tensor's method of this name changes it."""
+    return method in MUTATORS or (method.endswith("_") and not method.endswith("__"))
+
+
+def words(name: str) -> set[str]:
+    """The words of an identifier, in lower case."""
+    return {word.lower() for word in _WORDS.findall(name)}

@@ -1,0 +1,396 @@
+"""Which values the first steps name as unsaved, and that the advised lines save them.
+
+Scripts run in this process.  The reference is the same script without an interruption.
+"""
+
+import gc
+import re
+import runpy
+import textwrap
+from contextlib import ExitStack
+
+import pytest
+
+import ftrain
+from ftrain.runtime import session as session_module
+from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.unsaved import check
+
+HEAD = """
+import collections, copy, dataclasses, itertools, logging, math, random, time, types, weakref
+import numpy, torch, tqdm, ftrain
+
+class Meter:
+    def __init__(self):
+        self.total, self.count = 0.0, 0
+        # Meter.__init__
+    def update(self, value):
+        self.total += value
+        self.count += 1
+    @property
+    def mean(self):
+        return self.total / max(1, self.count)
+
+class Net(torch.nn.Module):
+    def __init__(self, warms_up=False):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+        self.penalty, self.table, self.temperature = None, None, 1.0
+        self.calls, self.warms_up = 0, warms_up
+        self.register_buffer("level", torch.zeros(()), persistent=False)
+        # Net.__init__
+    def forward(self, x):
+        if self.table is None:
+            self.table = torch.arange(4.0)
+        self.penalty = self.layer.weight.abs().sum()
+        if self.warms_up:
+            self.calls += 1
+            self.level.lerp_(x.mean(), 0.5)
+            x = x * min(1, self.calls / 20) - self.level
+        return self.layer(x + self.table).square().mean() / self.temperature
+
+class Schedule:
+    def __init__(self):
+        self.saved, self.forgotten = 0, 0
+        # Schedule.__init__
+    def advance(self, forgets):
+        self.saved += 1
+        self.forgotten += forgets
+        return 1 / (self.saved + self.forgotten)
+    def state_dict(self):
+        return {"number": self.saved}
+    def load_state_dict(self, state):
+        self.saved = state["number"]
+
+torch.manual_seed(0)
+model, objects = Net(), {"schedule": Schedule()}
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+data = list(torch.randn(6, 3, 4))
+def update(loss):
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+def make(**more):
+    config = {"launch": {"run_dir": RUN_DIR}}
+    given = {"model": model, "optimizer": optimizer, "data": data, **objects, **more}
+    return CLOSE(ftrain.Session(**given, total_steps=STEPS, config=config))
+"""
+LOOP = """
+{before}
+session = make()
+{after}
+# loop
+for step, batch in session.steps():
+    scale = 1.0
+{inside}
+    loss = model(batch) * scale
+    update(loss)
+{end}
+"""
+
+
+def loop(before="", inside="", end="", after=""):
+    inside, end = (textwrap.indent(one, "    ") for one in (inside, end))
+    return LOOP.format(before=before, after=after, inside=inside, end=end)
+
+
+def in_function(body):
+    return f"def main():{textwrap.indent(body, '    ')}\nmain()\n"
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    """Runs a script; returns its globals, the names in its warning, and the warning."""
+    monkeypatch.setattr(session_module, "_current", None)
+    scripts = []
+
+    def run(source, steps=14, run_dir="run"):
+        scripts.append(path := tmp_path / f"job{len(scripts)}.py")
+        path.write_text(source)
+        with ExitStack() as stack:
+            stack.callback(KEPT.clear)
+            given = {"STEPS": steps, "RUN_DIR": str(tmp_path / run_dir)}
+            found = runpy.run_path(str(path), given | {"CLOSE": stack.enter_context}, "__main__")
+        shown = capsys.readouterr().err
+        assert "check for unsaved values failed" not in shown
+        warnings = re.findall(r"may change the results: (.*)", shown)
+        assert len(warnings) <= 1
+        return found, {name for one in warnings for name in one.split(", ")}, shown
+
+    return run
+
+
+def follow_advice(source, shown):
+    for where, line in re.findall(r"^  (.*), add: (.*)$", shown, re.M):
+        method = re.fullmatch(r"at the end of (.*)\(\)", where)
+        mark = f"# {method[1] if method else 'loop'}\n"
+        assert mark in source
+        source = source.replace(mark, f"{line}; {mark}")
+    for argument in re.findall(r"register it: ftrain.Session\(…, (.*)\)", shown):
+        source = source.replace("session = make()", f"session = make({argument})")
+    return source
+
+
+def weights(found):
+    return [parameter.tolist() for parameter in found["model"].parameters()]
+
+
+PREFETCH = loop(
+    "upcoming, updates = torch.randn(3, 4), 0",
+    "batch, scale = upcoming, 1 / (1 + updates)",
+    "upcoming = torch.randn(3, 4)\nupdates += 1",
+)
+EPOCHS = """
+session = make()
+best, total = math.inf, 0.0
+# loop
+for epoch in session.epochs():
+    total, factor = 0.0, 1 / (1 + epoch)
+    for step, batch in session.steps():
+        loss = model(batch) * factor
+        update(loss)
+        total += loss.item()
+    if session.batch_index == len(data):
+        best = min(best, total) / 2
+        optimizer.param_groups[0]["lr"] = 0.01 / (1 + best)
+"""
+OWN_LOOP = """
+session, seen = make(), 0
+def rate():
+    nonlocal seen
+    seen += 1
+    return 0.01 / seen
+# loop
+while session.begin_step():
+    for group in optimizer.param_groups:
+        group["lr"] = rate()
+    update(model(session.batch))
+    session.end_step()
+"""
+CARRIED = {
+    "globals": (PREFETCH, "upcoming updates"),
+    "locals": (in_function(PREFETCH), "upcoming updates"),
+    "epochs": (in_function(EPOCHS), "best total"),
+    "own loop": (in_function(OWN_LOOP), "seen"),
+    "containers": (
+        loop(
+            "window, counts = collections.deque([1.0], 3), {'n': 0, 'last': 0}",
+            "counts['last'] = step\ncounts['n'] += 1\nscale = 1 / sum(window) / counts['n']",
+            "window.append(1 + loss.item())",
+        ),
+        "window counts",
+    ),
+    "generators": (
+        loop(
+            "a, b, c = random.Random(0), numpy.random.default_rng(0), torch.Generator()",
+            "scale = a.random() * b.random() * torch.rand((), generator=c)",
+        ),
+        "a b c",
+    ),
+    "tensors in place": (
+        loop(
+            "mean, hidden = torch.zeros(()), [torch.zeros(4)]",
+            "batch = batch - mean - hidden[0]",
+            "mean.lerp_(batch.mean(), 0.5)\nhidden[0].data.add_(0.1)",
+        ),
+        "mean hidden",
+    ),
+    "objects": (
+        loop(
+            "meter, args = Meter(), types.SimpleNamespace(seen=0, size=3)",
+            "args.seen += args.size\nscale = 1 / (args.seen + meter.mean)",
+            "meter.update(loss.item())",
+        ),
+        "meter.total meter.count args.seen",
+    ),
+    "registered objects": (
+        loop("model.warms_up = True", "scale = objects['schedule'].advance(1)"),
+        "model.calls model.level Schedule.forgotten",
+    ),
+    "unregistered objects": (
+        loop(
+            "decay, teacher = torch.optim.lr_scheduler.StepLR(optimizer, 3), torch.nn.Linear(4, 4)",
+            "batch = teacher(batch).detach()",
+            "decay.step()\nteacher.weight.data.mul_(0.9)",
+        ),
+        "decay teacher",
+    ),
+    "changes late": (
+        loop("phase = 1", "scale = 1 / phase", "if step % 7 == 6:\n    phase += 1"),
+        "phase",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CARRIED)
+def test_carried_values_are_named_and_the_advice_makes_a_resume_exact(run, case):
+    body, expected = CARRIED[case]
+    undisturbed, names, shown = run(HEAD + body, run_dir="whole")
+    assert names == set(expected.split())
+    for source, folder in ((HEAD + body, "as it is"), (follow_advice(HEAD + body, shown), "kept")):
+        _, names, _ = run(source, steps=9, run_dir=folder)
+        resumed, _, _ = run(source, run_dir=folder)
+        assert (weights(resumed) == weights(undisturbed)) == (folder == "kept") == (not names)
+
+
+@pytest.mark.parametrize(
+    ("body", "name", "advice"),
+    [
+        (loop("it = itertools.cycle(data)", "batch = next(it)"), "it", "Session(data=…)"),
+        (
+            loop("", "scale = 1 / (1 + i)")
+            .replace("step, batch in", "i, (step, batch) in")
+            .replace("session.steps()", "enumerate(session.steps())"),
+            "i",
+            "use session.step",
+        ),
+        (
+            loop("mixed = {'n': 1, 'log': logging.root}", "mixed['n'] += 1\nscale /= mixed['n']"),
+            "mixed",
+            "can't store all of it",
+        ),
+    ],
+)
+def test_values_that_need_more_than_a_line(run, body, name, advice):
+    _, names, shown = run(HEAD + body)
+    assert names == {name}
+    assert advice in shown
+
+
+HARMLESS = {
+    "timers": loop(
+        "began, busy = time.time(), 0.0",
+        "now = time.time()\nbusy += now - began\nbegan = now\nif busy > 1e9:\n    break",
+    ),
+    "progress bar": loop(
+        "class Bar(tqdm.tqdm): monitor_interval = 0\nt = Bar()",
+        "",
+        "t.update(1)\nt.set_description('a')",
+    ),
+    "set first": loop(
+        "loss = norm = None\nbuffer, inputs, noise = torch.zeros(3, 4), {}, random.Random()",
+        "buffer.copy_(batch)\ninputs['x'] = buffer * step\nbatch = inputs['x']\n"
+        "noise.seed(step)\nmodel.temperature = 1 + step + noise.random()\n"
+        "if STEPS:\n    norm = step + 1\nif STEPS:\n    scale /= norm",
+        "update(model(batch) + model.penalty)",
+    ),
+    "only logged": loop(
+        "running, tokens, history, meter, shown = 0.0, 0, [], Meter(), 0\n"
+        "def describe(value):\n    return f'{value:.2f}'",
+        "",
+        "running = 0.9 * running + loss.item()\ntokens += batch.numel()\nshown += 1\n"
+        "history.append(loss.item())\nmeter.update(loss.item())\nsession.log(tokens=tokens)\n"
+        "if shown % 2 == 0:\n    text = describe(running / meter.mean)\n"
+        "    print(text, numpy.mean(history))\n    logging.getLogger().debug(tokens)",
+    ),
+    "restored by the script": loop(
+        inside="count += 1\nseen += 1\nlosses.append(1)\nscale /= count + seen + len(losses)",
+        end="session.state['seen'] = seen",
+        after="start = session.step\ncount = start + 1\nseen = session.state.get('seen', 0)\n"
+        "losses = session.state.setdefault('losses', [])",
+    ),
+    "saved under another name": loop(
+        "views = [p.detach() for p in model.parameters()]\ngroup = optimizer.param_groups[0]",
+        "group['lr'] *= 0.9\nscale = objects['schedule'].advance(0) / (1 + views[0].norm())",
+    ),
+    "turned off, or set once": loop(
+        "extra, enabled, mask = 1, False, None",
+        "if enabled and step % 5 == 0:\n    extra += 1\n"
+        "if mask is None:\n    mask = torch.ones(4)\nbatch = batch * mask * extra",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", HARMLESS)
+def test_harmless_values_draw_no_warning(run, case):
+    assert run(HEAD + HARMLESS[case], steps=6)[1] == set()
+
+
+HOSTILE = """
+touched = []
+def trap(*_):
+    touched.append(1)
+    raise RuntimeError("touched")
+TRAPS = dict.fromkeys("__eq__ __len__ __iter__ __bool__ __repr__ __getattribute__".split(), trap)
+Meta = type("Meta", (type,), {"__getattr__": trap, "__eq__": trap, "__hash__": type.__hash__})
+class Slots:
+    __slots__ = ("empty",)
+    values = property(trap)
+class Watched(torch.Tensor):
+    __torch_function__ = classmethod(trap)
+bases = (object, dict, list, tuple, int, float, str, set, collections.deque)
+traps = [Meta("Trap", (base,), TRAPS | {"__module__": "__main__"})() for base in bases]
+first, second = traps[:2]
+slots, tensor = Slots(), torch.ones(2).as_subclass(Watched)
+stream, huge, giant = (n for n in range(9)), [[0] * 1000] * 1_000_000, 10**5000
+cycle = []
+cycle += [cycle] * 100
+odd = [torch.ones(2, device="meta"), torch.eye(2).to_sparse(), torch.ones(1).expand(1 << 40)]
+freed = []
+def main():
+    session, count = make(), 0
+    for step, batch in session.steps():
+        if step:
+            reference = weakref.ref(logits)
+            del logits
+            freed.append(reference() is None)
+        count += 1
+        logits = torch.ones(3)
+        update(model(batch) / count)
+main()
+"""
+
+
+def test_looking_runs_no_code_of_the_script_and_keeps_nothing_alive(run):
+    gc.disable()
+    try:
+        found, names, _ = run(HEAD + HOSTILE, steps=6)
+    finally:
+        gc.enable()
+    assert names == {"count"}
+    assert (found["touched"], next(found["stream"]), found["freed"]) == ([], 0, [True] * 5)
+
+
+def test_it_looks_at_the_first_updates_only(run, monkeypatch):
+    steps, look_at = [], check.look_at
+    monkeypatch.setattr(check, "look_at", lambda run: steps.append(run.step) or look_at(run))
+    body = loop("n = 1", "if step % 2 == 0:\n    continue\nn += 1\nscale /= n")
+    found, _, _ = run(HEAD + body)
+    assert steps == [0, 2, 4, 6, 8]
+    assert found["session"]._lifecycle.unsaved_names == ["n"]
+
+
+def test_a_failed_check_is_reported_and_training_goes_on(run, monkeypatch):
+    monkeypatch.setattr(check, "look_at", lambda _: 1 / 0)
+    with pytest.raises(AssertionError, match="check for unsaved values failed"):
+        run(HEAD + loop())
+
+
+def test_keep_may_precede_the_session_and_the_first_assignment(run):
+    body = """
+def main():
+    ftrain.keep(lambda: (count, history))
+    session, count, history = make(), 0, []
+    alias = history
+    for step, batch in session.steps():
+        update(model(batch))
+        count += 1
+        alias.append(step)
+    return count, history
+result = main()
+"""
+    run(HEAD + body, steps=2)
+    assert run(HEAD + body, steps=4)[0]["result"] == (4, [0, 1, 2, 3])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (("count",), "needs variables in a lambda"),
+        ((lambda: KEPT.count,), "there is no variable 'count'"),
+        ((KEPT, "count"), "this Kept has no attribute 'count'"),
+    ],
+)
+def test_keep_refuses_what_it_cannot_find(arguments, message):
+    with pytest.raises(ftrain.SessionError, match=message):
+        ftrain.keep(*arguments)
