@@ -36,7 +36,7 @@ else:
     from gpu_controls import slow_side_streams
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    alias, late_copies = layers[2].weight.data, lambda: slow_side_streams(0.3)
+    alias, late_copies = layers[2].weight.data, lambda: slow_side_streams(0.1)
     train = evaluate = lambda: None
 
 loop = enumerate(range(int(steps)))
