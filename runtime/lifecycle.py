@@ -25,7 +25,7 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.backends.snapshots import Backend
+from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend
 from ftrain.runtime.data.skips import Skips
 from ftrain.runtime.entry import launcher
 from ftrain.runtime.failures import recorded
@@ -82,6 +82,7 @@ class StepLifecycle:
         self.enters_skips = False  # the loop passes over a skipped step's batches itself
         self.skips = Skips(run.data)
         self.overlap_closures = False  # the loop runs forward and backward in step(closure=…)
+        self.captures = True  # False: boundaries are neither described nor saved
         self.flush_records = False  # each step waits until its record is written
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
         self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
@@ -265,6 +266,8 @@ class StepLifecycle:
         self.run.hooks.start(self.warn)
         if notice := self.run.training.replication_notice():
             self.warn(notice)
+        if not self.captures:
+            return
         if self.run.random is None:
             self._capture()
             self.generation.backend.expect(self.run.training.expected())
@@ -443,8 +446,16 @@ class StepLifecycle:
 
     def _keep_pending(self) -> None:
         pending, self._pending = None if self.rollback.requested else self._pending, None
-        if pending is not None and pending.stands(self.run.step, self.stage is Stage.IN_STEP):
-            self.generation.snapshot(pending, last=True)
+        if pending is None or not pending.stands(self.run.step, self.stage is Stage.IN_STEP):
+            return
+        # Without a snapshot manager saving is a collective, which no rank may leave out alone.
+        if isinstance(self.generation.backend, SnapshotBackend) and (name := pending.written()):
+            note(
+                f"step {pending.step} gets no snapshot, because {name} was written to after it: "
+                "the run continues from an earlier one. snapshot.every_steps=1 avoids that"
+            )
+            return
+        self.generation.snapshot(pending, last=True)
 
     def _describe(self, collectives: int) -> Boundary:
         run, strategy = self.run, self.strategy
@@ -453,7 +464,7 @@ class StepLifecycle:
         return self._pending
 
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
-        if self.rollback.requested:
+        if self.rollback.requested or not self.captures:
             return
         run, strategy, boundary = self.run, self.strategy, self._describe(collectives)
         copied = strategy.has_live_copy and self._steps_done > 1

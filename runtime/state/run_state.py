@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -160,6 +160,7 @@ class Boundary:
     small: SmallState
     collectives: int
     writes: tuple[int, ...] | None  # to tensors that no optimizer owns; None: not counted
+    versions: tuple[int, ...] = ()  # torch's counts of the writes to each tensor
 
     @classmethod
     def now(
@@ -175,7 +176,14 @@ class Boundary:
         ``counted``: rely on torch's version counters, which miss writes through ``.data`` and may
         differ between ranks.
         """
-        return cls(step, tensors, small, collectives, _writes(tensors) if counted else None)
+        writes = _writes(tensors) if counted else None
+        return cls(step, tensors, small, collectives, writes, _versions(tensors))
+
+    def written(self) -> str:
+        """The name of an optimizer's tensor that torch has seen written since, or ""."""
+        counts = zip(self.tensors, self.versions, _versions(self.tensors), strict=False)
+        changed = (one for one, then, now in counts if then != now)
+        return next((one.name for one in changed if one.changes is Changes.IN_STEP), "")
 
     def stands(self, step: int, inside: bool) -> bool:
         """Whether a rank that has completed ``step`` steps, and may be ``inside`` the next, can
@@ -188,5 +196,8 @@ class Boundary:
 
 
 def _writes(tensors: tuple[StateTensor, ...]) -> tuple[int, ...]:
-    loose = (one.tensor for one in tensors if one.changes is not Changes.IN_STEP)
-    return tuple(0 if one.is_inference() else one._version for one in loose)
+    return _versions(one for one in tensors if one.changes is not Changes.IN_STEP)
+
+
+def _versions(tensors: Iterable[StateTensor]) -> tuple[int, ...]:
+    return tuple(0 if one.tensor.is_inference() else one.tensor._version for one in tensors)

@@ -33,6 +33,13 @@ def test_what_the_script_may_change_is_looked_at(changes: Changes) -> None:
     assert not found.stands(7, inside=True)
 
 
+def test_a_later_write_to_an_optimizers_tensor_is_named() -> None:
+    found, other = boundary(Changes.IN_STEP, counted=False)
+    assert found.written() == ""
+    other[1] = 2
+    assert found.written() == "other"
+
+
 def test_tensors_of_inference_count_nothing() -> None:
     with torch.inference_mode():
         tensor = StateTensor.whole("ema", torch.ones(3), "all", Changes.ANYTIME)

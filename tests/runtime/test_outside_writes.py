@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from ftrain.checkpoint.storage.durable import DurableStore
+
 JOB = Path(__file__).with_name("writes_job.py")
 LAUNCH = ("-m", "ftrain.launch.cli", "launch", "--run-dir=run", "detection.hang_s=120")
 
@@ -45,3 +47,25 @@ def test_schedule_free_equals_plain_pytorch_undisturbed_and_after_kills(tmp_path
     ]
     assert "step 9" in shown
     assert found == plain
+
+
+LATE_SNAPSHOT = """
+import torch, ftrain
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.SGD(model.parameters())
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=4)
+for step, _ in session.steps():
+    model(torch.ones(4)).sum().backward()
+    if step < 3:
+        optimizer.step()
+    else:
+        torch.nn.init.zeros_(model.bias)
+"""
+
+
+@pytest.mark.slow
+def test_a_boundary_is_not_saved_late_if_the_script_has_written_since(tmp_path):
+    (tmp_path / "train.py").write_text(LATE_SNAPSHOT)
+    _, shown = run(tmp_path, *LAUNCH, "snapshot.every_steps=2", "train.py")
+    assert "step 3 gets no snapshot, because model/bias was written to" in shown
+    assert [one.step for one in DurableStore(tmp_path / "run" / "checkpoints").versions()] == [2]
