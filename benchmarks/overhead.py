@@ -2,7 +2,7 @@
 
 ::
 
-    python benchmarks/overhead.py [--presets 0.5m 5m 10m 124m]
+    python benchmarks/overhead.py [--presets 0.5m 5m 10m 124m] [--writes]
 
 Each size and batch is one training that takes snapshots in one block of steps and none in the next,
 in turn; all ranks train and all cores are busy.  Core time is that of every rank and of the
@@ -10,6 +10,9 @@ snapshot manager together, beside memcpy into a memory file and xxh3-128 of the 
 by the same processes between the blocks.  Told apart: *lost* is how much longer a step takes,
 *barrier* is how long optimizer.step waited for the copy, *blocking* is how much longer the script
 stands at the boundary.  Figures are medians over the rounds; lost ms has its quartiles beside it.
+
+``--writes`` measures what it costs to keep writes outside the optimizer out of snapshots: the other
+blocks then have snapshots too, as with ``snapshot.rehash=false``.
 """
 
 from __future__ import annotations
@@ -39,13 +42,27 @@ def measure(preset: str, batch: int, args: argparse.Namespace) -> Record:
         rounds = args.rounds or ROUNDS[preset]
         size = ("--preset", preset, "--batch-size", str(batch))
         length = ("--steps", str(STEPS[preset]), "--rounds", str(rounds))
-        places = ("--cache", args.cache, "--out", folder)
+        places = ("--cache", args.cache, "--out", folder, *["--writes"] * args.writes)
         command = (*FTRAIN, *own, "checkpoint=off", JOB, *size, *length, *places)
         threads = str(max(1, (os.cpu_count() or 1) // args.ranks))
         with launched(command, Path(folder), {"OMP_NUM_THREADS": threads}) as launch:
             launch.finish(args.patience_s)
         ranks = [json.loads(path.read_text()) for path in Path(folder).glob("rank*.json")]
-    return summary(ranks)
+    return cost_of_writes(ranks) if args.writes else summary(ranks)
+
+
+def cost_of_writes(ranks: Sequence[Record]) -> Record:
+    """CPU ms of one rank's snapshot by thread, as medians over all ranks' blocks."""
+    found: Record = {"state_mb": ranks[0]["state_bytes"] / 1e6}
+    for arm, name in (("off", "unchecked"), ("on", "default")):
+        blocks = [block for rank in ranks for block in rank["blocks"] if block["arm"] == arm]
+        for thread, key in (("training", "boundary_cpu_s"), ("capture", "capture_thread_s")):
+            found[f"{name}_{thread}_ms"] = median(1e3 * b[key] / b["steps"] for b in blocks)
+        found[f"{name}_ms"] = found[f"{name}_training_ms"] + found[f"{name}_capture_ms"]
+    found["added_percent_of_200_ms"] = (found["default_ms"] - found["unchecked_ms"]) / 2
+    for name in ("hash", "checksum"):
+        found[f"{name}_ms_per_mb"] = median(r[name] for rank in ranks for r in rank["reference"])
+    return found
 
 
 def per_step(blocks: Sequence[Record]) -> Record:
@@ -173,6 +190,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--presets", nargs="+", choices=BATCHES, default=list(BATCHES))
     parser.add_argument("--rounds", type=int, default=0, help="0: by preset")
+    parser.add_argument("--writes", action="store_true", help="the cost of snapshot.rehash")
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--patience-s", type=float, default=600, help="for one launch")
     parser.add_argument(
@@ -187,6 +205,12 @@ def main() -> None:
     """Each size and batch is one launch; then tables and the JSON file."""
     args = parse_arguments()
     everything: Record = {}
+    if args.writes:
+        for preset in args.presets:
+            everything[preset] = measure(preset, BATCHES[preset][0], args)
+            print_table(preset, ("figure", "value"), list(everything[preset].items()))
+        write_results("overhead-writes", {"ranks": args.ranks, "presets": everything})
+        return
     for preset in args.presets:
         found = {batch: measure(preset, batch, args) for batch in BATCHES[preset]}
         show(preset, found, args.ranks)

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -25,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftrain
+from ftrain.checkpoint.capture.checksums import SummedPiece
 from ftrain.comms.environment import rank_environment
 from ftrain.recovery.node_file import read_node_file
 
@@ -46,7 +47,7 @@ def core_ms_per_mb(work: Callable[[], object], megabytes: float, at_least_s: flo
 
 
 def reference(place: example.Place) -> dict[str, float]:
-    """memcpy into a memory file, and hash, while every rank does the same."""
+    """memcpy into a memory file, hash, and the checksum of a GPU's copy, on all ranks at once."""
     fd = os.memfd_create("overhead-reference", os.MFD_CLOEXEC)
     os.ftruncate(fd, REFERENCE_BYTES)
     memory = mmap.mmap(fd, REFERENCE_BYTES)
@@ -61,7 +62,9 @@ def reference(place: example.Place) -> dict[str, float]:
     memcpy = core_ms_per_mb(lambda: target.copy_(source), megabytes)
     torch.set_num_threads(threads)
     digest = core_ms_per_mb(lambda: xxhash.xxh3_128_digest(memory), megabytes)
-    return {"memcpy": memcpy, "hash": digest}
+    piece = SummedPiece(source, 0, REFERENCE_BYTES)
+    checksum = core_ms_per_mb(lambda: piece.of_copy(memoryview(memory)), megabytes)
+    return {"memcpy": memcpy, "hash": digest, "checksum": checksum}
 
 
 def capture_thread_s() -> float:
@@ -81,21 +84,33 @@ def manager_s() -> float:
 
 
 class Meter:
-    """Trains in blocks with and without snapshots, in turn, and counts what each block took."""
+    """Trains in blocks with and without snapshots, in turn, and counts what each block took.
 
-    def __init__(self, session: ftrain.Session, place: example.Place, rounds: int) -> None:
+    With ``writes`` the second kind of block has snapshots too, as with ``snapshot.rehash=false``.
+    """
+
+    def __init__(
+        self, session: ftrain.Session, place: example.Place, rounds: int, *, writes: bool
+    ) -> None:
         self.session = session
         self.place = place
         self.rounds = rounds
         self.arm = "on"
-        self.boundary_s = 0.0
+        self.boundary_s = self.boundary_cpu_s = 0.0
         self.results: list[dict[str, Any]] = []
         self._references: list[dict[str, float]] = []
         capture = session._lifecycle._capture  # no public call skips single snapshots
 
         def gated(*arguments: Any) -> None:
-            if self.arm == "on":
+            engine = cast("Any", session._lifecycle.generation.backend)._engine
+            guarded = self.arm == "on"
+            if writes and engine._guarded != guarded:
+                engine.drain(60)
+                engine._guarded, engine._planned_for = guarded, ()
+            began_s = time.thread_time()
+            if writes or guarded:
                 capture(*arguments)
+            self.boundary_cpu_s += time.thread_time() - began_s
 
         session._lifecycle._capture = gated  # type: ignore[method-assign]
 
@@ -130,6 +145,7 @@ class Meter:
             "capture_thread_s": capture_thread_s(),
             "manager_s": manager_s(),
             "boundary_s": self.boundary_s,
+            "boundary_cpu_s": self.boundary_cpu_s,
             **{name: float(v) for name, v in counted.items() if type(v) is int},
         }
 
@@ -152,6 +168,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--settle", type=int, default=2, help="steps at the start of each block")
     parser.add_argument("--steps", type=int, default=10, help="counted in each block")
     parser.add_argument("--rounds", type=int, default=6, help="of one block with, one without")
+    parser.add_argument("--writes", action="store_true")
     parser.add_argument("--cache", type=Path, required=True)
     parser.add_argument("--out", type=Path, required=True)
     return parser.parse_args()
@@ -169,7 +186,7 @@ def main() -> None:
     model = DistributedDataParallel(llama) if place.world_size > 1 else llama
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
     session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=10**6)
-    meter = Meter(session, place, args.rounds)
+    meter = Meter(session, place, args.rounds, writes=args.writes)
     blocks = meter.blocks(args.warmup, args.settle, args.steps)
 
     left_s = time.monotonic()
