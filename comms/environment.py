@@ -104,6 +104,7 @@ class VerifyPlan:
     directory: str  # for their traces
     steps: int  # then they exit
     kills: tuple[int, ...]  # steps in which one of them is killed
+    captures: bool = True  # False: no snapshot is taken, and no state_dict() called
 
 
 def verify_plan() -> VerifyPlan | None:

@@ -1,4 +1,5 @@
-"""``ftrain verify``: does a script resume exactly?  Two undisturbed runs, then one with kills."""
+"""``ftrain verify``: does a script resume exactly?  Two undisturbed runs are compared with
+one that takes no snapshots, and with one with kills."""
 
 from __future__ import annotations
 
@@ -60,6 +61,11 @@ _REMEDIES = {
     Component.STEPS: "The loop ends on a counter that is not saved. Use session.step, "
     "session.batch_index or session.state.",
 }
+_SIDE_EFFECT = (
+    "Taking a snapshot changes the training. Check that the state_dict() of each registered "
+    "object, dataset and loader, and each get_extra_state(), only reads: it must not step, draw "
+    "random numbers, advance an iterator or reset a value."
+)
 _OVERWRITTEN = (
     "The script changes it outside a step. Initialise or load weights before creating the Session."
 )
@@ -97,8 +103,9 @@ def verify_command(tokens: Sequence[str]) -> int:
     parser = Parser(
         prog="ftrain verify",
         usage="ftrain verify [--steps N] [--json] [--keep] [launch options] train.py [arguments]",
-        description="Check that a script resumes exactly: run its first steps twice undisturbed "
-        "and once with killed ranks, in scratch run directories, and compare every step.",
+        description="Check that a script resumes exactly: run its first steps twice undisturbed, "
+        "once without snapshots and once with killed ranks, in scratch run directories, and "
+        "compare every step.",
         epilog="Exit codes: 0 exact, 1 anything else, 2 wrong command line.",
     )
     parser.add_argument("--steps", type=int, default=STEPS, metavar="N", help=f"per run ({STEPS})")
@@ -196,7 +203,12 @@ def _compare(runs: _Runs) -> VerifyResult:
         message = f"between two undisturbed runs {_describe(first)}"
         return VerifyResult("nondeterministic", message, _SEED, first, steps)
     ignored = tuple(sorted({one.subject for one in noise}))
-    killed = runs.launch(3, kills)
+    bare = runs.launch(3, captures=False)
+    effects = [one for one in differences(reference, bare) if one.subject not in ignored]
+    if any(one.component is not Component.RNG for one in effects):
+        message = f"in a run without snapshots {_describe(effects[0])}"
+        return VerifyResult("differs", message, _SIDE_EFFECT, effects[0], steps, (), ignored)
+    killed = runs.launch(4, kills)
     resumed = tuple(sorted({record.resumed_at for record in killed} - {0}))
     message = f"{steps} steps agree bit for bit, with restarts at {', '.join(map(str, resumed))}"
     result = VerifyResult("exact", message, "", None, steps, resumed, ignored)
@@ -231,13 +243,15 @@ class _Runs:
     steps: int
     progress: Callable[[str], None]
 
-    def launch(self, number: int, kills: tuple[int, ...] = ()) -> list[TraceRecord]:
+    def launch(
+        self, number: int, kills: tuple[int, ...] = (), *, captures: bool = True
+    ) -> list[TraceRecord]:
         kind = f"kills at steps {', '.join(map(str, kills))}" if kills else "undisturbed"
-        title = f"run {number} of 3 ({kind})"
+        title = f"run {number} of 4 ({kind if captures else 'without snapshots'})"
         self.progress(title)
         folder = self.scratch / f"run{number}"
         folder.mkdir()
-        plan = msgspec.json.encode(VerifyPlan(str(folder), self.steps, kills)).decode()
+        plan = msgspec.json.encode(VerifyPlan(str(folder), self.steps, kills, captures)).decode()
         with (folder / "launch.log").open("wb") as log:
             process = subprocess.Popen(
                 self._command(folder, len(kills)),
@@ -267,6 +281,7 @@ class _Runs:
             self.config,
             launch=replace(self.config.launch, max_restarts=kills),
             snapshot=replace(self.config.snapshot, enabled=True, every_steps=1),
+            recovery=replace(self.config.recovery, check="off"),  # it would restore another step
         )
         arguments = scratch_arguments(self.request, config, folder / "run")
         return [*python_command(), "-m", "ftrain.launch.cli", "launch", *arguments]

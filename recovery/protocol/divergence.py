@@ -31,6 +31,7 @@ class TraceRecord:
     epoch: int
     resumed_at: int  # the step from which this process started
     digests: tuple[tuple[Component, str, str], ...]  # kind, name, digest
+    partial: bool = False  # some components were not looked at
 
     @property
     def key(self) -> tuple[int, int, int]:
@@ -75,7 +76,7 @@ def differences(
             {(kind, name): digest for kind, name, digest in one.digests}
             for one in (expected[record.key], record)
         )
-        for key in ours | theirs:
+        for key in theirs if record.partial else ours | theirs:
             if ours.get(key) != theirs.get(key):
                 yield Difference(*where, *key)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections import deque
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ import xxhash
 from ftrain.checkpoint.formats.codec import Item
 from ftrain.comms.environment import VerifyPlan
 from ftrain.recovery.protocol.divergence import Component, TraceRecord
+from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import local_part
@@ -32,7 +33,7 @@ class StepTrace:
         self._run = run
         self._resumed_at = run.step
         self._point = 0
-        self._random: dict[str, str] = {}
+        self._random: dict[str, Any] = {}
 
     @property
     def complete(self) -> bool:
@@ -40,30 +41,46 @@ class StepTrace:
         return self._run.step >= self._plan.steps
 
     def step_began(self, batch: Any) -> None:
-        """Record what the step starts from; then SIGKILL this rank, if it is its turn."""
+        """Record what the step starts from.
+
+        Hashing the state would give a snapshot's copy time to finish before the script can write.
+        So a run whose snapshots are restored does it only for the state that it has restored.
+        """
+        step = self._run.step
+        whole = not self._plan.kills or (0 < step == self._resumed_at and not self._point)
+        self._random = random_state()
+        self._write(step, False, [(Component.BATCH, "", digest(batch))], with_state=whole)
+
+    def kill_if_due(self, finish_snapshot: Callable[[], None]) -> None:
+        """SIGKILL this rank if it is its turn, once the step has had its chance to spoil the
+        snapshot of its start."""
         step, training, kills = self._run.step, self._run.training, self._plan.kills
-        self._random = _random_digests()
-        self._write(step, False, [(Component.BATCH, "", digest(batch))])
         marker = Path(self._plan.directory, f"killed{step}")
         chosen = step in kills and kills.index(step) % training.world_size == training.rank
         if chosen and not marker.exists():
+            finish_snapshot()
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
     def step_ended(self) -> None:
         """Record the result.  A generator that the step did not use need not be seeded."""
+        before = _digests(self._random)
         generators = [
-            (Component.RNG, name, "unused" if now == self._random.get(name) else now)
-            for name, now in _random_digests().items()
+            (Component.RNG, name, "unused" if now == before.get(name) else now)
+            for name, now in _digests(random_state()).items()
         ]
-        self._write(self._run.step - 1, True, generators)
+        self._write(self._run.step - 1, True, generators, with_state=True)
         self._point = 0
 
-    def _write(self, step: int, after: bool, first: list[tuple[Component, str, str]]) -> None:
-        run, rank = self._run, self._run.training.rank
-        digests = (*first, *((kind, name, digest(value)) for kind, name, value in _state(run)))
+    def _write(
+        self, step: int, after: bool, first: list[tuple[Component, str, str]], *, with_state: bool
+    ) -> None:
+        run, rank, captures = self._run, self._run.training.rank, self._plan.captures
+        state = _state(run, passive=not captures) if with_state else ()
+        digests = (*first, *((kind, name, digest(value)) for kind, name, value in state))
+        partial = not (with_state and captures)
         record = TraceRecord(
-            step, self._point, rank, after, run.data.epoch, self._resumed_at, digests
+            step, self._point, rank, after, run.data.epoch, self._resumed_at, digests, partial
         )
         self._point += 1
         with Path(self._plan.directory, f"rank{rank}.jsonl").open("ab") as file:
@@ -80,10 +97,15 @@ def computed_digests(run: RunState) -> dict[str, str]:
     return {name: digest(value) for kind, name, value in _state(run) if kind in computed}
 
 
-def _state(run: RunState) -> Iterator[tuple[Component, str, Any]]:
-    """Likely causes come before their effects."""
+def _state(run: RunState, *, passive: bool = False) -> Iterator[tuple[Component, str, Any]]:
+    """Likely causes come before their effects.  ``passive``: call no ``state_dict()``."""
     training = run.training
-    tensors, small = training.describe()
+    small: dict[str, Any]
+    if passive:
+        tensors = training.layout().tensors
+        small = {"groups": groups_of(training.optimizers), "objects": {}, "extra": {}}
+    else:
+        tensors, small = training.describe()
     for name, groups in small["groups"].items():
         for index, group in enumerate(groups):
             for key, value in group.items():
@@ -99,8 +121,8 @@ def _state(run: RunState) -> Iterator[tuple[Component, str, Any]]:
         yield Component.USER, f"session.state[{key!r}]", value
 
 
-def _random_digests() -> dict[str, str]:
-    return {name: digest(state) for name, state in random_state().items()}
+def _digests(values: Mapping[str, Any]) -> dict[str, str]:
+    return {name: digest(value) for name, value in values.items()}
 
 
 def digest(value: Any, depth: int = 0) -> str:

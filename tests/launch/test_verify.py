@@ -30,6 +30,44 @@ for step, _ in session.steps():
     optimizer.zero_grad()
 open("model.pt", "w").close()
 """
+SIDE_EFFECT = """
+import torch, ftrain
+class Noise:
+    scale = 1.0
+    def state_dict(self):
+        self.scale = 0.5
+        return {}
+    def load_state_dict(self, state):
+        pass
+torch.manual_seed(0)
+model, noise = torch.nn.Linear(8, 1), Noise()
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+session = ftrain.Session(model=model, optimizer=optimizer, noise=noise, data=range(2))
+for epoch in session.epochs(2):
+    for step, _ in session.steps():
+        model(noise.scale * torch.randn(4, 8)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+# The capture thread copies only when the script has written, or when ftrain waits for it.
+RACE = """
+import threading, torch, ftrain
+from ftrain.checkpoint.capture.engine import CaptureEngine
+go = threading.Event()
+capture, drain = CaptureEngine._capture, CaptureEngine.drain
+CaptureEngine._capture = lambda *arguments: (go.wait(), capture(*arguments))
+CaptureEngine.drain = lambda *arguments: (go.set(), drain(*arguments))[1]
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=99).steps():
+    model.weight.data.mul_(0.5)
+    go.set()
+    model(torch.randn(4, 8)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    go.clear()
+"""
 NO_SESSION = """
 import torch
 optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
@@ -53,7 +91,7 @@ def test_a_prefetched_batch_in_a_local_variable_is_caught():
     assert result["difference"]["step"] == result["resumed_at"][0]
     assert result["difference"]["name"] == "model/weight"
     assert "session.state" in result["remedy"]
-    assert "run 3 of 3" in done.stderr
+    assert "run 4 of 4" in done.stderr
 
 
 @pytest.mark.slow
@@ -65,6 +103,23 @@ def test_it_passes_in_session_state_and_the_real_run_is_untouched(tmp_path, tmp_
     assert len(result.resumed_at) >= 2
     assert result.ignored == ("session.state['time']",)
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
+
+
+@pytest.mark.slow
+def test_a_snapshot_that_changes_the_scripts_objects_is_found(tmp_path):
+    (tmp_path / "train.py").write_text(SIDE_EFFECT)
+    result = verify(["train.py"])
+    assert result.verdict == "differs", result
+    assert "without snapshots model/weight first differs at the end of step 0" in result.message
+    assert "state_dict()" in result.remedy
+
+
+@pytest.mark.slow
+def test_a_write_that_overtakes_an_unchecked_copy_is_found(tmp_path):
+    (tmp_path / "train.py").write_text(RACE)
+    result = verify(["snapshot.rehash=false", "train.py"], steps=6)
+    assert result.verdict == "differs", result
+    assert (result.difference.name, result.difference.after) == ("model/weight", False)
 
 
 @pytest.mark.slow
