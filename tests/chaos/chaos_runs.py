@@ -158,11 +158,15 @@ def check(run_dir: Path, schedule: Schedule, undisturbed: list[History]) -> dict
     incidents = [event for event in events if event["kind"] == "incident"]
     struck = [e for e in lines(run_dir / "faults.jsonl") if e["kind"] == "fault_end"]
     found = histories(run_dir, schedule.world_size)
+    for_checks = [incident["restore"]["check_steps"] for incident in incidents]
+    assert {incident["check"] for incident in incidents} <= {"exact", "unchecked"}, incidents
     for rank, (mine, reference) in enumerate(zip(found, undisturbed, strict=True)):
         assert mine.losses == reference.losses, f"{schedule}\nlosses of rank {rank} differ"
         assert mine.batches == reference.batches, f"{schedule}\nsamples of rank {rank} differ"
-        assert mine.repeated <= len(incidents), f"{schedule}\nrank {rank} redid {mine.repeated}"
-    assert all(incident["steps_recomputed"] <= 1 for incident in incidents), (schedule, incidents)
+        most = len(incidents) + sum(for_checks)
+        assert mine.repeated <= most, f"{schedule}\nrank {rank} redid {mine.repeated}"
+    for incident, for_check in zip(incidents, for_checks, strict=True):
+        assert incident["steps_recomputed"] - for_check <= 1, (schedule, incidents)
     assert len(struck) == len(schedule.faults), f"{schedule}\nonly {len(struck)} faults struck"
     return {
         "faults": len(struck),

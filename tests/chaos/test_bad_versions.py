@@ -22,13 +22,14 @@ from ftrain.recovery.node_file import NodeFile
 pytestmark = pytest.mark.slow
 
 HELD_AT = 20
+NEWEST = "recovery.check=off"  # so that the newest snapshot is restored
 
 
 @contextmanager
 def held(run_dir: Path, *options: str) -> Iterator[tuple[subprocess.Popen[bytes], NodeFile]]:
     """A launch whose ranks hold in step ``HELD_AT``; killed at the end if it still runs."""
     arguments = ["--steps", "40", "--hold-at", str(HELD_AT)]
-    line = command(run_dir, ["--nproc-per-node", "2", *options], arguments)
+    line = command(run_dir, ["--nproc-per-node", "2", NEWEST, *options], arguments)
     with subprocess.Popen(line, cwd=run_dir.parent) as process:
         try:
             wait_for(lambda: all((run_dir.parent / f"held{rank}").exists() for rank in range(2)))
@@ -205,7 +206,7 @@ for step, _ in session.steps():
 def test_a_snapshot_that_its_rank_withdraws_is_not_restored(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     (tmp_path / "writer.py").write_text(WRITER)
-    line = [*command(run_dir, [], [])[:-1], str(tmp_path / "writer.py")]
+    line = [*command(run_dir, [NEWEST], [])[:-1], str(tmp_path / "writer.py")]
     subprocess.run(line, cwd=tmp_path, check=True, timeout=90)
     _, second = [event["formation"] for event in events(run_dir, "formation")]
     assert second["restore"]["version"]["step"] == 19

@@ -97,6 +97,8 @@ def finish(launch, level, steps):
     plans = [event["formation"]["restore"] for event in events(launch, "formation")]
     assert [plan["level"] for plan in plans] == ["fresh", level]
     assert plans[1]["version"]["step"] in steps
+    checks = {incident["check"] for incident in events(launch, "incident")}
+    assert checks <= ({"exact"} if level == "memory" else {"exact", "unchecked"})
     for complaint in ("could not reproduce", "may differ", "is not saved"):
         assert complaint not in launch.shown
 

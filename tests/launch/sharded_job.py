@@ -109,5 +109,6 @@ def read_losses(folders: Sequence[Path], ranks: int, steps: int) -> dict[int, li
 
 
 def recomputed(incidents: Sequence[dict[str, Any]]) -> list[int]:
-    """Steps that each incident cost."""
-    return [incident["steps_recomputed"] for incident in incidents]
+    """Steps that each incident cost, without those for its check, which must not differ."""
+    assert {one["check"] for one in incidents} <= {"exact", "close", "unchecked"}
+    return [one["steps_recomputed"] - one["restore"]["check_steps"] for one in incidents]

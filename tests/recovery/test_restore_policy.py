@@ -151,6 +151,11 @@ def test_the_restart_check_goes_back_one_snapshot(
     assert bool(plan.unchecked) == (kind == "desync" or bool(config))
 
 
+def test_the_restart_check_adds_nothing_to_an_update_that_is_lost_anyway():
+    form = Form(2, (PLACE,), (report(snapshots=[29, 30], kept_max=31),), restarts=1, reached=31)
+    assert new_policy().decide(form, CHECKPOINTS, (), 1.0, (), 99).plan.version.step == 30
+
+
 @pytest.mark.parametrize(("bad", "expected"), [(29, 30), (30, 29)])
 def test_the_restart_check_adds_no_second_snapshot_to_one_that_was_bad(bad, expected):
     policy = new_policy()
