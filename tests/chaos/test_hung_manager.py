@@ -65,6 +65,7 @@ def test_a_stopped_snapshot_manager_is_replaced_or_finds_what_it_missed(tmp_path
     assert all(one["steps_recomputed"] <= 1 for one in found), found
 
 
+@pytest.mark.waits
 def test_a_job_ends_although_only_one_node_captured_its_last_step(tmp_path: Path) -> None:
     """That node waits for a commit that never comes, and must still take the next order."""
     run_dir = tmp_path / "run"

@@ -104,6 +104,7 @@ def test_each_host_in_turn_is_lost_and_comes_back(hosts, tmp_path, fault):  # no
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_no_rank_restarts_for_a_lost_spare_that_leads_a_wrong_host_or_an_etcd_outage(
     hosts,  # noqa: F811
     tmp_path,

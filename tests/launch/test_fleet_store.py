@@ -252,6 +252,7 @@ def test_all_of_etcd_is_gone_for_long(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
     tmp_path: Path, started: Callable[..., EtcdCluster]
 ) -> None:

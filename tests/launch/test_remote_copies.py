@@ -167,6 +167,7 @@ def flip(file: Path) -> None:
     file.write_bytes(content)
 
 
+@pytest.mark.waits
 def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
     s3: S3Server, tmp_path: Path
 ) -> None:

@@ -264,6 +264,7 @@ def test_a_group_of_another_launch_joins_and_leaves(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_group_that_comes_back_after_the_end_has_nothing_to_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

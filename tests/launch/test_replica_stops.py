@@ -87,6 +87,7 @@ def test_a_stop_between_two_steps_of_the_optimizer_saves_the_first(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_who_is_left_without_anybody_saves_the_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,6 +58,7 @@ def test_an_agent_without_descriptors_keeps_its_ranks(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_ranks_end_and_start_though_their_agent_has_no_descriptors(tmp_path: Path) -> None:
     """It can't even look for what they left behind."""
     with launched(tmp_path, WAITING, "launch.max_restarts=5") as launch:
@@ -108,6 +109,7 @@ def test_ranks_wait_for_a_worker_server_that_is_in_a_crash_loop(tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_stop_while_the_worker_server_hangs_ends_the_job(tmp_path: Path) -> None:
     """Its ranks were about to be started again."""
     never = ("launch.stop_grace_s=600", "detection.node_lease_s=600")  # neither is waited out
@@ -126,6 +128,7 @@ def test_a_stop_while_the_worker_server_hangs_ends_the_job(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["coordinator", "agent"])
+@pytest.mark.waits
 def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

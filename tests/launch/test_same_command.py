@@ -97,6 +97,7 @@ def test_kubeflows_variables_are_enough(host):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tmp_path):
     (tmp_path / "hold").touch()
     line = ["--nnodes=2", f"--rdzv-endpoint={free_endpoint()}", "--run-id=pair"]

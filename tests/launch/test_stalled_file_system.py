@@ -86,6 +86,7 @@ def test_training_continues_and_nothing_is_lost(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_ranks_that_write_their_own_checkpoint_are_not_blamed(tmp_path: Path) -> None:
     options = (*OPTIONS, "snapshot=off", f"checkpoint.dir={tmp_path}/shared/checkpoints")
     with (
@@ -104,6 +105,7 @@ def test_ranks_that_write_their_own_checkpoint_are_not_blamed(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_recovery_waits_for_the_file_system_and_loses_no_node(tmp_path: Path) -> None:
     with (
         freezable_disk(tmp_path / "run") as frozen,

@@ -111,6 +111,7 @@ def test_nobody_waits_for_a_skipped_snapshot_and_the_last_one_waits_for_a_slot(t
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_parity_that_never_succeeds_does_not_stop_snapshots_for_good(tmp_path):
     with ParityNodes(tmp_path, 2, sizes=[20_000] * 2, **budget(2.6)) as world:
         world.join()
