@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from pytorch_optimizer import SOAP, DistributedMuon, GaLore, Shampoo
 from torch import nn, optim
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.checkpoint import state_dict as dcp
@@ -42,14 +43,13 @@ class ByName(optim.Optimizer):
 
 
 class Divided(optim.Optimizer):
-    """Each rank updates some parameters and broadcasts them, as distributed Muon does."""
+    """Every rank has all momentum buffers and updates only its own, as some Muon variants do."""
 
     @torch.no_grad()
     def step(self):
         for index, p in enumerate(self.param_groups[0]["params"]):
             owner = index % dist.get_world_size()
-            if owner == dist.get_rank() or self.defaults["everywhere"]:
-                momentum = self.state[p].setdefault("momentum", torch.zeros_like(p))
+            momentum = self.state[p].setdefault("momentum", torch.zeros_like(p))
             if owner == dist.get_rank():
                 p.sub_(momentum.lerp_(p.grad, 0.1).sign(), alpha=0.01)
             dist.broadcast(p, owner)
@@ -87,16 +87,27 @@ class Average:
         self.shadow = state["shadow"]
 
 
-def divided(everywhere):
-    return lambda model: Divided(model.parameters(), {"everywhere": everywhere})
+def with_dimensions(model, count):
+    return [p for p in model.parameters() if p.dim() == count]
+
+
+def distributed_muon(model):
+    matrices, rest = with_dimensions(model, 2), with_dimensions(model, 1)
+    groups = [{"params": matrices, "use_muon": True}, {"params": rest, "use_muon": False}]
+    return DistributedMuon(groups)
+
+
+def square():
+    """Distributed Muon gathers matrices of one shape."""
+    return nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 64))
 
 
 def by_name(kind):
     return lambda model: ByName(model, kind(model.parameters(), lr=0.01))
 
 
-def of(kind, *arguments):
-    return lambda model: kind(model.parameters(), *arguments)
+def of(kind, *arguments, **options):
+    return lambda model: kind(model.parameters(), *arguments, **options)
 
 
 def sharded(model):
@@ -124,8 +135,12 @@ KINDS = {
     "by_name": (ddp, by_name(optim.AdamW)),
     "by_name_fsdp": (sharded, by_name(optim.AdamW)),
     "by_name_stateless": (ddp, by_name(optim.SGD)),
-    "owner_only": (ddp, divided(False)),
-    "everywhere": (ddp, divided(True)),
+    "distributed_muon": (lambda _: ddp(square()), distributed_muon),
+    "torch_muon": (ddp, lambda model: optim.Muon(with_dimensions(model, 2))),
+    "soap": (ddp, of(SOAP, precondition_frequency=3)),
+    "shampoo": (ddp, of(Shampoo)),
+    "galore": (ddp, of(GaLore, rank=2, update_proj_gap=3, scale=1.0, projection_type="std")),
+    "everywhere": (ddp, of(Divided, {})),
     "drifting": (ddp, of(Drifting, {"equal_steps": 2})),
     "equal": (ddp, of(Drifting, {"equal_steps": 99})),
     "zero": (ddp, of(ZeroRedundancyOptimizer, optim.Adam)),

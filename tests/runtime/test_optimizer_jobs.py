@@ -16,7 +16,7 @@ CLI = ("-m", "ftrain.launch.cli")
 
 @pytest.fixture(autouse=True)
 def libraries(warm_imports):
-    with warm_imports("torchao.optim", "torch.distributed.optim"):
+    with warm_imports("torchao.optim", "torch.distributed.optim", "pytorch_optimizer"):
         yield
 
 
