@@ -102,6 +102,7 @@ class CheckpointConfig:
     stall_timeout_s: float = 600.0  # a checkpoint is given up if no node makes progress this long
     deduplicate: bool = True  # replicated state is written once; False: once by each node
     verify: str = "always"  # what is read: always | sampled | off
+    data_stage: int = 0  # above the saved run's: the data starts anew, all else resumes
     mtbf_s: float = 0.0  # > 0: mean time between failures, for the interval that is proposed
     remote: str = ""  # URI of an object store for copies: s3:// gs:// hdfs:// file://; "": none
     remote_every_s: float = 1800.0

@@ -147,7 +147,8 @@ class Session:
         wrapped = first(one.open_data(data, seed, rank, world_size) for one in adapters())
         position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)
-        self._run = RunState(training, position, total_steps)
+        data_stage = environment.config.checkpoint.data_stage
+        self._run = RunState(training, position, total_steps, data_stage=data_stage)
         batch = Batch.of(batch_policy, accumulate)
         self._lifecycle = StepLifecycle(environment, self._run, batch, replicas, scaler)
         self._iterating = False  # steps() is running

@@ -8,6 +8,7 @@ bytes_per_s_max: 0.0  # of each node's writing; 0: no limit
 stall_timeout_s: 600.0  # a checkpoint is given up if no node makes progress this long
 deduplicate: true  # replicated state is written once; false: once by each node
 verify: always  # always | sampled | off
+data_stage: 0  # above the saved run's: the data starts anew, all else resumes
 mtbf_s: 0.0  # > 0: mean time between failures, for the interval that is proposed
 remote: ""  # s3://bucket/prefix, gs://, hdfs://, file://; "": no copies in an object store
 remote_every_s: 1800.0

@@ -243,6 +243,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
         lambda v: v in ("always", "sampled", "off"),
         "always, sampled or off",
     ),
+    "checkpoint.data_stage": _at_least(0),
     "checkpoint.mtbf_s": _at_least(0),
     "checkpoint.remote_every_s": (lambda v: v > 0, "more than 0"),
     "checkpoint.remote_every_steps": _at_least(0),

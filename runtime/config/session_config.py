@@ -32,6 +32,7 @@ STANDALONE_KEYS = frozenset(
         "checkpoint.keep_every",
         "checkpoint.bytes_per_s_max",
         "checkpoint.verify",
+        "checkpoint.data_stage",
         "snapshot.chunk_bytes",
         "numerics.enabled",
         "events.bytes_max",

@@ -26,6 +26,8 @@ import torch
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.data.dataset_summary import summarize
+from ftrain.runtime.data.dataset_watch import difference
 from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
@@ -63,7 +65,8 @@ class StepDriver:
                 "--replica-groups and --join, or use ftrain.Session in your own loop"
             )
         self._arguments = {"config": config, "override_hyperparameters": override, **objects}
-        self.position: WrappedPosition | None = None
+        self._position: WrappedPosition | None = None
+        self._dataset: dict[str, Any] = {}  # a summary of the position's
         self.saved: dict[str, Any] | None = None  # restored, until resume()
         self.limits: list[Any] = []  # the settings that decide when training ends
         self._lifecycle: StepLifecycle | None = None
@@ -81,6 +84,15 @@ class StepDriver:
         self._model: Any = None
         self._modules: list[torch.nn.Module] = []
         self._parameters: list[torch.Tensor] = []
+
+    @property
+    def position(self) -> WrappedPosition | None:
+        """Where the training loader stands, once the framework has created it."""
+        return self._position
+
+    @position.setter
+    def position(self, position: WrappedPosition | None) -> None:
+        self._position, self._dataset = position, summarize(position and position.data)
 
     @property
     def lifecycle(self) -> StepLifecycle:
@@ -147,6 +159,7 @@ class StepDriver:
         return {
             "framework": self._state.save(),
             "data": self.position and self.position.state(),
+            "dataset": self._dataset,
             "offset": self.position and self.position.offset,
             "ended": self._ended,
             "training": bytes(module.training for module in self._modules),
@@ -199,6 +212,14 @@ class StepDriver:
             self.lifecycle.warn(f"training has already ended, at step {self.lifecycle.run.step}")
         else:
             assert self.position is not None
+            assert self.saved is not None
+            if change := difference(self.saved.get("dataset", {}), self._dataset):
+                self.lifecycle.run.dataset.changed = True
+                self.lifecycle.warn(
+                    f"the dataset {change}. Training continues at the saved position, so samples "
+                    "may be repeated or left out. To start the data anew, load the weights in a "
+                    "new run directory"
+                )
             self.position.open()
             before_first_step()
             self.saved = None

@@ -9,6 +9,7 @@ from typing import Any
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.formats.codec import Named, decode_tree
 from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.runtime.data.dataset_watch import DatasetWatch
 from ftrain.runtime.data.position import DataPosition
 from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.restore.imported import IMPORTED, telling
@@ -29,9 +30,11 @@ class RunState:
         data: DataPosition,
         total_steps: int | None,
         loss: LossWatch | None = None,
+        data_stage: int = 0,
     ) -> None:
         self.training = training
         self.data = data
+        self.dataset = DatasetWatch(data, training.objects, data_stage)
         self.total_steps = total_steps
         self.loss = loss or LossWatch(0)  # each generation has its own
         self.spikes: Callable[[], dict[str, Any]] = dict  # returns the spike detector's state
@@ -59,6 +62,7 @@ class RunState:
             "state": state,
             "random": random_state(),
             "data": self.data.state(),
+            "dataset": self.dataset.state(),
             "buckets": self.ddp.orders,
             "step": self.step,
             "odd_loss": self.loss.odd(self.step),
@@ -88,10 +92,12 @@ class RunState:
                 note(telling(small[IMPORTED]))
             return
         self._load_own(small, None if rank < small["world"][1] else rank)
-        self.data.load(small["data"])
+        same_ranks = small["world"] == [rank, self.training.world_size]
+        # After a resize, another rank may have loaded the state of one with other data.
+        if not self.dataset.load(small, note if same_ranks or rank == 0 else lambda _: None):
+            self.epoch_random = None
         self.restored_spikes = small.get("spikes", {})
         self._load_position(small)
-        same_ranks = small["world"] == [rank, self.training.world_size]
         if rank == 0 and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)
         if same_ranks:
@@ -127,6 +133,7 @@ class RunState:
         if self.random is None or self.step != small["step"]:  # else this rank's own is current
             self._load_own(small, group)
         self.data.load_from_peer(small["data"])
+        self.dataset.follow_peer(small)
         self._load_position(small)
         fleet: Mapping[str, Any] = small["fleet"]
         return fleet

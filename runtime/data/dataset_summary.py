@@ -1,0 +1,126 @@
+"""A cheap summary of a script's datasets, by which a resumed run notices that they have changed.
+
+No sample is loaded, because that may be slow or have side effects.  The summary is the number of
+samples, and a digest of a few entries of the tensors, arrays, lists and tables that hold them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
+
+from ftrain.runtime.data.parts import DataParts
+
+_ENTRIES = 16  # that are read of each container
+_DEPTH_MAX = 8
+_VALUES_MAX = 2000  # in all
+_ARRAYS_MAX = 32  # each may be a mapped file on a network file system
+
+
+def summarize(data: Any) -> dict[str, Any]:
+    """Of the datasets in ``Session(data=data)``; empty if there are only streams, or none."""
+    found = [(one, size) for one in _datasets(data) if (size := _size(one)) is not None]
+    if not found:
+        return {}
+    sampler, digest = _Sampler(), xxhash.xxh3_64()
+    for dataset, _ in found:
+        for value in islice(sampler.values(dataset, 0, is_dataset=True), _VALUES_MAX):
+            digest.update(value)
+    return {"samples": sum(size for _, size in found), "digest": digest.hexdigest()}
+
+
+def has_subset(data: Any) -> bool:
+    """Whether the data is a part of a larger dataset, as ``random_split`` makes it."""
+    return any(isinstance(part, Subset) for part in DataParts(data).parts.values())
+
+
+def _datasets(data: Any) -> list[Any]:
+    if type(data) in (list, tuple) or isinstance(data, torch.Tensor | np.ndarray | Dataset):
+        return [data]
+    return [one.dataset for one in DataParts(data).parts.values() if isinstance(one, DataLoader)]
+
+
+def _size(dataset: Any) -> int | None:
+    if isinstance(dataset, IterableDataset):  # its length may depend on the ranks and workers
+        return None
+    try:
+        return len(dataset)
+    except Exception:  # the user's code, which a loader with a custom sampler never calls
+        return None
+
+
+def _places(length: int) -> list[int]:
+    """Evenly spread indices, with the first and the last."""
+    return sorted({(length - 1) * n // (_ENTRIES - 1) for n in range(_ENTRIES)}) if length else []
+
+
+def _from_hugging_face(value: Any) -> bool:
+    return any(kind.__module__.startswith("datasets.") for kind in type(value).__mro__)
+
+
+class _Sampler:
+    """Yields a few values of nested containers, as bytes."""
+
+    def __init__(self) -> None:
+        self._arrays_left = _ARRAYS_MAX
+
+    def values(self, value: Any, depth: int, *, is_dataset: bool = False) -> Iterator[bytes]:
+        if depth > _DEPTH_MAX:
+            return
+        if isinstance(value, str):  # a copy of the files in another directory is the same data
+            yield ascii((os.path.basename(value) if os.path.isabs(value) else value)[:200]).encode()
+        elif isinstance(value, int | float | range | np.number):
+            yield str(value).encode()
+        elif isinstance(value, torch.Tensor | np.ndarray):
+            yield from self._array(value)
+        else:
+            for item in _items(value, is_dataset):
+                yield from self.values(item, depth + 1)
+
+    def _array(self, array: Any) -> Iterator[bytes]:
+        if isinstance(array, torch.Tensor):
+            plain = type(array) is torch.Tensor and array.layout is torch.strided
+            if not plain or array.is_meta or array.is_nested or array.is_quantized:
+                return
+        elif array.dtype.kind not in "biuf":
+            return
+        self._arrays_left -= 1
+        shape = tuple(array.shape)
+        yield repr(shape).encode()
+        if self._arrays_left >= 0 and (places := _places(int(np.prod(shape)))):
+            index = tuple(one.tolist() for one in np.unravel_index(places, shape)) if shape else ()
+            yield repr(array[index].tolist()).encode()
+
+
+def _items(value: Any, is_dataset: bool) -> list[Any]:
+    """What is looked at inside ``value``."""
+    if type(value) in (list, tuple):
+        return [len(value), *(value[index] for index in _places(len(value)))]
+    if type(value) is dict:
+        return list(islice(value.values(), _ENTRIES))
+    if _from_hugging_face(value):
+        if hasattr(type(value), "to_pylist"):  # an Arrow table
+            return [value.slice(row, 1).to_pylist() for row in _places(len(value))[::5]]
+        return [getattr(value, name, None) for name in ("_indices", "_data")]
+    if (is_dataset or isinstance(value, Dataset)) and (size := _size(value)) is not None:
+        attributes: Mapping[str, Any] = getattr(value, "__dict__", {})
+        return [size, *(one for _, one in sorted(attributes.items()) if _holds_samples(one, size))]
+    return []
+
+
+def _holds_samples(value: Any, size: int) -> bool:
+    """Settings, counters and empty caches do not."""
+    if isinstance(value, torch.Tensor):
+        return value.numel() >= size
+    if isinstance(value, np.ndarray):
+        return value.size >= size
+    if type(value) in (list, tuple, range):
+        return len(value) >= size or any(_holds_samples(one, size) for one in value[:1])
+    return isinstance(value, Dataset) or _from_hugging_face(value)

@@ -1,0 +1,89 @@
+"""What a resume does if the data is not the saved run's: it says so, or starts the data anew."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.comms.errors import ConfigError
+from ftrain.runtime.data.dataset_summary import has_subset, summarize
+from ftrain.runtime.data.parts import DataParts
+from ftrain.runtime.data.position import DataPosition
+
+
+class DatasetWatch:
+    """Compares the data, as the script's set-up left it, with that of a restored snapshot.
+
+    Args:
+        objects: those registered with the Session, of which some may be parts of the data.
+        stage: ``checkpoint.data_stage``.  Snapshots hold their stage, so the data starts anew only
+            after one of a lower stage, however often the ranks restart.
+    """
+
+    def __init__(self, position: DataPosition, objects: Mapping[str, Any], stage: int) -> None:
+        self.changed = False  # this process has resumed on other data, or at its start
+        self._position, self._stage = position, stage
+        self._summary = summarize(position.data)
+        self._seed = position.seed
+        parts = DataParts(position.data).parts.values() if stage else ()
+        self._parts = [one for one in objects.values() if any(one is part for part in parts)]
+        self._initial = b""
+        if stage:
+            self._initial = encode_tree([position.state(), [o.state_dict() for o in self._parts]])
+
+    def state(self) -> dict[str, Any]:
+        """For a snapshot."""
+        return {**self._summary, "stage": self._stage}
+
+    def load(self, small: Mapping[str, Any], note: Callable[[str], None]) -> bool:
+        """Bring the data to the snapshot's position; returns False if it starts anew instead."""
+        saved, position = small.get("dataset"), self._position
+        stage = saved["stage"] if saved else 0
+        if self._stage > stage:
+            self._start_anew()
+            note(f"data stage {self._stage}: the data starts anew at step {small['step']}")
+            return False
+        self._stage = stage
+        if saved is None:  # stored by a release that did not seed the set-up
+            risky = small["data"]["seed"] != self._seed and has_subset(position.data)
+            change = "may have been split differently, because the script sets no seed" * risky
+        else:
+            change = difference(saved, self._summary)
+        if change:
+            self.changed = True
+            note(
+                f"the dataset {change}. Training continues at the saved position, so samples may "
+                "be repeated or left out. To keep the weights and start the data anew, launch with "
+                f"checkpoint.data_stage={stage + 1}. If the data should be the same, seed whatever "
+                "splits or shuffles it"
+            )
+        position.load(small["data"])
+        return True
+
+    def follow_peer(self, small: Mapping[str, Any]) -> None:
+        """The position is now that of another replica group, and so is its stage."""
+        self._stage = max(self._stage, small.get("dataset", {}).get("stage", 0))
+
+    def _start_anew(self) -> None:
+        if self._position.data is None:
+            raise ConfigError(
+                f"checkpoint.data_stage={self._stage} needs Session(data=...): leave it out, or "
+                "with ftrain.attach() load the weights in a new run directory"
+            )
+        self.changed = True
+        position, states = decode_tree(self._initial)
+        for part, state in zip(self._parts, states, strict=True):
+            part.load_state_dict(state)
+        self._position.load(position)
+
+
+def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+    """Between two summaries, completing "the dataset ..."; empty if none is known."""
+    if "samples" not in saved or "samples" not in now:
+        return ""
+    if saved["samples"] != now["samples"]:
+        return f"has changed: it has {now['samples']} samples, and had {saved['samples']}"
+    if saved["digest"] != now["digest"]:
+        return f"has changed: its {now['samples']} samples are other ones, or in another order"
+    return ""
