@@ -27,6 +27,10 @@ from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Measured, S
 AgentMessage = TelemetryReport | ProbeResult | StackReply
 
 _STACK_S = 0.2  # for the healthy rank's stack, and again for the suspects'
+_UNEQUAL_REPLICAS = (
+    ". Their optimizer state is compared too. A restart is not exact unless every rank saves its "
+    "own: if the script makes them differ, set state_is_replicated = False on the DDP model"
+)
 
 
 class JobDiagnosis:
@@ -129,7 +133,8 @@ class JobDiagnosis:
     def _announce(self, epoch: int, found: Diagnosis, action: str, stacks: dict[str, str]) -> None:
         self._log(verdict_event(found, epoch, action, stacks))
         if action == "report":  # else the incident's line has the same words
-            self._show(Notice("verdict", found.text, {}))
+            advice = _UNEQUAL_REPLICAS if found.syndrome is Syndrome.CORRUPTION else ""
+            self._show(Notice("verdict", found.text + advice, {}))
         if places := script_lines(stacks):
             text = f"hang at step {found.step}: {places} (stacks: ftrain report --html)"
             self._show(Notice("verdict", text, {}))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -45,9 +45,13 @@ def replica_digest(
 
 
 def start_replica_digest(
-    models: Mapping[str, torch.nn.Module], rank: int, world_size: int, step: int
+    models: Mapping[str, torch.nn.Module],
+    rank: int,
+    world_size: int,
+    step: int,
+    optimizer_state: Callable[[str], Iterable[torch.Tensor]] = lambda ranks: (),
 ) -> StartedDigest | None:
-    """:func:`replica_digest` without waiting for a GPU."""
+    """:func:`replica_digest` without waiting for a GPU, and of those ranks' ``optimizer_state``."""
     held = holdings(models.values(), rank, world_size)
     parameters = {id(p): p for module in models.values() for p in module.parameters()}
     shared = [
@@ -61,9 +65,17 @@ def start_replica_digest(
     if not sizes:
         return None
     [(ranks, nbytes)] = sizes.most_common(1)
+    tensors = [local for key, local in shared if key == ranks]
+    arrived, digest = start_digest([*tensors, *optimizer_state(ranks)])
+    replicas, count = identifier(ranks, nbytes), len(ranks_of(ranks))
+    return StartedDigest(arrived, lambda: ReplicaDigest(rank, step, replicas, count, digest()))
+
+
+def start_digest(tensors: Iterable[torch.Tensor]) -> tuple[StreamEvents, Callable[[], int]]:
+    """The events to wait for, and the function that then returns 63 bits of a digest."""
     digest = xxhash.xxh3_64()
     on_gpu = []
-    for data in (_bytes_of(local) for key, local in shared if key == ranks):
+    for data in map(_bytes_of, filter(_is_dense, tensors)):
         if data.device.type == "cpu":
             digest.update(data.numpy().data)
         else:  # an exact integer sum changes with any single bit, and copies no parameter
@@ -74,12 +86,11 @@ def start_replica_digest(
         stacked = torch.stack([total.to(on_gpu[0].device, torch.int64) for total in on_gpu])
         totals = copy_to_host(stacked)
 
-    def result() -> ReplicaDigest:
+    def result() -> int:
         digest.update(repr([] if totals is None else totals.tolist()).encode())
-        count = len(ranks_of(ranks))
-        return ReplicaDigest(rank, step, identifier(ranks, nbytes), count, digest.intdigest() >> 1)
+        return digest.intdigest() >> 1
 
-    return StartedDigest(StreamEvents(gpus_of(on_gpu[:1])), result)
+    return StreamEvents(gpus_of(on_gpu[:1])), result
 
 
 def _is_dense(tensor: torch.Tensor) -> bool:

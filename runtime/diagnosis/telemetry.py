@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -43,6 +43,8 @@ class RankTelemetry:
         models: Mapping[str, torch.nn.Module],
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
+        # Given a set of ranks: the optimizer state that snapshots store once for them.
+        self.optimizer_state: Callable[[str], Iterable[torch.Tensor]] = lambda ranks: ()
         self._models, self._warn = models, warn
         self._rank, self._world_size = environment.rank, environment.world_size
         config = environment.config
@@ -123,7 +125,9 @@ class RankTelemetry:
 
     def _start_digest(self, step: int) -> None:
         self._comparisons, self._uncompared = self._comparisons + 1, None
-        started = start_replica_digest(self._models, self._rank, self._world_size, step)
+        started = start_replica_digest(
+            self._models, self._rank, self._world_size, step, self.optimizer_state
+        )
         if started is not None:
             self._digests.append(started)
 

@@ -26,6 +26,7 @@ from ftrain.runtime.numerics.non_finite import NonFiniteObserver
 from ftrain.runtime.numerics.spikes import SpikeObserver
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.pipeline.stage import StageState
+from ftrain.runtime.state.replica_comparison import ReplicaObserver
 from ftrain.runtime.unsaved.check import UnsavedObserver
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
     return [
         *([_PipelineObserver(lifecycle, stage)] if stage is not None else []),
         _JoinObserver(lifecycle),
+        ReplicaObserver(lifecycle),
         _DiagnosisObserver(lifecycle),
         _ProgressObserver(lifecycle),
         *([NonFiniteObserver(lifecycle), SpikeObserver(lifecycle)] if numerics.enabled else []),
@@ -130,6 +132,7 @@ class _DiagnosisObserver(StepObserver):
         self._telemetry = RankTelemetry.open(self._page, environment, models, self._lifecycle.warn)
         if self._telemetry is not None:
             self._generation.on_heartbeat = self._telemetry.poll
+            self._telemetry.optimizer_state = lambda ranks: self._run.training.shared_with(ranks)[1]
 
     def step_began(self, now_ns: int) -> None:
         if self._telemetry is not None:

@@ -1,14 +1,16 @@
 """Which optimizers keep the same state on all ranks that hold the same parameters.
 
-Comparing values would need a collective, and says nothing about the next step.  So state counts as
-replicated only where that follows from the optimizer's code: it is a function of the parameters and
-gradients alone.  All other state is saved per rank, and is compared when a run is resized.
+Equal values say nothing about the next step.  So state counts as replicated only where that follows
+from the optimizer's code, as a function of the parameters and gradients alone, and where the first
+updates confirm it (replica_comparison.py).  All other state is saved per rank, and is compared when
+a run is resized.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from enum import IntEnum
 from typing import Any
 
 import torch
@@ -19,9 +21,8 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.overrides import inner_optimizers
-from ftrain.runtime.state.sharding import Holding, dtensor_holding, is_dtensor, key_of
+from ftrain.runtime.state.sharding import DECLARATION, Holding, dtensor_holding, is_dtensor, key_of
 
-DECLARATION = "state_is_replicated"  # an optimizer's attribute, which overrides the rules here
 _RANK_INDEPENDENT = (  # modules whose optimizers never ask for the rank
     "torch.optim.",
     "torchao.optim.adam.",
@@ -37,13 +38,26 @@ _RANK_INDEPENDENT = (  # modules whose optimizers never ask for the rank
 )
 
 
+class Unequal(IntEnum):
+    """What was found to differ between DDP's replicas; each includes the one before."""
+
+    NOTHING = 0
+    OPTIMIZER_STATE = 1
+    PARAMETERS = 2
+
+
 def per_rank_optimizers(
-    models: Iterable[torch.nn.Module], optimizers: Mapping[str, Optimizer], others: Collection[int]
+    models: Iterable[torch.nn.Module],
+    optimizers: Mapping[str, Optimizer],
+    others: Collection[int],
+    unequal: Unequal = Unequal.NOTHING,
 ) -> set[str]:
     """The names of those whose state may differ between replicas.
 
     ``others``: ``id()`` of parameters that something else than these optimizers trains.
     """
+    if unequal:
+        return {name for name, one in optimizers.items() if not is_zero(one)}
     reduced = _always_reduced(models)
     inner = [one for name, one in optimizers.items() if not inner_optimizers(name, one)]
     wrappers = [one for one in optimizers.values() if one not in inner and kept_by(one)]

@@ -6,7 +6,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
 import torch.distributed as dist
@@ -20,6 +20,7 @@ from ftrain.comms.protocol.messages import Share
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
+DECLARATION = "state_is_replicated"  # of an optimizer or DDP module: it overrides ftrain's rules
 _PLAIN = frozenset({torch.Tensor, torch.nn.Parameter})
 
 
@@ -118,11 +119,13 @@ class Holding:
         return Holding(key, Placement.whole(tuple(tensor.shape), owner))
 
 
-def holdings(models: Iterable[torch.nn.Module], rank: int, world_size: int) -> dict[int, Holding]:
+def holdings(
+    models: Iterable[torch.nn.Module], rank: int, world_size: int, *, ddp_differs: bool = False
+) -> dict[int, Holding]:
     """Who holds what of each parameter, by ``id(parameter)``.
 
-    DTensors by their placements, parameters of a DDP module by its process group, everything else
-    is taken to be this rank's own.
+    DTensors by their placements, parameters of a DDP module by its process group (unless
+    ``ddp_differs``), everything else is taken to be this rank's own.
     """
     found: dict[int, Holding] = {}
     for model in models:
@@ -137,7 +140,9 @@ def holdings(models: Iterable[torch.nn.Module], rank: int, world_size: int) -> d
             if isinstance(module, ModelPart):
                 for tensor, holders in module.holders():
                     found[id(tensor)] = Holding.of_plain(tensor, holders, world_size)
-            if isinstance(module, DistributedDataParallel) and not _trains_locally(module):
+            if isinstance(module, DistributedDataParallel):
+                if ddp_differs or _trains_locally(module):
+                    continue
                 ranks = dist.get_process_group_ranks(module.process_group)
                 ignored = module.parameters_to_ignore
                 for name, parameter in module.module.named_parameters():
@@ -146,8 +151,16 @@ def holdings(models: Iterable[torch.nn.Module], rank: int, world_size: int) -> d
     return found
 
 
-def _trains_locally(module: DistributedDataParallel) -> bool:
-    """Whether it has the post-local SGD hook, under which the ranks' parameters drift apart."""
+def declared_replicated(module: Any) -> bool | None:
+    """What the script says of a DDP module, or of the model inside it; None: nothing."""
+    declared = vars(module).get(DECLARATION, vars(module.module).get(DECLARATION))
+    return None if declared is None else bool(declared)
+
+
+def _trains_locally(module: Any) -> bool:
+    """Whether a DDP module's parameters drift apart, as under the post-local SGD hook."""
+    if (declared := declared_replicated(module)) is not None:
+        return not declared
     return any(hasattr(state, "start_localSGD_iter") for _, state in module._comm_hooks)
 
 

@@ -41,8 +41,9 @@ from ftrain.runtime.state.overrides import (
     steps_prevented,
 )
 from ftrain.runtime.state.places import Places
-from ftrain.runtime.state.replication import DECLARATION, own_holding, per_rank_optimizers
+from ftrain.runtime.state.replication import Unequal, own_holding, per_rank_optimizers
 from ftrain.runtime.state.sharding import (
+    DECLARATION,
     Holding,
     holdings,
     is_dtensor,
@@ -108,6 +109,8 @@ class TrainingState:
         self.rank = rank
         self.world_size = world_size
         self.adopted_topology = ""  # set if a restore has switched to the layout of an older run
+        self.comparisons = 0  # of DDP's replicas, in this run
+        self.unequal = Unequal.NOTHING  # what they found
         self._layout: StateLayout | None = None
         self._holdings: dict[int, Holding] = {}
         self._names: dict[int, str] = {}
@@ -230,6 +233,7 @@ class TrainingState:
             "buffers": {name: modules.buffers() for name, modules in self._modules.items()},
             "extra": taken("extra", extra),
             "initial_shapes": self._initial_shapes,
+            "replicas": [self.comparisons, self.unequal.value],
             "descriptions": self._descriptions,
             "groups": groups_of(self._optimizers),
             "hyperparameters": self.hyperparameters.in_effect,
@@ -242,10 +246,27 @@ class TrainingState:
         """Copy the tensors that the newest small tree refers to, for :meth:`reload_small`."""
         return self._extraction.keep()
 
+    def shared_with(self, ranks: str) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """The trainable parameters and the optimizer state that are stored once for ``ranks``."""
+        layout, parameters = self.layout(), self.named_parameters()
+        state = layout.live.keys() - parameters
+        shared = [t for t in layout.tensors if t.share == ranks and t.changes is not Changes.NEVER]
+        return (
+            [one.tensor for one in shared if one.name in parameters],
+            [one.tensor for one in shared if one.name in state],
+        )
+
+    def set_unequal(self, unequal: Unequal) -> None:
+        """From now on, each rank saves that much of DDP's state for itself."""
+        if unequal is not self.unequal:
+            self.unequal, self._layout = unequal, None
+            found = self._find_holdings()
+            self._holdings = {key: found.get(key, held) for key, held in self._holdings.items()}
+
     def replication_notice(self) -> str:
         """For the user: which optimizer's state is saved per rank under replicated parameters."""
         own = key_of([self.rank])
-        for name in sorted(self.layout().per_rank):
+        for name in () if self.unequal else sorted(self.layout().per_rank):
             optimizer = self._optimizers[name]
             shared = any(self._holdings[one].key != own for one in _owned([optimizer]))
             declared = hasattr(optimizer, DECLARATION)
@@ -315,7 +336,8 @@ class TrainingState:
         if self.world_size == 1:
             return frozenset()
         others = self._trained().difference(_owned(self._optimizers.values()))
-        return frozenset(per_rank_optimizers(self.models.values(), self._optimizers, others))
+        models = self.models.values()
+        return frozenset(per_rank_optimizers(models, self._optimizers, others, self.unequal))
 
     def _lay_out(self) -> StateLayout:
         tensors: list[StateTensor] = []
@@ -385,6 +407,8 @@ class TrainingState:
         Raises :class:`StateError` naming the first thing that does not fit.
         """
         skeleton = decode_tree(small["layout"])
+        self.comparisons, unequal = small.get("replicas", (0, 0))
+        self.set_unequal(Unequal(unequal))
         self._find_inner()
         unsaved = self._optimizers.keys() - self.optimizers.keys() - skeleton.keys()
         saved = small.get("attached", {})
@@ -492,7 +516,8 @@ class TrainingState:
     # ---- how parameters are stored; DeepSpeed's are stored another way
 
     def _find_holdings(self) -> dict[int, Holding]:
-        return holdings(self.models.values(), self.rank, self.world_size)
+        differs = self.unequal is Unequal.PARAMETERS
+        return holdings(self.models.values(), self.rank, self.world_size, ddp_differs=differs)
 
     def _shape(self, parameter: torch.Tensor) -> tuple[int, ...]:
         return tuple(parameter.shape)

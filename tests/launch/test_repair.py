@@ -77,9 +77,20 @@ def test_a_script_that_changes_to_local_sgd_trains_to_its_end(tmp_path):
     with launched(tmp_path, source, *tokens) as launch:
         assert launch.wait() == 0
     assert [verdict["action"] for verdict in corruptions(launch.run_dir)] == ["restart", "report"]
+    assert "set state_is_replicated = False" in launch.shown
     kept = [version.step for version in DurableStore(launch.run_dir / "checkpoints").versions()]
     assert kept[0] == 40
     assert all(step < 20 for step in kept[1:])
+
+
+@pytest.mark.slow
+def test_optimizer_state_that_begins_to_differ_is_reported(tmp_path):
+    source = DIVERGING.format(step=15).replace("1e-4", "0.0, momentum=0.9")  # weights stay equal
+    source = source.replace("layer.weight.data", 'optimizer.state[layer.weight]["momentum_buffer"]')
+    tokens = "--nproc-per-node=2", "detection.digest_every_steps=10", "numerics=off"
+    with launched(tmp_path, source, *tokens) as launch:
+        assert launch.wait() == 0
+    assert [verdict["step"] for verdict in corruptions(launch.run_dir)] == [20]
 
 
 @pytest.mark.slow

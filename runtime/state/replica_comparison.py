@@ -1,0 +1,90 @@
+"""Compares DDP's replicas after a run's first updates, before a snapshot stores them as one.
+
+A script may make them differ: by editing gradients after the all-reduce, by updates under
+``no_sync``, or by per-rank hyperparameters.  Each rank then saves its own from that snapshot on.
+A difference that begins later is found by diagnosis (runtime/diagnosis/replicas.py).
+
+The ranks meet in their process group's store.  A collective would hang, or be matched with one of
+the script's, if a rank takes other steps than the rest.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Sequence
+
+import torch.distributed as dist
+
+from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.diagnosis.replicas import start_digest
+from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.state.replication import Unequal
+from ftrain.runtime.state.sharding import declared_replicated, key_of
+
+_COMPARISONS = 2  # the first update may have a learning rate of 0, or be the synchronized one
+_TIMEOUT_S = 10.0  # for the other ranks; then the comparison finds nothing
+_POLL_S = 0.002
+_BITS = 20  # of each of the three counts in the store's counter
+_numbers = itertools.count()  # of this process's comparisons, which is the same on all ranks
+_MESSAGES = {
+    Unequal.OPTIMIZER_STATE: "optimizer state differs",
+    Unequal.PARAMETERS: "parameters differ",
+}
+
+
+class ReplicaObserver(StepObserver):
+    """Switches the snapshots to per-rank state if the replicas differ."""
+
+    def before_snapshot(self) -> None:
+        """Compare, if this is one of the run's first updates."""
+        lifecycle, training = self._lifecycle, self._run.training
+        if training.comparisons >= _COMPARISONS or not self._run.ddp.modules:
+            return
+        # Replica groups exchange their state, so all must store it in the same way.
+        if lifecycle.strategy.connected or not (lifecycle.stepped and lifecycle.in_lockstep):
+            return
+        module = self._run.ddp.modules[0]
+        ranks = dist.get_process_group_ranks(module.process_group)
+        if len(ranks) == 1 or declared_replicated(module) is not None:
+            return
+        training.comparisons += 1
+        prefix = f"ftrain/replicas/{self._generation.backend.epoch}/{next(_numbers)}"
+        with lifecycle.in_phase(Phase.UNTRACKED):
+            digests = [start_digest(part) for part in training.shared_with(key_of(ranks))]
+            for arrived, _ in digests:
+                arrived.synchronize()
+            store = dist.PrefixStore(prefix, module.process_group.get_group_store())
+            found = compare(store, len(ranks), [result() for _, result in digests])
+        if found > training.unequal:
+            training.set_unequal(found)
+            lifecycle.warn(
+                f"DDP's {_MESSAGES[found]} between the ranks after step {self._run.step - 1}, so "
+                "every rank saves its own. If they should be equal, look for changes to gradients "
+                "after backward, updates under no_sync() and per-rank hyperparameters"
+            )
+
+
+def compare(
+    store: dist.Store, ranks: int, digests: Sequence[int], timeout_s: float = _TIMEOUT_S
+) -> Unequal:
+    """What differs, given each rank's digests of its parameters and its optimizer state.
+
+    The first verdict in the store counts, so a rank that comes too late gets the same one.
+    """
+    try:
+        votes = 1
+        for number, digest in enumerate(digests, 1):
+            first = store.compare_set(f"digest{number}", "", str(digest))
+            votes |= (int(first) != digest) << (number * _BITS)
+        total = store.add("votes", votes)
+        count, parameters, state = ((total >> n * _BITS) % 2**_BITS for n in range(3))
+        verdict = Unequal.NOTHING
+        if count >= ranks and (parameters or state):
+            verdict = Unequal.PARAMETERS if parameters else Unequal.OPTIMIZER_STATE
+        deadline_s = time.monotonic() + timeout_s
+        while count < ranks and time.monotonic() < deadline_s and not store.check(["verdict"]):
+            time.sleep(_POLL_S)  # the store's own wait logs an error when it times out
+        return Unequal(int(store.compare_set("verdict", "", str(verdict.value))))
+    except RuntimeError:  # the store is gone, which ends the generation
+        return Unequal.NOTHING
