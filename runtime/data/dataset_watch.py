@@ -22,7 +22,6 @@ class DatasetWatch:
     """
 
     def __init__(self, position: DataPosition, objects: Mapping[str, Any], stage: int) -> None:
-        self.changed = False  # this process has resumed on other data, or at its start
         self._position, self._stage = position, stage
         self._summary = summarize(position.data)
         self._seed = position.seed
@@ -51,7 +50,6 @@ class DatasetWatch:
         else:
             change = difference(saved, self._summary)
         if change:
-            self.changed = True
             note(
                 f"the dataset {change}. Training continues at the saved position, so samples may "
                 "be repeated or left out. To keep the weights and start the data anew, launch with "
@@ -71,7 +69,6 @@ class DatasetWatch:
                 f"checkpoint.data_stage={self._stage} needs Session(data=...): leave it out, or "
                 "with ftrain.attach() load the weights in a new run directory"
             )
-        self.changed = True
         position, states = decode_tree(self._initial)
         for part, state in zip(self._parts, states, strict=True):
             part.load_state_dict(state)

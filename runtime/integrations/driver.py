@@ -214,7 +214,6 @@ class StepDriver:
             assert self.position is not None
             assert self.saved is not None
             if change := difference(self.saved.get("dataset", {}), self._dataset):
-                self.lifecycle.run.dataset.changed = True
                 self.lifecycle.warn(
                     f"the dataset {change}. Training continues at the saved position, so samples "
                     "may be repeated or left out. To start the data anew, load the weights in a "

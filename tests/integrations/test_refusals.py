@@ -1,5 +1,6 @@
 """What ``ftrain.attach`` refuses before any training, and what it does without a launcher."""
 
+import shutil
 import sys
 import tomllib
 from pathlib import Path
@@ -48,9 +49,10 @@ def huggingface(kind=transformers.Trainer, **more):
 
 def fit(trainer):
     model = Net()
-    trainer.fit(model, torch.utils.data.DataLoader(torch.randn(10, 4), 2, shuffle=True))
+    trainer.fit(model, torch.utils.data.DataLoader(torch.randn(samples, 4), 2, shuffle=True))
     print("WEIGHTS", trainer.global_step, model.layers[1].weight.tolist())
 
+samples = 12 if sys.argv[1] == "other data" else 10
 stop_at = 7 if sys.argv[1] == "stop" else -1
 if sys.argv[1] == "plain":
     fit(lightning())
@@ -101,11 +103,14 @@ def python(folder, mode):
 def test_with_the_real_frameworks_under_plain_python(tmp_path, warm_imports):
     (tmp_path / "train.py").write_text(SCRIPT)
     with warm_imports(*FRAMEWORKS):
-        modes = ("refusals", "plain", "stop", "resume")
-        refusals, plain, stopped, resumed = (python(tmp_path, one) for one in modes)
+        refusals, plain, stopped = (python(tmp_path, one) for one in ("refusals", "plain", "stop"))
+        shutil.copytree(tmp_path, tmp_path / "copy")
+        resumed, changed = python(tmp_path, "resume"), python(tmp_path / "copy", "other data")
     assert refusals.returncode == 0, refusals.stderr
     assert (stopped.returncode, "WEIGHTS" in stopped.stdout) == (75, False), stopped.stderr
     assert "resumes at step" in resumed.stderr
+    assert "the dataset" not in resumed.stderr
+    assert "the dataset has changed: it has 12 samples, and had 10" in changed.stderr
     assert "WEIGHTS 200" in plain.stdout
     assert resumed.stdout.splitlines()[-1] == plain.stdout.splitlines()[-1]
 
