@@ -122,7 +122,8 @@ def run(arm: str, setting: Setting, args: argparse.Namespace) -> Record:
             every = 1 if arm == OURS_EVERY_STEP else setting.every
             often = (f"snapshot.every_steps={every}", f"checkpoint.durable_every_steps={every}")
             own = ("launch", "--nproc-per-node", "1", "--run-dir", f"{folder}/run", *often)
-            command = [*FTRAIN, *own, JOB, "--arm", "ours"]
+            # The background copy, as from a GPU.
+            command = [*FTRAIN, *own, "snapshot.rehash=false", JOB, "--arm", "ours"]
         # A build of DeepSpeed's that is interrupted hangs everybody who has the same folder.
         extensions = {"TORCH_EXTENSIONS_DIR": f"{folder}/extensions"}
         environment = {"OMP_NUM_THREADS": str(os.cpu_count())} | extensions

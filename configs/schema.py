@@ -75,7 +75,7 @@ class SnapshotConfig:
     finish_capture_s: float = 0.2  # survivors' time to finish a dead rank's capture
     barrier_s_max: float = 10.0  # longest wait before optimizer.step; then the snapshot is skipped
     verify_restore: bool = True
-    rehash: bool = True  # look for writes outside optimizer.step
+    rehash: bool = True  # keep writes outside optimizer.step out of snapshots
     parity: int = 1  # nodes of a group that may be lost at once; 0: no parity
     group: int = 8  # nodes that protect each other, or all if they are fewer
     rack: str = ""  # what fails together with this node; with local nodes one for each: "a,a,b,b"
