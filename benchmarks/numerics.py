@@ -23,7 +23,7 @@ from common import (
 from ftrain.comms.events import read_events
 
 JOB = Path(__file__).with_name("numerics_job.py")
-PARTS = ("clean", "cost", "spike")
+PARTS = ("clean", "cost", "fingerprints", "spike")
 TARGET_STEP_MS = 200
 _TIMEOUT_S = 2400
 
@@ -46,9 +46,9 @@ def clean(folder: Path, steps: int) -> Record:
     return {"steps": steps, "false_alarms": output.count("spike at step"), **result}
 
 
-def cost(folder: Path, steps: int) -> Record:
-    """CPU time per step, with a snapshot of every step."""
-    result, _ = run_job(folder, launcher(), "cost", steps)
+def cost(folder: Path, steps: int, part: str = "cost") -> Record:
+    """CPU time per step of the numerics checks, or of the restart check's fingerprints."""
+    result, _ = run_job(folder, launcher(), part, steps)
     for thread in ("training", "capture"):
         result[f"{thread}_percent_of_200_ms"] = 100 * result[f"{thread}_cpu_ms"] / TARGET_STEP_MS
     return result
@@ -109,6 +109,7 @@ def main() -> None:
     parts = {
         "clean": lambda folder: clean(folder, options.clean_steps),
         "cost": lambda folder: cost(folder, options.cost_steps),
+        "fingerprints": lambda folder: cost(folder, options.cost_steps, "fingerprints"),
         "spike": lambda folder: spike(folder, options.spike_steps, plot_path),
     }
     with tempfile.TemporaryDirectory() as scratch:

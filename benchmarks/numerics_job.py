@@ -1,4 +1,4 @@
-"""The training jobs of numerics.py: ``numerics_job.py clean|cost|spike STEPS``."""
+"""The training jobs of numerics.py: ``numerics_job.py clean|cost|fingerprints|spike STEPS``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import threading
 import time
 import zlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
@@ -22,6 +22,7 @@ from common import EXAMPLE
 
 import ftrain
 from ftrain.checkpoint.capture.finite import FiniteCheck
+from ftrain.runtime.check.observer import RestartCheckObserver
 from ftrain.runtime.numerics.non_finite import NonFiniteObserver
 from ftrain.runtime.numerics.origin import LocalValues
 from ftrain.runtime.numerics.spikes import SpikeObserver
@@ -32,6 +33,7 @@ from train import PRESETS, Llama
 CONTEXT, BATCH = 4, 64
 COMPRESSED_STEPS = 20
 UNTIMED_STEPS = 35  # until the spike detector has its first window
+NUMERICS = (NonFiniteObserver, LocalValues, FiniteCheck, SpikeObserver)
 
 
 def as_tokens(data: bytes) -> torch.Tensor:
@@ -117,7 +119,7 @@ def spike(steps: int) -> dict[str, Any]:
     return {}
 
 
-def time_checks() -> Counter[str]:
+def time_checks(checks: Sequence[type]) -> Counter[str]:
     """From now on, add up the CPU time of every method of the checks, by thread."""
     spent_ns: Counter[str] = Counter()
     inside = threading.local()
@@ -137,23 +139,24 @@ def time_checks() -> Counter[str]:
 
         return call
 
-    for check in (NonFiniteObserver, LocalValues, FiniteCheck, SpikeObserver):
+    for check in checks:
         for name, method in list(vars(check).items()):
             if inspect.isfunction(method):
                 setattr(check, name, timed(method))
     return spent_ns
 
 
-def cost(steps: int) -> dict[str, Any]:
+def cost(steps: int, checks: Sequence[type] = NUMERICS) -> dict[str, Any]:
     """The example's smallest model; the batch is full only in the timed steps."""
-    spent_ns, text = time_checks(), as_tokens(source_code())
+    spent_ns, text = time_checks(checks), as_tokens(source_code())
     model = Llama(PRESETS["0.5m"])
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3, fused=True)
     total, marks = UNTIMED_STEPS + steps + 1, {}
-    with ftrain.Session(model=model, optimizer=optimizer, total_steps=total) as session:
-        for step, _ in session.steps():
+    data = [windows(text, step, 1 if step < UNTIMED_STEPS else 16, 128) for step in range(total)]
+    with ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=total) as session:
+        for step, batch in session.steps():
             marks[step] = {**spent_ns, "step": time.thread_time_ns()}
-            loss = model(windows(text, step, 1 if step < UNTIMED_STEPS else 16, 128))
+            loss = model(batch)
             loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
@@ -169,5 +172,7 @@ def cost(steps: int) -> dict[str, Any]:
 if __name__ == "__main__":
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    result = {"clean": clean, "cost": cost, "spike": spike}[sys.argv[1]](int(sys.argv[2]))
+    fingerprints = functools.partial(cost, checks=[RestartCheckObserver])
+    parts = {"clean": clean, "cost": cost, "fingerprints": fingerprints, "spike": spike}
+    result = parts[sys.argv[1]](int(sys.argv[2]))
     Path("result.json").write_text(json.dumps(result))

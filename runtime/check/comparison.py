@@ -145,7 +145,7 @@ class Comparison:
     def _differs(self, step: int, difference: Difference, *, of_state: bool) -> RestartCheck:
         remedy = difference.remedy
         if difference is not BATCH and (names := self._unsaved()):
-            remedy = f"no snapshot holds {_shown(', '.join(names))}: {LOSS.remedy}"
+            remedy = f"use ftrain.keep() for {_shown(', '.join(names))}, which no snapshot holds"
         reason = f"{_shown(difference.subject)} of step {step} on rank {self._rank}"
         return RestartCheck(
             self._epoch, CheckOutcome.DIFFERS, reason, remedy, self._same_data, of_state

@@ -31,7 +31,7 @@ _MEASUREMENT = re.compile(
     re.IGNORECASE,
 )
 
-_UNSAVED = "keep values that carry over between steps in session.state"
+_UNSAVED = "save values that carry over between steps with ftrain.keep()"
 _STATE_DICT = "check that its state_dict() and load_state_dict() cover all that changes in it"
 _RANDOM = (
     "look for code that draws random numbers only in a process's first step, or depending on the "
@@ -42,6 +42,7 @@ _SCHEDULE = "pass the scheduler to Session, or compute the value from the step n
 _PARTS = (
     (("state", "groups"), "the hyperparameter ", _SCHEDULE),
     (("session.state",), "session.state", "don't overwrite it after the Session is made"),
+    (("kept",), "the kept value ", "don't overwrite it in the first step after a restart"),
     (("state", "objects"), "the registered object ", _STATE_DICT),
     (("state", "numbers"), "the optimizer state ", _STATE_DICT),
     (("state", "state_dict"), "the state_dict entry ", _STATE_DICT),

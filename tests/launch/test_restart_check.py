@@ -72,6 +72,7 @@ def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_pat
     with launched(tmp_path, source(["local", "local"]), *options) as launch:
         assert launch.wait() == 2
         assert "the restart is not exact, and recovery.check is stop" in launch.shown
+        assert "use ftrain.keep() for " in launch.shown
         events = read_events(launch.run_dir / "events.jsonl")
         saved = [e["version"] for e in events if e["kind"] == "published"]
         assert saved[-1]["epoch"] == 1
