@@ -59,7 +59,7 @@ class Kept:
         self.names: set[tuple[object, str]] = set()  # with the id of an object, or with a scope
         self._places: dict[str, _Place] = {}
         self._owners: dict[str, list[object]] = {}  # by the name of their class
-        self._restored: dict[str, bytes] = {}  # until the loop has started and a place has taken it
+        self._restored: dict[str, Any] = {}  # until the loop has started and a place has taken it
         self._device: torch.device | None = None
         self._started = False
 
@@ -92,11 +92,11 @@ class Kept:
         for name in code.co_names:
             place = _Place(partial(found.__getitem__, name), partial(found.__setitem__, name))
             self._add(f"{module}:{name}", place, (module, name))
-        scope = code.co_qualname.rpartition(".<locals>.")[0]
+        scope = f"{module}:{code.co_qualname.rpartition('.<locals>.')[0]}"
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             content = (cell, "cell_contents")
             place = _Place(partial(getattr, *content), partial(setattr, *content))
-            self._add(f"{module}:{scope}.{name}", place, ("<locals>", name))
+            self._add(f"{scope}.{name}", place, (scope, name))
 
     def _add(self, key: str, place: _Place, name: tuple[object, str]) -> None:
         self._places[key] = place
@@ -109,7 +109,7 @@ class Kept:
 
     def state(self) -> dict[str, Any]:
         """The live values, and restored ones that the script has not asked for yet."""
-        values = {key: decode_tree(one, self._device) for key, one in self._restored.items()}
+        values = dict(self._restored)
         for key, place in self._places.items():
             if (value := _value(place)) is not _MISSING:
                 values[key] = {_STATE: value.state_dict()} if _has_state(value) else value
@@ -117,8 +117,7 @@ class Kept:
 
     def load(self, values: Mapping[str, Any], device: torch.device) -> None:
         """Set the values now, and again at :meth:`start`: set-up code may still assign them."""
-        self._restored = {key: encode_tree(value) for key, value in values.items()}
-        self._device = device
+        self._restored, self._device = dict(values), device
         for key in self._places:
             self._set(key)
 
@@ -139,7 +138,8 @@ class Kept:
     def _set(self, key: str) -> None:
         if key not in self._restored:
             return
-        place, saved = self._places[key], decode_tree(self._restored[key], self._device)
+        place = self._places[key]
+        saved = decode_tree(encode_tree(self._restored[key]), self._device)  # a copy
         live = _value(place)
         if type(saved) is dict and saved.keys() == {_STATE}:
             if _has_state(live):

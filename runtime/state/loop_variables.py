@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Any
 
+from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.summaries import Summaries, is_scripts
 
 _Key = tuple[object, str]  # the scope, and the name
@@ -37,6 +38,8 @@ class LoopVariables:
         """The name of a variable that may have changed since then; "" if there is none."""
         summaries = Summaries(set(map(id, saved)))
         for key, value in _variables():
+            if key in KEPT.names:  # a restore sets it
+                continue
             if key in self._values and self._values[key] != summaries.of(value):
                 return key[1]
         return ""
@@ -47,7 +50,7 @@ def _variables() -> Iterator[tuple[_Key, object]]:
         module = str(frame.f_globals.get("__name__"))
         scopes = {module: frame.f_globals}
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED or frame.f_locals is not frame.f_globals:
-            scopes[f"{module}.{frame.f_code.co_qualname}"] = local_variables(frame)
+            scopes[f"{module}:{frame.f_code.co_qualname}"] = local_variables(frame)
         for scope, variables in scopes.items():
             named = list(variables.items())
             yield from (((scope, name), value) for name, value in named if name[:1] != "_")

@@ -135,7 +135,8 @@ class Findings:
                 continue
             if name in level.advanced and defines(type(value), "__next__"):
                 return True
-            if name not in level.reads_first and len(changes) > 1 and all(changes[1:]):
+            sets_first = name not in level.reads_first and name not in level.updated
+            if sets_first and len(changes) > 1 and all(changes[1:]):
                 continue  # it is set under a condition, which has held in every step
             seen = not number and any(changes[1:])  # the first step also fills caches
             if seen or (name in level.periodic and (any(changes) or own_code) and _is_data(value)):

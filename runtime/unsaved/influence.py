@@ -91,7 +91,8 @@ class Influence:
             elif isinstance(node, ast.For | ast.While):
                 self._loop(node, control)
             elif isinstance(node, ast.Break | ast.Continue):
-                self._sources[self._loops[-1]] |= control
+                for loop in self._loops[-1:]:
+                    self._sources[loop] |= control
             elif isinstance(node, ast.Return):
                 self._sources[self._scope.key, "<runs>"] |= control
                 if node.value is not None and last_name(node.value) != "control":  # a callback's

@@ -20,7 +20,7 @@ from ftrain.runtime.unsaved.program import (
 
 _RESETS = {"clear", "zero_", "fill_", "fill", "copy_", "seed", "manual_seed", "reset"}
 _RESETS |= {"normal_", "uniform_", "set_state", "setstate", "load_state_dict"}
-_COUNTING = {"step", "steps", "epoch", "iter", "iteration", "it", "idx"}
+_NO_SETTING = {"step", "steps", "epoch", "iter", "iteration", "it", "idx", "rank", "master", "main"}
 
 
 @dataclass
@@ -33,10 +33,14 @@ class Accesses:
     may_set: set[Name] = field(default_factory=set)  # whole, from other values
     written: set[Name] = field(default_factory=set)  # set or changed, whatever the settings are
     periodic: set[Name] = field(default_factory=set)  # likewise, but only in some steps
+    updated: set[Name] = field(default_factory=set)  # set or changed after such a read
     advanced: set[Name] = field(default_factory=set)  # by next()
 
     def then(self, later: Accesses, *, always: bool = True) -> None:
         """Append code that follows; ``always``: on every path."""
+        self.updated |= later.updated - self.always_set
+        sets_first = later.may_read - later.reads_first  # as in a second call of one function
+        self.updated |= ((later.written | later.may_set) & self.may_read) - sets_first
         self.may_read |= later.may_read - self.always_set
         self.reads_first |= later.reads_first - self.may_set
         self.may_set |= later.may_set
@@ -45,6 +49,11 @@ class Accesses:
         self.advanced |= later.advanced
         if always:
             self.always_set |= later.always_set
+
+    def write(self, names: list[Name]) -> None:
+        """Append a statement that sets or changes them."""
+        self.written.update(names)
+        self.updated.update(self.may_read.intersection(names))
 
 
 def unordered(parts: Collection[Accesses]) -> Accesses:
@@ -117,7 +126,7 @@ class Liveness:
             elif isinstance(node, ast.AugAssign):
                 self._read(node.target, scope, seen)
                 self._read(node.value, scope, seen)
-                seen.written.update(self._program.names(container(node.target), scope))
+                seen.write(self._program.names(container(node.target), scope))
             elif isinstance(node, ast.For | ast.comprehension):  # taken to run at least once
                 self._read(node.iter, scope, seen)
                 self._set(node.target, scope, seen)
@@ -152,7 +161,7 @@ class Liveness:
     def _set(self, targets: ast.expr, scope: Scope, seen: Accesses) -> None:
         for target, _ in paired(targets, None):
             names = self._program.names(container(target), scope)
-            seen.written.update(names)
+            seen.write(names)
             if isinstance(target, ast.Subscript):
                 self._read(target.slice, scope, seen)
                 if isinstance(target.slice, ast.Constant) and target.slice.value is not ...:
@@ -186,9 +195,8 @@ class Liveness:
             self._use([name for name in names if (name, node.slice.value) not in self._keys], seen)
             self._read(node.value, scope, seen)
         elif isinstance(node, ast.Compare) and _compares_with_none(node):
-            self._read(node.left, scope, test := Accesses())
-            test.reads_first = set()
-            seen.then(test)
+            if not isinstance(node.left, ast.Name | ast.Attribute):  # else it asks for no value
+                self._read(node.left, scope, seen)
         else:
             for child in ast.iter_child_nodes(node):
                 self._read(child, scope, seen)
@@ -206,7 +214,7 @@ class Liveness:
         self._read(function, scope, seen)
         seen.then(unordered([self._function(one) for one in methods]))
         if isinstance(function, ast.Attribute) and mutates(name):
-            seen.written.update(self._program.names(container(function.value), scope))
+            seen.write(self._program.names(container(function.value), scope))
         if name == "next" and node.args:
             seen.advanced.update(self._program.names(node.args[0], scope))
         if name in self._models or is_self(function):
@@ -232,4 +240,4 @@ def _is_setting(test: ast.expr) -> bool:
         return constant and (_compares_with_none(test) or _is_setting(test.left))
     if isinstance(test, ast.Call):
         return last_name(test.func) in ("hasattr", "getattr", "isinstance")
-    return isinstance(test, ast.Name | ast.Attribute) and not words(last_name(test)) & _COUNTING
+    return isinstance(test, ast.Name | ast.Attribute) and not words(last_name(test)) & _NO_SETTING

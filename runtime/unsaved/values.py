@@ -86,7 +86,7 @@ def look_at(run: RunState) -> Look:
     saved.update(watched)
     look.saved = saved
     for (scope, name), value in _variables(look):
-        if {(scope, name), ("<locals>", name)}.isdisjoint(KEPT.names):
+        if (scope, name) not in KEPT.names:
             look.values[scope, name] = value
         if (owner := watched.get(id(value))) is None and id(value) not in saved and is_plain(value):
             owner = watched[id(value)] = Owner(value, saved=False)

@@ -34,6 +34,7 @@ def train(folder, name, *arguments):
     with launched(folder, source, *tokens) as launch:
         assert launch.wait(280) == 0
     assert "Restarted from memory" in launch.shown
+    assert not re.search("are in no snapshot|unsaved values failed", launch.shown)
     return launch.shown, [one["loss"] for one in rows(folder / "run/steps/rank0.jsonl")]
 
 

@@ -104,7 +104,7 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(session_module, "_current", None)
     scripts = []
 
-    def run(source, steps=14, run_dir="run"):
+    def run(source, steps=14, run_dir="run", failures=0):
         scripts.append(path := tmp_path / f"job{len(scripts)}.py")
         path.write_text(source)
         with ExitStack() as stack:
@@ -112,7 +112,7 @@ def run(tmp_path, monkeypatch, capsys):
             given = {"STEPS": steps, "RUN_DIR": str(tmp_path / run_dir)}
             found = runpy.run_path(str(path), given | {"CLOSE": stack.enter_context}, "__main__")
         shown = capsys.readouterr().err
-        assert "check for unsaved values failed" not in shown
+        assert shown.count("check for unsaved values failed") == failures
         warnings = re.findall(r"may change the results: (.*)", shown)
         assert len(warnings) <= 1
         return found, {name for one in warnings for name in one.split(", ")}, shown
@@ -215,14 +215,34 @@ CARRIED = {
         ),
         "decay teacher",
     ),
+    "reset now and then": (
+        loop(
+            "hidden = None",
+            "if hidden is None or step % 100 == 0:\n    hidden = torch.zeros(4)\n"
+            "batch = batch + hidden",
+            "hidden = batch.mean(0)",
+        ),
+        "hidden",
+    ),
+    "best loss on the main rank": (
+        loop(
+            "best, master_process = 1e9, True",
+            "scale = 1 / (1 + min(best, 5))",
+            "if step % 6 == 0 and master_process:\n    if loss < best:\n        best = loss.item()",
+        ),
+        "best",
+    ),
     "changes late": (
         loop("phase = 1", "scale = 1 / phase", "if step % 7 == 6:\n    phase += 1"),
         "phase",
     ),
 }
+QUICK = ("locals", "epochs", "registered objects")
 
 
-@pytest.mark.parametrize("case", CARRIED)
+@pytest.mark.parametrize(
+    "case", [pytest.param(one, marks=() if one in QUICK else pytest.mark.slow) for one in CARRIED]
+)
 def test_carried_values_are_named_and_the_advice_makes_a_resume_exact(run, case):
     body, expected = CARRIED[case]
     undisturbed, names, shown = run(HEAD + body, run_dir="whole")
@@ -362,8 +382,9 @@ def test_it_looks_at_the_first_updates_only(run, monkeypatch):
 
 def test_a_failed_check_is_reported_and_training_goes_on(run, monkeypatch):
     monkeypatch.setattr(check, "look_at", lambda _: 1 / 0)
-    with pytest.raises(AssertionError, match="check for unsaved values failed"):
-        run(HEAD + loop())
+    found, _, shown = run(HEAD + loop(), steps=3, failures=1)
+    assert found["session"].step == 3
+    assert "ZeroDivisionError" in shown
 
 
 def test_keep_may_precede_the_session_and_the_first_assignment(run):

@@ -143,7 +143,8 @@ def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
 def test_the_example_learns_through_a_kill(tmp_path):
     example = HERE.parents[1] / "examples" / "deepspeed_zero.py"
     faults = ("faults=kill_rank", "faults.at_step=20")
-    _, (incident,) = launch(tmp_path, "--nproc-per-node", "2", *faults, example, "--steps", "60")
+    shown, (incident,) = launch(tmp_path, "--nproc-per-node=2", *faults, example, "--steps=60")
+    assert "are in no snapshot" not in shown
     assert incident["restore"]["level"] == "memory"
     records = map(json.loads, (tmp_path / "run/steps/rank0.jsonl").read_text().splitlines())
     losses = {record["step"]: record["loss"] for record in records if record["kind"] == "step"}

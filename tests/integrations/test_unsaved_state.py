@@ -1,0 +1,75 @@
+"""Under each framework unsaved state is named, and the advised lines make a restart exact."""
+
+import re
+import socket
+from subprocess import PIPE, STDOUT
+
+import pytest
+from framework_runs import FRAMEWORKS, HERE, launched, rows, start_python
+
+JOB = (HERE / "unsaved_job.py").read_text()
+NAMED = {
+    "trl": "trainer._step trainer._buffered_inputs Cooling._temperature",
+    "lightning": "Net.previous Decay.epochs",
+    "accelerate": "scheduler completed_steps",
+    "deepspeed": "memory",
+}
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _warm(warm_imports, monkeypatch):
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    with warm_imports(*FRAMEWORKS):
+        yield
+
+
+def prepare(folder, framework, iterations=2):
+    folder.mkdir()
+    (folder / "framework").write_text(framework)
+    (folder / "iterations").write_text(str(iterations))
+    (folder / "train.py").write_text(JOB)
+    return folder
+
+
+def alone(folder, *arguments):
+    """What the script shows without a launcher."""
+    variables = {}
+    if (folder / "framework").read_text() == "deepspeed":
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            variables = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+        variables |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
+    output = {"stdout": PIPE, "stderr": STDOUT, "text": True}
+    with start_python(folder, *arguments, variables=variables, **output) as process:
+        shown, _ = process.communicate()
+    assert process.returncode == 0, shown
+    return shown
+
+
+def names_in(shown):
+    (names,) = re.findall(r"may change the results: (.*)", shown)
+    return set(names.split(", "))
+
+
+@pytest.mark.parametrize("framework", NAMED)
+def test_the_advice_makes_a_restart_exact(tmp_path, framework):
+    shown = alone(undisturbed := prepare(tmp_path / "undisturbed", framework))
+    assert names_in(shown) == set(NAMED[framework].split())
+    if framework == "trl":
+        alone(undisturbed := prepare(tmp_path / "plain", framework), "plain")
+    advised = JOB
+    for where, line in re.findall(r"^  (.*), add: (.*)$", shown, re.M):
+        assert f"# ADVICE {where}\n" in JOB
+        advised = advised.replace(f"# ADVICE {where}\n", f"{line}\n")
+    (prepare(killed := tmp_path / "killed", framework) / "kill").touch()
+    with launched(killed, advised, "launch.threads_per_rank=1") as launch:
+        assert launch.wait(280) == 0
+        assert "are in no snapshot" not in launch.shown
+        (incident,) = [e for e in rows(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
+        assert incident["restore"]["level"] == "memory"
+        assert (killed / "weights.json").read_text() == (undisturbed / "weights.json").read_text()
+
+
+def test_grpo_that_generates_in_every_step_carries_nothing_over(tmp_path):
+    assert names_in(alone(prepare(tmp_path / "run", "trl", 1))) == {"Cooling._temperature"}

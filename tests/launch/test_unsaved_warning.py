@@ -1,0 +1,68 @@
+"""A launch names unsaved values once, whatever the number of ranks and restarts."""
+
+import pytest
+from launching import launched
+
+SCRIPT = """
+import os, signal, torch, ftrain
+torch.distributed.init_process_group("gloo")
+rank = torch.distributed.get_rank()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+upcoming, updates = torch.randn(8, 4), 0
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps={steps})
+known = sorted(session._lifecycle.unsaved_names)
+for step, _ in session.steps():
+    if (rank, step) == (1, 8) and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+    model(upcoming).square().mean().backward()
+    upcoming = torch.randn(8, 4)
+    optimizer.step()
+    optimizer.zero_grad()
+    updates += 1
+    if updates == 100:
+        break
+open(f"known{{rank}}", "w").write(" ".join(known))
+torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+def test_one_warning_for_each_launch(tmp_path):
+    with launched(tmp_path, SCRIPT.format(steps=16), "--nproc-per-node=2") as launch:
+        assert launch.wait() == 0
+        assert launch.shown.count("are in no snapshot") == 1
+        assert "add: ftrain.keep(lambda: (upcoming, updates))" in launch.shown
+        assert [path.read_text() for path in tmp_path.glob("known?")] == ["upcoming updates"] * 2
+    edited = SCRIPT.format(steps=24).replace("    upcoming = torch.randn(8, 4)\n", "")
+    with launched(tmp_path, edited, "--nproc-per-node=2") as launch:
+        assert launch.wait() == 0
+        assert launch.shown.count("may change the results: updates\n") == 1
+    assert [one.read_text() for one in launch.run_dir.glob("state/unsaved/*")] == ["updates"]
+
+
+IN_PLACE = """
+import torch, ftrain
+def main():
+    model, seen = torch.nn.Linear(4, 1), []
+    model.calls = 0
+    optimizer = torch.optim.AdamW(model.parameters())
+    session = ftrain.Session(model=model, optimizer=optimizer, total_steps=16)
+    ftrain.keep(lambda: seen)
+    for step, _ in session.steps():
+        seen.append(step)
+        model.calls += 1
+        (model(torch.ones(4)).sum() / len(seen) / model.calls).backward()
+        optimizer.step()
+    assert seen == list(range(16)), seen
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp_path):
+    with launched(tmp_path, IN_PLACE, "faults.schedule=[{kind:nan_once,at_step:8}]") as launch:
+        assert launch.wait() == 0
+        assert "Rolled back in place" in launch.shown
+        assert launch.shown.count("may change the results: model.calls\n") == 1
