@@ -69,7 +69,7 @@ def plain(folder, script, **options):
 
 def killed(folder, script, kills, *tokens, ranks=2, **options):
     """The ranks' results under ftrain.  Every kill must have happened, and cost no more than the
-    step before it, restored from memory."""
+    step before it and the check's, restored from memory."""
     _prepare(folder, script, {**options, "kills": kills})
     for marker in folder.glob("reached-*"):
         marker.unlink()
@@ -82,7 +82,9 @@ def killed(folder, script, kills, *tokens, ranks=2, **options):
         assert len(list(folder.glob("reached-*"))) == len(kills)
         assert [plan["level"] for plan in plans[1:]] == ["memory"] * len(kills)
         steps = [one["step"] for one in rows(launch.run_dir / "steps" / "rank0.jsonl")]
-        assert len(steps) <= len(set(steps)) + len(kills)
+        assert len(steps) <= len(set(steps)) + len(kills) + sum(p["check_steps"] for p in plans)
+        checks = {one["check"] for one in events if one["kind"] == "incident"}
+        assert checks <= {"exact", "unchecked"}
         for complaint in ("could not reproduce", "may differ", "is not saved", "outside a step"):
             assert complaint not in launch.shown
         return _results(folder, ranks)
