@@ -68,6 +68,7 @@ def test_the_advice_makes_a_restart_exact(tmp_path, framework):
         assert "are in no snapshot" not in launch.shown
         (incident,) = [e for e in rows(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
         assert incident["restore"]["level"] == "memory"
+        assert incident["check"] != "differs"
         assert (killed / "weights.json").read_text() == (undisturbed / "weights.json").read_text()
 
 

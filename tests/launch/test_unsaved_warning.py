@@ -1,5 +1,9 @@
 """A launch names unsaved values once, whatever the number of ranks and restarts."""
 
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 from launching import launched
 
@@ -66,3 +70,14 @@ def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp
         assert launch.wait() == 0
         assert "Rolled back in place" in launch.shown
         assert launch.shown.count("may change the results: model.calls\n") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("example", "ranks"), [("train.py", 1), ("pipeline.py", 2)])
+def test_the_llama_examples_draw_no_warning(tmp_path, example, ranks):
+    script = Path(__file__).parents[2] / "examples" / "llama" / example
+    launch = [sys.executable, "-m", "ftrain.launch.cli", "launch", f"--nproc-per-node={ranks}"]
+    options = ["--steps=6", "--seq=8", "--device=cpu", f"--cache={tmp_path}"]
+    done = subprocess.run([*launch, script, *options], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert [one.read_text() for one in tmp_path.glob("ftrain-runs/*/state/unsaved/*")] == [""]
