@@ -13,6 +13,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Sequence
+from typing import Any
 
 import torch.distributed as dist
 
@@ -54,8 +55,8 @@ class ReplicaObserver(StepObserver):
             digests = [start_digest(part) for part in training.shared_with(key_of(ranks))]
             for arrived, _ in digests:
                 arrived.synchronize()
-            store = dist.PrefixStore(prefix, module.process_group.get_group_store())
-            found = compare(store, len(ranks), [result() for _, result in digests])
+            store = module.process_group.get_group_store()
+            found = compare(store, prefix, len(ranks), [result() for _, result in digests])
         if found > training.unequal:
             training.set_unequal(found)
             lifecycle.warn(
@@ -66,25 +67,26 @@ class ReplicaObserver(StepObserver):
 
 
 def compare(
-    store: dist.Store, ranks: int, digests: Sequence[int], timeout_s: float = _TIMEOUT_S
+    store: Any, prefix: str, ranks: int, digests: Sequence[int], timeout_s: float = _TIMEOUT_S
 ) -> Unequal:
     """What differs, given each rank's digests of its parameters and its optimizer state.
 
     The first verdict in the store counts, so a rank that comes too late gets the same one.
     """
+    key = f"{prefix}/verdict"
     try:
         votes = 1
         for number, digest in enumerate(digests, 1):
-            first = store.compare_set(f"digest{number}", "", str(digest))
+            first = store.compare_set(f"{prefix}/digest{number}", "", str(digest))
             votes |= (int(first) != digest) << (number * _BITS)
-        total = store.add("votes", votes)
+        total = store.add(f"{prefix}/votes", votes)
         count, parameters, state = ((total >> n * _BITS) % 2**_BITS for n in range(3))
         verdict = Unequal.NOTHING
         if count >= ranks and (parameters or state):
             verdict = Unequal.PARAMETERS if parameters else Unequal.OPTIMIZER_STATE
         deadline_s = time.monotonic() + timeout_s
-        while count < ranks and time.monotonic() < deadline_s and not store.check(["verdict"]):
+        while count < ranks and time.monotonic() < deadline_s and not store.check([key]):
             time.sleep(_POLL_S)  # the store's own wait logs an error when it times out
-        return Unequal(int(store.compare_set("verdict", "", str(verdict.value))))
+        return Unequal(int(store.compare_set(key, "", str(verdict.value))))
     except RuntimeError:  # the store is gone, which ends the generation
         return Unequal.NOTHING

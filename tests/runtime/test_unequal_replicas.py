@@ -63,11 +63,11 @@ def test_every_kind_equals_plain_pytorch(tmp_path):
 def test_all_ranks_get_one_verdict(last, expected):
     store = dist.HashStore()
     with ThreadPoolExecutor(3) as pool:
-        found = pool.map(lambda own: compare(store, 3, own, 200), [(1, 2), (1, 2), last])
+        found = pool.map(lambda own: compare(store, "first", 3, own, 200), [(1, 2), (1, 2), last])
         assert list(found) == [expected] * 3
 
 
 def test_a_rank_that_comes_after_the_timeout_gets_the_same_verdict():
     store = dist.HashStore()
-    assert compare(store, 2, (1, 2), timeout_s=0) is Unequal.NOTHING
-    assert compare(store, 2, (3, 4)) is Unequal.NOTHING
+    assert compare(store, "first", 2, (1, 2), timeout_s=0) is Unequal.NOTHING
+    assert compare(store, "first", 2, (3, 4)) is Unequal.NOTHING
