@@ -23,10 +23,12 @@ class LibraryState:
     def __init__(self, part: Any) -> None:
         self.part = part
         self._undrawn: tuple[Any] | None = None  # the state of an iterator that has not begun
+        self._loaded = False
 
     def start(self) -> Any:
         """The state from which a new iterator would begin."""
-        self._undrawn = (self._start(),)
+        if self._undrawn is None or not self._loaded:  # asking may overwrite what was loaded
+            self._undrawn, self._loaded = (self._start(),), False
         return self._undrawn[0]
 
     def state(self) -> Any:
@@ -35,7 +37,7 @@ class LibraryState:
 
     def load(self, state: Any) -> None:
         """Have the next iterator begin from what :meth:`start` or :meth:`state` returned."""
-        self._undrawn = (state,)
+        self._undrawn, self._loaded = (state,), True
         self._load(state)
 
     def after_draw(self) -> None:
