@@ -13,7 +13,9 @@ from ftrain.runtime.data.libraries.base import LibraryState
 
 def library_state(part: Any) -> LibraryState | None:
     """A new :class:`LibraryState` for ``part``, if it is an object of one of these libraries."""
-    for library in (huggingface, litdata, mosaic, webdataset):
-        if (state := library.recognize(part)) is not None:
-            return state
-    return None
+    return (
+        huggingface.recognize(part)
+        or litdata.recognize(part)
+        or mosaic.recognize(part)
+        or webdataset.recognize(part)
+    )
