@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
-from ftrain.comms.process import die_with_parent, python_command, stat_fields
+from ftrain.comms.process import die_with_parent, python_command, start_ticks, stat_fields
 from ftrain.launch.common.events import EVENTS_FILE
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.recovery.injection.injector import FAULTS_FILE
@@ -205,21 +205,25 @@ class TrialRun:
 
     def _end(self, process: subprocess.Popen[bytes]) -> None:
         """Kill what is left, and delete the checkpoints; the logs stay."""
-        pids = [pid for file in read_node_files(self._run_dir) for pid in file.pids]
         if process.poll() is None:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # all others die with their parents
+                os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            limit_s = self._now_s() + _GONE_S
-            while any(map(_runs, pids)) and self._now_s() < limit_s:
-                time.sleep(_POLL_S / 10)  # they are not this process's children
+        # The others die with their parents, except a rank that was stopped before it arranged that.
+        starts = [one for file in read_node_files(self._run_dir) for one in file.starts.items()]
+        limit_s = self._now_s() + _GONE_S
+        while (left := [pid for pid, at in starts if _runs(pid, at)]) and self._now_s() < limit_s:
+            for pid in left:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            time.sleep(_POLL_S / 10)  # they are not this process's children
         for log in self._logs:
             log.close()
         shutil.rmtree(self._run_dir / "checkpoints", ignore_errors=True)
 
 
-def _runs(pid: int) -> bool:
+def _runs(pid: int, started_ticks: int) -> bool:
     try:
-        return stat_fields(pid)[0] not in "ZX"
+        return start_ticks(pid) == started_ticks and stat_fields(pid)[0] not in "ZX"
     except OSError:
         return False
