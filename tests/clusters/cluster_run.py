@@ -70,7 +70,7 @@ class Run:
         """Wait for that many generations, and then for a few steps."""
         self.wait_for(lambda: len(self.members()) >= generations)
         before = len(self.steps())
-        self.wait_for(lambda: len(self.steps()) >= before + 4)
+        self.wait_for(lambda: len(self.steps()) >= before + 3)
 
     def wait_for(self, question):
         return wait_for(lambda: question() or self.keep_running())

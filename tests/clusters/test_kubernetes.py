@@ -157,9 +157,8 @@ class Pods(Run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "manifest", [indexed_job, pytest.param(kubeflow_job, marks=pytest.mark.soak)]
-)
+@pytest.mark.waits
+@pytest.mark.parametrize("manifest", [indexed_job, kubeflow_job])
 def test_one_pod_is_evicted_and_then_all(manifest, tmp_path):
     with Pods(tmp_path, *manifest()) as pods:
         pods.trains(generations=1)
@@ -183,29 +182,29 @@ def etcd(tmp_path):
     cluster.kill()
 
 
-@pytest.mark.soak
-def test_with_etcd_the_first_pod_can_be_evicted(tmp_path, etcd):
-    more = ("--rdzv-backend=etcd-v2", f"--rdzv-endpoint={etcd.endpoints[0]}", "--rdzv-id=a")
-    with Pods(tmp_path, *indexed_job(), *more) as pods:
-        pods.trains(generations=1)
-        pods.evict(0)
-        pods.trains(generations=2)
-        pods.finish()
-    assert pods.exit_codes() == [0]
-    assert weights_in(tmp_path) == undisturbed_weights()
-
-
-@pytest.mark.soak
-def test_an_elastic_job_shrinks_until_an_evicted_pod_is_back(tmp_path):
+@pytest.mark.slow
+@pytest.mark.waits
+def test_with_etcd_an_elastic_job_shrinks_until_its_evicted_first_pod_is_back(tmp_path, etcd):
     job, endpoint = indexed_job()
     job["spec"]["completions"] = 2
-    with Pods(tmp_path, job, endpoint, "--nnodes=1:2", "--spares=0") as pods:
-        pods.trains(generations=1)
-        pods.unschedulable.add(1)
-        pods.evict(1)
-        pods.trains(generations=2)
-        pods.unschedulable.clear()
-        pods.trains(generations=3)
+    more = ("--run-id=my-run", "store=etcd", f"store.endpoints={etcd.endpoints[0]}")
+    with Pods(tmp_path, job, endpoint, *more, "--nnodes=1:2", "--spares=0") as pods:
+
+        def trains_on(*nodes):
+            pods.wait_for(lambda: [sorted(one) for one in pods.members()[-1:]] == [[*nodes]])
+            pods.trains(generations=1)
+
+        pods.unschedulable = {1}  # so that the first pod leads
+        pods.wait_for(lambda: any("term" in event["data"] for event in pods.events("info")))
+        pods.unschedulable = set()
+        trains_on(0, 1)
+        pods.unschedulable = {0}
+        pods.evict(0)
+        trains_on(1)
+        pods.unschedulable = set()
+        trains_on(0, 1)
         pods.finish()
-    assert pods.members() == [[0, 1], [0], [0, 1]]
     assert pods.exit_codes() == [0]
+    assert [e["formation"]["restore"]["level"] for e in pods.events("formation")].count(
+        "fresh"
+    ) == 1

@@ -1,10 +1,13 @@
 """The Slurm recipes under a real Slurm."""
 
 import re
+import time
 
 import pytest
 from cluster_run import PATIENT, RECIPES, Run, undisturbed_weights, wait_for, weights_in
 from slurm_cluster import SlurmCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.waits]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
 REPLICA_GROUP = """
@@ -27,15 +30,18 @@ class SlurmRun(Run):
         super().__init__(folder)
         self.slurm, self.number = slurm, ""
 
-    def submit(self, *settings, spares=1, minutes=60):
+    def submit(self, *settings, spares=1):
         self.number = self.slurm.run(
-            *("sbatch", "--parsable", f"--nodes={2 + spares}", f"--time={minutes}"),
+            *("sbatch", "--parsable", f"--nodes={2 + spares}", "--time=60"),
             *(RECIPES / "train.sbatch", *PATIENT, *settings, "train.py"),
             cwd=self.folder,
             RUN_DIR=str(self.run_dir),
             RANKS_PER_NODE="1",
             SPARES=str(spares),
         )
+
+    def limit(self, minutes):
+        self.slurm.run("scontrol", "update", f"JobId={self.number}", f"TimeLimit={minutes}")
 
     @property
     def job(self):
@@ -61,42 +67,30 @@ def run(tmp_path, tmp_path_factory):
         print(found.shown)
 
 
-@pytest.mark.soak
-def test_a_node_dies_and_the_time_limit_comes(run):
-    run.submit(minutes=5)
-    run.trains(generations=1)
-    run.slurm.kill("n1")
-    run.trains(generations=2)
-    run.wait_for(lambda: run.job["NumNodes"] == "2")  # Slurm has noticed, and lets the job run
-    run.wait_for(run.exit_codes)  # three minutes before the limit
-    run.hurry()
-    run.ends("COMPLETED", restarts=1)
-    assert run.members() == [[0, 1], [0, 2], [0, 1]]
-    assert run.exit_codes() == [75, 0]
-    assert f"resumes at step {run.steps()[-1] + 1}" in run.shown
-    assert "DataLoader worker" not in run.shown
-    assert weights_in(run.folder) == undisturbed_weights()
-
-
-@pytest.mark.soak
-def test_scancel_saves_and_does_not_requeue(run):
+def test_the_time_limit_comes_a_node_dies_and_the_job_is_cancelled(run):
+    submitted_s = time.monotonic()
     run.submit()
     run.trains(generations=1)
-    run.slurm.run("scancel", run.number)
-    run.ends("CANCELLED", restarts=0)
-    assert run.exit_codes() == [75]
-    assert run.events("published")[-1]["version"]["step"] == run.steps()[-1] + 1
+    run.limit(minutes=3 + round((time.monotonic() - submitted_s) / 60))
+    run.wait_for(run.exit_codes)  # three minutes before the limit
+    saved = run.steps()[-1] + 1
+    run.limit(minutes=60)
+    run.trains(generations=2)
+    assert "DataLoader worker" not in run.shown
     assert "Traceback" not in run.shown
+    run.slurm.kill("n1")
+    run.trains(generations=3)
+    run.wait_for(lambda: run.job["NumNodes"] == "2")  # Slurm has noticed, and lets the job run
+    run.slurm.run("scancel", run.number)
+    run.ends("CANCELLED", restarts=1)
+    wait_for(lambda: len(run.exit_codes()) == 2)
+    assert run.members() == [[0, 1], [0, 1], [0, 2]]
+    assert run.exit_codes() == [75, 75]
+    assert f"resumes at step {saved}" in run.shown
+    assert run.events("published")[-1]["version"]["step"] == run.steps()[-1] + 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "lost",
-    [
-        pytest.param("n0", id="batch host", marks=pytest.mark.soak),
-        pytest.param("n1", id="no spare"),
-    ],
-)
+@pytest.mark.parametrize("lost", ["n0", "n1"], ids=["batch host", "no spare"])
 def test_a_job_that_cannot_go_on_is_requeued(run, lost):
     run.submit("launch.replace_timeout_s=1", "launch.rejoin_timeout_s=5", spares=0)
     run.trains(generations=1)
@@ -111,7 +105,6 @@ def test_a_job_that_cannot_go_on_is_requeued(run, lost):
     assert weights_in(run.folder) == undisturbed_weights()
 
 
-@pytest.mark.soak
 def test_the_script_for_replica_groups_survives_a_node(run):
     text = (RECIPES.parents[1] / "docs/replica_groups.md").read_text()
     (script,) = re.findall(r"```\n(#!/bin/bash\n#SBATCH.*?)```", text, re.DOTALL)

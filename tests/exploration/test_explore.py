@@ -12,11 +12,13 @@ from pathlib import Path
 import pytest
 
 from ftrain.launch.cli.commands import main
+from ftrain.launch.exploration.trial import Limits, OutOfTime, TrialRun
 from ftrain.launch.reporting.exploration import Exploration, Replay
+from ftrain.recovery.node_file import NodeFile, NodeRank, write_node_file
 from ftrain.recovery.protocol.exploration.graph import Trial
 from ftrain.recovery.protocol.exploration.probes import INJECTABLE, first_probe, site
 from ftrain.recovery.protocol.exploration.search import Search
-from ftrain.recovery.protocol.exploration.trace import Occurrence
+from ftrain.recovery.protocol.exploration.trace import Occurrence, Trace
 
 JOB = str(Path(__file__).with_name("explored_job.py"))
 FTRAIN = [sys.executable, "-m", "ftrain.launch.cli"]
@@ -55,6 +57,10 @@ def confirmed(result):
     return [{where["fault"] for where in one["cycle"]} for one in found]
 
 
+def edges(result):
+    return {(edge["cause"]["fault"], edge["effect"]["fault"]) for edge in result["edges"]}
+
+
 @pytest.mark.slow
 def test_ctrl_c_keeps_what_was_found_and_the_real_run_is_untouched(tmp_path):
     real = ["--run-dir", "real", "--log-dir", "logs", "checkpoint.dir=saved"]
@@ -69,8 +75,7 @@ def test_ctrl_c_keeps_what_was_found_and_the_real_run_is_untouched(tmp_path):
     assert process.returncode == 130
     assert result == json.loads((tmp_path / "out/exploration.json").read_text())
     assert (result["verdict"], result["untried"]) == ("inconclusive", ["node_loss"])
-    edges = [(edge["cause"]["fault"], edge["effect"]["fault"]) for edge in result["edges"]]
-    assert ("rank_crash", "rank_restart") in edges
+    assert ("rank_crash", "rank_restart") in edges(result)
     assert "rank_crash → rank_restart" in (tmp_path / "out/report.html").read_text()
     assert os.listdir(tmp_path) == ["out"]
 
@@ -99,46 +104,78 @@ def test_a_restore_slower_than_its_timeout_is_found_and_replayed(tmp_path, optio
     assert replay.stderr.count("no progress in phase restoring") >= 3
 
 
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.waits
 @pytest.mark.timeout(1200)
-def test_a_replacement_that_causes_overload_is_found(tmp_path):
+@pytest.mark.parametrize(
+    ("faults", "cycle"),
+    [
+        ("snapshot_manager_restart", {"snapshot_manager_restart"}),
+        pytest.param(
+            SOME_FAULTS,
+            {"slow_snapshot_manager", "snapshot_manager_restart"},
+            marks=pytest.mark.soak,
+        ),
+    ],
+    ids=["one fault", "four faults"],
+)
+def test_a_replacement_that_causes_overload_is_found(tmp_path, faults, cycle):
     folders = [str(Path(__file__).with_name("overload")), os.environ.get("PYTHONPATH")]
     variant = os.pathsep.join(filter(None, folders))
-    words = ["--budget", "7m", "--faults", SOME_FAULTS, "--", JOB]
-    _, result = explore(tmp_path, *words, until_confirmed=True, PYTHONPATH=variant)
-    assert confirmed(result) == [{"slow_snapshot_manager", "snapshot_manager_restart"}]
+    paths = dict.fromkeys({"PYTHONPATH", *(os.environ.keys() & {"WARM_START_PATH"})}, variant)
+    words = ["--budget", "15m", "--faults", faults, "--", JOB]
+    _, result = explore(tmp_path, *words, until_confirmed=True, **paths)
+    assert confirmed(result) == [cycle]
+    assert ("snapshot_manager_restart", "slow_snapshot_manager") in edges(result)
+
+
+@pytest.mark.slow
+@pytest.mark.waits
+@pytest.mark.timeout(1200)
+def test_a_healthy_job_has_no_cascade(tmp_path):
+    code, result = explore(tmp_path, "--faults", "node_loss", "--", JOB)
+    assert (code, result["verdict"], result["untried"]) == (0, "none found", [])
+    assert ("node_loss", "rank_restart") in edges(result)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_a_healthy_job_has_no_cascade(tmp_path):
+def test_no_other_fault_sets_off_a_cascade(tmp_path):
     """Without the faults that the tests above inject, and those that need privileges."""
     faults = [name for name in INJECTABLE if name not in SOME_FAULTS and "link" not in name]
     job = ["--local-nodes", "2", "--spares", "1", JOB]
     code, result = explore(tmp_path, "--faults", ",".join(faults), "--", *job)
     assert not confirmed(result)
     assert code == {"none found": 0, "inconclusive": 3}[result["verdict"]]
-    edges = {(edge["cause"]["fault"], edge["effect"]["fault"]) for edge in result["edges"]}
-    assert ("node_loss", "rank_restart") in edges
-    assert ("full_disk", "checkpoint_failure") in edges or "full_disk" in result["untried"]
+    assert ("node_loss", "rank_restart") in edges(result)
+    assert ("full_disk", "checkpoint_failure") in edges(result) or "full_disk" in result["untried"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.waits
+@pytest.mark.timeout(1200)
 def test_a_trial_that_hangs_is_ended_and_counted(tmp_path):
-    words = [
-        "--budget",
-        "6m",
-        "--settle",
-        "1s",
-        "--faults",
-        "rank_hang",
-        "--",
-        "detection=off",
-        JOB,
-    ]
+    words = ["--settle", "1s", "--faults", "rank_hang", "--", "detection=off", JOB]
     _, result = explore(tmp_path, *words, until_confirmed=True)
     assert result["trials"][1]["outcome"] == "hung"
     assert confirmed(result) == [set()]
+
+
+def test_a_trial_kills_a_rank_that_outlives_its_launch(tmp_path):
+    """As one does that is stopped before it has set its parent-death signal."""
+    limits = Limits(start_s=60, quiet_s=1, watch_s=1, stop_s=1, deadline_s=0)
+    trial = TrialRun(tmp_path, Trace(0, 0, 0), limits, 0, (), print)
+    with subprocess.Popen(["sleep", "600"]) as rank:
+        try:
+            rank.send_signal(signal.SIGSTOP)
+            ranks = (NodeRank(rank=0, pid=rank.pid, telemetry_fd=0),)
+            node = NodeFile(node=0, incarnation=1, epoch=1, agent_pid=0, ranks=ranks)
+            write_node_file(tmp_path / "run", node)
+            with pytest.raises(OutOfTime):
+                trial.run(["--help"])
+            assert rank.wait(60) == -signal.SIGKILL
+        finally:
+            rank.kill()
 
 
 @pytest.mark.slow

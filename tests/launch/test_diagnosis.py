@@ -162,9 +162,10 @@ def test_a_straggler_is_swapped_on_request(tmp_path):
     assert [place["node"] for place in places] == [2, 1]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_flapping_link_is_reported_without_a_restart(tmp_path):
-    with job(tmp_path, 10**6, "--local-nodes=3") as launch:
+    patient = "detection.hang_s=30"  # on a busy machine the link may come back late
+    with job(tmp_path, 10**6, "--local-nodes=3", patient) as launch:
         train_on(launch.run_dir, 30)
         with injected(launch, "kind=flapping_link", "node=1", "peer=0"):
             found = verdict(launch.run_dir, "communication_slow")

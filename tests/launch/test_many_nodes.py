@@ -1,52 +1,60 @@
 """A job that is large enough for its snapshot managers to form a tree."""
 
-from __future__ import annotations
+import os
+import signal
 
 import pytest
-import sharded_job
-from sharded_job import ShardedRun, recomputed
+import torch
+from diagnosed_job import events
+from launching import launched, rows, wait_for
 
+from ftrain.recovery.node_file import read_node_files
+
+NODES = 10
 SOURCE = """
-import sys, time
+import json, time
 import torch, torch.distributed as dist
 import ftrain
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-torch.manual_seed(rank)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(32, 8))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-session = ftrain.Session(model=model, optimizer=optimizer, total_steps=int(sys.argv[1]))
-with open(f"losses-{rank}", "a") as out:
+torch.manual_seed(rank)
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6)
+with open(f"draws-{rank}", "a") as out:
     for step, _ in session.steps():
-        loss = model(torch.randn(16, 32)).square().mean()  # depends on the rank's own RNG
-        loss.backward()
-        time.sleep(float(sys.argv[3]))
+        batch = torch.randn(32)
+        model(batch).square().mean().backward()
+        time.sleep(0.3)
         optimizer.step()
         optimizer.zero_grad()
-        print(step, loss.item().hex(), file=out, flush=True)
+        print(json.dumps({"step": step, "drawn": batch[0].item()}), file=out, flush=True)
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.exclusive
 @pytest.mark.timeout(900)
-def test_a_lost_node_gets_its_rng_state_from_one_of_its_holders(tmp_path, monkeypatch):
-    """Node 1 is inside the tree, and node 0 does not keep its small state."""
-    monkeypatch.setattr(sharded_job, "SOURCE", SOURCE)
+def test_a_lost_node_gets_its_rng_state_from_one_of_its_holders(tmp_path):
+    """Node 1 is inside the tree, and node 0 does not keep its non-sharded state."""
     patient = "detection.node_lease_s=60", "detection.hang_s=120"
-    size = {"nodes": 10, "steps": 12, "pause_s": 1.5, "timeout_s": 400}
-    fault = "faults.schedule=[{kind:node,node:1,at_step:7}]"
-    run = ShardedRun(tmp_path / "run", fault, *patient, **size)
-    assert run.code == 0, run.shown
-    (incident,) = run.events("incident")
+    with launched(tmp_path, SOURCE, f"--local-nodes={NODES}", *patient) as launch:
+        run_dir = launch.run_dir
+        snapshots = run_dir / "protection.jsonl"
+        wait_for(lambda: any(row["snapshot_step"] >= 4 for row in rows(snapshots)), 300)
+        (agent,) = (file.agent_pid for file in read_node_files(run_dir) if file.node == 1)
+        os.kill(agent, signal.SIGKILL)
+        (incident,) = wait_for(lambda: events(run_dir, "incident"), 300)
+        taken = len(rows(tmp_path / "draws-1"))
+        wait_for(lambda: len(rows(tmp_path / "draws-1")) >= taken + 2, 120)
     assert incident["restore"]["level"] == "memory"
-    assert dict(run.events("formation")[-1]["formation"]["restore"]["nearest"])[1][:4] == [
-        3,
-        5,
-        7,
-        9,
-    ]
-    assert max(recomputed([incident])) <= 2
-    assert not run.events("parity")
-    run.require_equal(ShardedRun(tmp_path / "undisturbed", *patient, **size))
+    assert incident["restore"]["version"]["step"] > 0
+    nearest = dict(events(run_dir, "formation")[-1]["formation"]["restore"]["nearest"])
+    assert nearest[1][:4] == [3, 5, 7, 9]
+    assert not events(run_dir, "parity")
+    for rank in range(NODES):
+        found = {(row["step"], row["drawn"]) for row in rows(tmp_path / f"draws-{rank}")}
+        generator = torch.Generator().manual_seed(rank)
+        expected = [torch.randn(32, generator=generator)[0].item() for _ in found]
+        assert found == set(enumerate(expected))

@@ -237,9 +237,9 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator:
         yield start
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("named", [(), ("--run-id=pair",)])
+@pytest.mark.slow
+@pytest.mark.waits
+@pytest.mark.parametrize("named", [(), pytest.param(("--run-id=pair",), marks=pytest.mark.soak)])
 def test_hosts_share_the_last_upload_and_a_long_download(
     s3: S3Server, tmp_path: Path, hosts, named: tuple[str, ...]
 ) -> None:
@@ -248,9 +248,10 @@ def test_hosts_share_the_last_upload_and_a_long_download(
     def delay(method: str, path: str, headers: object) -> None:
         if method in ("PUT", "GET") and path.endswith(".seg"):
             delayed[method, path] += 1
-            if delayed[method, path] == 1:
-                slow = method == "GET" and not any((tmp_path / "run").rglob("*.seg"))
-                time.sleep(join_s + 8 if slow else 5 * (method == "PUT"))
+            if method == "PUT":  # until the other host has taken the other file
+                wait_for(lambda: sum(verb == "PUT" for verb, _ in list(delayed)) > 1, 120)
+            elif delayed[method, path] == 1 and not any((tmp_path / "run").rglob("*.seg")):
+                time.sleep(join_s + 8)
 
     with gateway(s3, "bucket/run", delay) as uri:
         first, second = hosts(f"checkpoint.remote={uri}", *named)

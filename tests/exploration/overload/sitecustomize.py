@@ -35,3 +35,10 @@ if "ftrain.snapshot.manager" in sys.orig_argv:
         return await main
 
     asyncio.run = lambda main: real_run(overloaded(main))
+else:  # this file hides the one that starts processes warm
+    import os
+
+    warm = os.path.normpath(f"{__file__}/../../../warm_start/sitecustomize.py")
+    if os.path.dirname(warm) in sys.path:
+        with open(warm) as file:
+            exec(file.read(), {"__file__": warm})
