@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -26,7 +27,8 @@ JOB = Path(__file__).with_name("broken_link_job.py")
     ],
 )
 def test_a_faulty_link(arguments: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(BENCHMARKS), prepend=":")
+    for name in {"PYTHONPATH", *os.environ.keys() & {"WARM_START_PATH"}}:
+        monkeypatch.setenv(name, str(BENCHMARKS), prepend=":")
     command = [sys.executable, str(JOB), *arguments.split()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
     if "no network namespaces here" in done.stderr:

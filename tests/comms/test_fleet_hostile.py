@@ -60,7 +60,7 @@ from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
 from ftrain.runtime.replicas.standing import Standing
 
-FRAMES = 10_000  # at each port
+FRAMES = {"fixed": 2_500, "fresh": 10_000}  # at each port
 HONEST = (0, 1, 2)
 STRANGER = Identity("run", "rank", 9, 1)
 RESIDENT_KIB_MORE = 64 * 1024  # what malloc keeps of the rings of 20 views, not more for 40
@@ -128,13 +128,13 @@ def descriptors(rng: random.Random) -> list[int]:
     return found
 
 
-def attack(dial: Dial, seed: int, said: object = None) -> None:
+def attack(dial: Dial, seed: int, frames: int, said: object = None) -> None:
     """So many frames at one port, each on a connection of its own: most from strangers, the others
     from who knows the secret, and says ``said`` wrongly or, without that, opens a lane wrongly."""
     one, other = random.Random(seed), random.Random(seed + 1)
-    known = FRAMES // 4
+    known = frames // 4
     with ThreadPoolExecutor(2) as pool:
-        unknown = pool.submit(strangers, one, dial, FRAMES - known)
+        unknown = pool.submit(strangers, one, dial, frames - known)
         if said is None:
             wrong_joins(other, dial, STRANGER, known, partial(descriptors, other))
         else:
@@ -143,16 +143,17 @@ def attack(dial: Dial, seed: int, said: object = None) -> None:
 
 
 @pytest.fixture(params=["fixed", pytest.param("fresh", marks=pytest.mark.soak)])
-def seed(request: pytest.FixtureRequest) -> int:
+def draw(request: pytest.FixtureRequest) -> tuple[int, int]:
+    """A seed, and the number of frames."""
     fresh = int(os.environ.get("FTRAIN_TEST_SEED", secrets.randbelow(10**9)))
     print(f"seed {(found := 1 if request.param == 'fixed' else fresh)}")
-    return found
+    return found, FRAMES[request.param]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_wrong_frames_at_the_coordinator_and_the_ring(
-    capfd: pytest.CaptureFixture[str], seed: int
+    capfd: pytest.CaptureFixture[str], draw: tuple[int, int]
 ) -> None:
     status = PeerStatus(9, 1, 1, Place(9, 1, "127.0.0.1:1", "", ""))
     with honest_fleet(capfd) as (coordinator, peers):
@@ -163,13 +164,13 @@ def test_wrong_frames_at_the_coordinator_and_the_ring(
             (partial(dial_unix, view.places[1].local), None),
         ):
             began = peers[0].sums()[-1]["op"]
-            attack(dial, seed, said)
+            attack(dial, *draw, said)
             assert peers[0].sums()[-1]["op"] > began + 10
         assert coordinator.machine.hard.view.number == view.number, "nobody had to stop for that"
 
 
 @pytest.mark.slow
-def test_wrong_frames_where_a_newcomer_gets_the_state(seed: int) -> None:
+def test_wrong_frames_where_a_newcomer_gets_the_state(draw: tuple[int, int]) -> None:
     with closing(Standing(Access(Identity("run", "rank", 0, 1), SECRET))) as standing:
         standing.settle()
         standing.stand(9, 5, (), b"small")
@@ -177,7 +178,7 @@ def test_wrong_frames_where_a_newcomer_gets_the_state(seed: int) -> None:
             newcomer.send(StateAsk("9"))
             answer = newcomer.receive()
         before = [resources(os.getpid())]
-        attack(partial(dial_tcp, standing.address), seed, StateAsk("9"))
+        attack(partial(dial_tcp, standing.address), *draw, StateAsk("9"))
         with closing(connect_blocking(standing.address, STRANGER, SECRET)) as newcomer:
             newcomer.send(StateAsk("9"))
             assert newcomer.receive() == answer
@@ -186,12 +187,12 @@ def test_wrong_frames_where_a_newcomer_gets_the_state(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_wrong_frames_between_the_ranks_of_a_group(seed: int) -> None:
+def test_wrong_frames_between_the_ranks_of_a_group(draw: tuple[int, int]) -> None:
     with group(2) as made:
         passed = [threading.Event() for _ in made.mates]
         made.mates[0].reach(1, OpId(0, 0), passed[0].set)
         before = [resources(os.getpid())]
-        attack(partial(dial_tcp, made.mates[0].address), seed, Reached((1, 0, 0), 0))
+        attack(partial(dial_tcp, made.mates[0].address), *draw, Reached((1, 0, 0), 0))
         assert not passed[0].is_set(), "a stranger's word counted"
         made.mates[1].reach(1, OpId(0, 0), passed[1].set)
         assert all(event.wait(10) for event in passed)

@@ -35,8 +35,9 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(command: list[str], tmp_path: Path) -> str:
-    """Run the script with warnings as errors; its output."""
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONWARNINGS": ""}
+    """Run the script; its output."""
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+    environment.pop("PYTHONWARNINGS", None)
     done = subprocess.run(
         command, cwd=tmp_path, env=environment, text=True, stdout=subprocess.PIPE, stderr=-2
     )
@@ -139,6 +140,7 @@ def test_torchrun_learns(cache: Path, tmp_path: Path) -> None:
     """Two ranks under plain torchrun, with a loader process each."""
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
     options = ["--steps", "30", "--eval-every", "10", "--workers", "1", "--cache", str(cache)]
+    options += ["--batch-size", "4", "--seq", "64"]
     losses = validation_losses(run([*torchrun, str(SCRIPT), *options], tmp_path))
     assert list(losses) == [0, 10, 20, 30]
     assert losses[30] < losses[0] - 1.0

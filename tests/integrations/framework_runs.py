@@ -21,6 +21,7 @@ from launching import launched, rows  # noqa: E402
 FRAMEWORKS = (
     *("accelerate", "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft"),
     *("lightning", "pytorch_lightning", "deepspeed"),
+    "deepspeed.runtime.zero.muon.muon_optimizer",  # ZeRO imports it when an engine is created
 )
 _RUN_SCRIPT = """
 import torch, runpy, sys

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 _PAGE, _STACK_BYTES = 4096, 8 << 20
 _HOLE_BYTES = 1 << 30  # after the pages: realloc may extend a mapping of the last ones
+_ZEROS = bytes(1 << 20)
 _PRIVATE, _ANONYMOUS, _FIXED_NOREPLACE = 0x2, 0x20, 0x100000
 _READ_WRITE, _SET_PARENT_DEATH_SIGNAL = 3, 1
 _KERNELS = ("[vvar", "[vdso]")  # moved to where the stored libc expects them
@@ -60,12 +61,15 @@ def store(path, switch, sources):
     assert len(os.listdir("/proc/self/fd")) == 4, "an import keeps a file open"
     ctypes.pythonapi.PyOS_BeforeFork()
     if pid := switch.freeze():
+        ctypes.pythonapi.PyOS_AfterFork_Parent()  # or an exit after an error waits for its locks
         os.waitpid(pid, os.WUNTRACED)
         try:
             _write(path, pid, switch, sources)
         finally:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
+            with suppress(FileNotFoundError):
+                os.unlink(f"{path}.{pid}")
         return None
     ctypes.pythonapi.PyOS_AfterFork_Child()
     _adopt_signals()
@@ -83,7 +87,7 @@ def _write(path, pid, switch, sources):
                 name, written = "", True  # of the image on which this one is built
             table.append((start, size, protection, name, offset, image.tell() if written else -1))
             if written:
-                assert image.write(os.pread(memory.fileno(), size, start)) == size
+                _copy(memory, start, size, image)
             if name == "[stack]":
                 table.append((start - _STACK_BYTES, _STACK_BYTES, _READ_WRITE, "", 0, -1))
         files = {*sources, *(entry[3] for entry in table if entry[3].startswith("/"))}
@@ -92,6 +96,18 @@ def _write(path, pid, switch, sources):
         at = image.seek(_HOLE_BYTES, os.SEEK_CUR)
         image.write(marshal.dumps((table, times, switch._name, context)) + at.to_bytes(8))
     os.replace(draft, path)
+
+
+def _copy(memory, start, size, image):
+    """Zeros become holes: an allocator may have reserved a gigabyte and used little of it."""
+    for at in range(start, start + size, len(_ZEROS)):
+        wanted = min(len(_ZEROS), start + size - at)
+        chunk = os.pread(memory.fileno(), wanted, at)
+        assert len(chunk) == wanted
+        if chunk == _ZEROS:
+            image.seek(wanted, os.SEEK_CUR)
+        else:
+            image.write(chunk)
 
 
 def _contents(image):

@@ -23,18 +23,21 @@ _PROCESSES = {
 def _imports_torch(command):
     try:
         with open(command[0], "rb") as script:
-            text = b"\n" + script.read()
+            lines = [line for line in script if line.startswith((b"import ", b"from torch"))]
     except (OSError, IndexError):
         return False
-    return b"\nimport torch" in text or b"\nfrom torch" in text
+    return any(b" torch" in line for line in lines)
 
 
 def _layers(command):
     """The modules of each image on which the next one is built."""
     libraries = os.environ["WARM_START_LIBRARIES"].split(";")
-    if command[:1] == ["-c"]:  # only the server of tests/forked_script.py
+    if command[:1] == ["-c"]:  # only the servers of tests/forked_script.py and benchmarks/
         is_server = command[1].startswith("from multiprocessing.forkserver import main")
-        return libraries if is_server and "'pytest'" in command[1] else []
+        preloads = "'pytest'" in command[1] or "'torch'" in command[1]
+        return libraries if is_server and preloads else []
+    if command and os.path.basename(command[0]) == "ftrain":
+        return [_PROCESSES["ftrain.launch.cli"]]
     if command[:1] != ["-m"]:
         return libraries if _imports_torch(command) else []
     if command[1] == "torch.distributed.run":

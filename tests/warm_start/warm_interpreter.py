@@ -21,6 +21,7 @@ _READ_LATER = (
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
 _NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
 _STORE = "--store"
+_UNUSED_S = 3600  # after which an image is removed
 
 
 def become(options, layers, command):
@@ -40,6 +41,7 @@ def become(options, layers, command):
 
 def _load(path, command):
     own = command, sys.executable, sys.orig_argv, sys.path, dict(os.environ)
+    open(f"{path}.lock", "w").close()  # records the use
     process_image.load(path, repr(own))
 
 
@@ -51,7 +53,8 @@ def _image(options, variables, layers):
     installed = os.stat(os.path.join(packages, "site-packages")).st_mtime_ns
     folder = os.path.join(sys.prefix, "warm-start", str(installed))
     checkout = os.environ["PYTHONPATH"] if "ftrain" in layers[-1] else ""
-    key = (options, variables, layers, checkout, os.sched_getaffinity(0), os.uname(), _sources())
+    kernel = os.uname()[2:]  # without the host's name, which some tests change
+    key = (options, variables, layers, checkout, os.sched_getaffinity(0), kernel, _sources())
     path = os.path.join(folder, f"{zlib.crc32(repr(key).encode()):08x}")
     if process_image.is_current(path):
         return path
@@ -77,11 +80,17 @@ def _sources():
 def _build(path, base, options, variables, modules):
     import shutil
     import subprocess
+    import time
+    from contextlib import suppress
 
     folder = os.path.dirname(path)
     for other in os.scandir(os.path.dirname(folder)):
         if other.path != folder:  # made before a package was installed
             shutil.rmtree(other.path, ignore_errors=True)
+    for lock in os.scandir(folder):  # each load updates the time of its image's lock
+        with suppress(FileNotFoundError):
+            if lock.name.endswith(".lock") and lock.stat().st_mtime < time.time() - _UNUSED_S:
+                os.unlink(lock.path.removesuffix(".lock"))
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
     program = f"__import__('warm_interpreter').main({path!r}, {base!r}, {modules!r})"
     built = subprocess.run(
