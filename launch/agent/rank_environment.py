@@ -13,6 +13,9 @@ from ftrain.comms.protocol.messages import Formation, NodePlace
 from ftrain.configs.schema import FaultsConfig
 from ftrain.launch.common.devices import virtual_device
 from ftrain.launch.worker.messages import TELEMETRY_FD
+from ftrain.recovery.injection.faults import CATALOGUE, NUMERICAL_FAULTS, Target
+
+_AWAITED_FAULTS_MAX = 32  # a whole schedule may outgrow a variable
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +102,7 @@ def shared_environment(
         incarnation=place.incarnation,
         node=place.node,
         formation=replace(formation, restore=replace(formation.restore, nearest=nearest)),
-        config=replace(job.config, faults=FaultsConfig()),  # a schedule may outgrow a variable
+        config=replace(job.config, faults=_awaited_faults(job.config.faults)),
         run_dir=job.run_dir,
         smp_socket=smp_socket,
         telemetry_fd=TELEMETRY_FD,
@@ -124,6 +127,17 @@ def shared_environment(
         "OMP_NUM_THREADS": str(threads),
         CONTEXT_VARIABLE: encode_context(context),
     }
+
+
+def _awaited_faults(faults: FaultsConfig) -> FaultsConfig:
+    """The numerical faults that the injector posts at once, and the first ranks wait for."""
+    awaited = [
+        fault
+        for fault in faults.schedule
+        if (spec := CATALOGUE[fault.kind]).kind in NUMERICAL_FAULTS
+        and min(fault.at_step, fault.node if spec.target is Target.NODE else fault.rank) >= 0
+    ]
+    return FaultsConfig(schedule=tuple(awaited[:_AWAITED_FAULTS_MAX]))
 
 
 def own_environment(placement: RankPlacement) -> dict[str, str]:

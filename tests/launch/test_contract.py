@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace, RestorePlan
-from ftrain.configs.schema import FtrainConfig, LaunchConfig
+from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, LaunchConfig
 from ftrain.launch.agent.rank_environment import (
     own_environment,
     place_of,
@@ -43,6 +44,18 @@ def make_job(tmp_path: Path, **launch: object) -> JobSpec:
         coordinator="127.0.0.1:1",
         front_pid=os.getpid(),
     )
+
+
+def test_ranks_know_the_numerical_faults_that_they_wait_for(tmp_path: Path) -> None:
+    awaited = (
+        FaultConfig(kind="nan_once", at_step=1, rank=0),
+        FaultConfig(kind="nan_on_node", at_step=3, node=1),
+    )
+    others = (FaultConfig(kind="sigkill", at_step=1, rank=0), FaultConfig(kind="nan_once", at_s=1))
+    job = make_job(tmp_path)
+    job = replace(job, config=replace(job.config, faults=FaultsConfig(schedule=others + awaited)))
+    shared = shared_environment(job, FORMATION, place_of(FORMATION, 1), smp_socket="", threads=1)
+    assert rank_environment(shared).config.faults.schedule == awaited
 
 
 def test_environment_is_torchruns(tmp_path: Path) -> None:
