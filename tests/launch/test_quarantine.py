@@ -108,7 +108,10 @@ def test_a_failing_node_hands_its_state_to_a_healthy_spare(tmp_path, undisturbed
     assert (tmp_path / "checked").read_text().split().count("0") == 3  # before each start
     last = events(launch, "formation")[-1]["formation"]
     assert [donor["node"] for donor in last["donors"]] == [1]
-    assert (last["restore"]["level"], last["restore"]["version"]["step"]) == ("memory", 7)
+    assert (
+        last["restore"]["level"],
+        last["restore"]["version"]["step"] + last["restore"]["check_steps"],
+    ) == ("memory", 8)
     assert weights(launch) == undisturbed
 
 
