@@ -40,6 +40,7 @@ _LOGGING |= {
     "tensorboard",
     "scalar",
 }
+_LOGGING |= {"json", "csv", "track", "tracker", "neptune", "comet", "swanlab"}
 _NO_EFFECT = {"barrier", "synchronize", "empty_cache", "collect", "flush", "sleep", "mkdir"}
 _NO_EFFECT |= {"makedirs", "wait_for_everyone", "reset_peak_memory_stats", "set_postfix"}
 _COLLECTIVES = {"all_reduce", "reduce", "broadcast", "all_gather", "all_gather_object"}

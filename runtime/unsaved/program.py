@@ -24,6 +24,7 @@ MUTATORS = frozenset(
     {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "remove", "discard"}
     | {"pop", "popleft", "clear", "sort", "reverse", "rotate", "fill"}
 )
+_LITERALS = (ast.Dict, ast.List, ast.Set, ast.DictComp, ast.ListComp, ast.SetComp)
 _WORDS = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
 
@@ -96,7 +97,8 @@ class Program:
         if isinstance(function.value, ast.Call) and last_name(function.value.func) == "super":
             return [one for one in found if one.family == scope.family and one is not scope]
         found = [one for one in found if one.is_method and one.is_property == getters]
-        if not found:
+        values = self.values(function.value, scope) if found else []
+        if not found or (values and all(isinstance(one, _LITERALS) for one in values)):
             return []
         families = {scope.family} if is_self(function.value) else self.made(function.value, scope)
         of_tensors = hasattr(torch.Tensor, function.attr) and not mutates(function.attr)

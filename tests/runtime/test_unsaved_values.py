@@ -17,7 +17,7 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.unsaved import check
 
 HEAD = """
-import collections, copy, dataclasses, itertools, logging, math, random, time, types, weakref
+import collections, copy, dataclasses, itertools, json, logging, math, random, time, types, weakref
 import numpy, torch, tqdm, ftrain
 
 class Meter:
@@ -302,6 +302,11 @@ HARMLESS = {
         "history.append(loss.item())\nmeter.update(loss.item())\nsession.log(tokens=tokens)\n"
         "if shown % 2 == 0:\n    text = describe(running / meter.mean)\n"
         "    print(text, numpy.mean(history))\n    logging.getLogger().debug(tokens)",
+    ),
+    "written to a file": loop(
+        "tokens, file = 0, CLOSE(open(RUN_DIR + '.jsonl', 'w'))",
+        end="tokens += batch.numel()\nrow = {'step': step}\nrow.update({'tokens': tokens})\n"
+        "json.dump(row, file)\nfile.write(str(tokens))",
     ),
     "restored by the script": loop(
         inside="count += 1\nseen += 1\nlosses.append(1)\nscale /= count + seen + len(losses)",
