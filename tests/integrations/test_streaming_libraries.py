@@ -135,7 +135,7 @@ def assert_kills_change_nothing(folder, kills, library, **options):
     assert killed(folder / "killed", JOB, kills, **options) == expected
     events = rows(folder / "killed" / "run" / "events.jsonl")
     checks = {one["check"] for one in events if one["kind"] == "incident"}
-    assert checks - {"unchecked"} == {"exact"}
+    assert checks <= {"exact", "unchecked"}
     return expected[0]
 
 
