@@ -151,9 +151,15 @@ def test_the_restart_check_goes_back_one_snapshot(
     assert bool(plan.unchecked) == (kind == "desync" or bool(config))
 
 
-def test_the_restart_check_adds_nothing_to_an_update_that_is_lost_anyway():
-    form = Form(2, (PLACE,), (report(snapshots=[29, 30], kept_max=31),), restarts=1, reached=31)
-    assert new_policy().decide(form, CHECKPOINTS, (), 1.0, (), 99).plan.version.step == 30
+@pytest.mark.parametrize(("ranks", "expected"), [(1, 29), (2, 30)])
+def test_the_restart_check_adds_to_a_lost_update_only_without_survivors(ranks, expected):
+    held = tuple(
+        Held(VersionId(1, step), rank, "", (Share(str(rank), 0, 0, 1),), True, -1)
+        for step in (29, 30)
+        for rank in range(ranks)
+    )
+    form = Form(2, (replace(PLACE, local_world=ranks),), (report(held=held, kept_max=31),), 1, 31)
+    assert new_policy().decide(form, [], (), 1.0, (), 99).plan.version.step == expected
 
 
 @pytest.mark.parametrize(("bad", "expected"), [(29, 30), (30, 29)])
