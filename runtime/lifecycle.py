@@ -260,7 +260,8 @@ class StepLifecycle:
         if self.stage is not Stage.NEW:
             return
         self.stage = Stage.BETWEEN_STEPS
-        KEPT.start()
+        if notice := KEPT.start(resumed=self.run.random is not None and self.run.step > 0):
+            self.warn(notice)
         for call in self._on.loop_started:
             call()
         self.run.hooks.start(self.warn)

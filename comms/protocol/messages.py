@@ -92,7 +92,7 @@ class RestartCheck:
     epoch: int
     outcome: CheckOutcome
     reason: str  # what was compared; DIFFERS: the first difference; UNCHECKED: why
-    remedy: str = ""
+    remedy: str = ""  # EXACT, CLOSE: why later steps may differ all the same
     same_data: bool | None = None  # None: unknown
     state_compared: bool = False  # and not only batches and losses
 

@@ -83,6 +83,7 @@ class VerifyResult:
     resumed_at: tuple[int, ...] = ()
     ignored: tuple[str, ...] = ()
     directory: str = ""  # the scratch runs, if they were kept
+    unsaved: tuple[str, ...] = ()  # values that carry over between steps and are in no snapshot
 
     @property
     def exact(self) -> bool:
@@ -91,6 +92,11 @@ class VerifyResult:
 
     def __str__(self) -> str:
         lines = [f"{self.verdict}: {self.message}", self.remedy]
+        if self.unsaved:
+            lines.append(
+                f"Warning: no snapshot holds {', '.join(self.unsaved)}, so a restart at another "
+                "step may change the results. `ftrain launch` shows the line that saves them."
+            )
         if self.ignored:
             lines.append(f"Not compared, because it varies by itself: {', '.join(self.ignored)}")
         if self.directory:
@@ -165,6 +171,9 @@ def verify(
     scratch = Path(tempfile.mkdtemp(prefix="ftrain-verify-"))
     try:
         result = _compare(_Runs(request, config, scratch, steps, progress))
+        found = scratch.glob("run1/run/state/unsaved/*")
+        names = {name for path in found for name in path.read_text("utf-8", "replace").split()}
+        result = replace(result, unsaved=tuple(sorted(names)))
     except _LaunchFailed as error:
         result = VerifyResult("failed", str(error))
     finally:

@@ -165,9 +165,9 @@ def make_record(
 
 
 def _outcome(check: RestartCheck) -> str:
-    if check.outcome == CheckOutcome.EXACT:
-        return str(check.outcome)
-    return f"{check.outcome} ({check.reason})"
+    reason = "" if check.outcome == CheckOutcome.EXACT else f" ({check.reason})"
+    caveat = f". {check.remedy}" if check.remedy and check.outcome != CheckOutcome.DIFFERS else ""
+    return f"{check.outcome}{reason}{caveat}"
 
 
 def _with_weights(incident: Incident, earlier: Iterable[StageRebuild]) -> RestorePlan:

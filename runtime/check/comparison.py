@@ -140,7 +140,9 @@ class Comparison:
     def _equal(self, step: int, outcome: CheckOutcome, *, of_state: bool) -> RestartCheck:
         subject = f"the state after step {step}" if of_state else f"the loss from step {step} on"
         how = "is the same" if outcome is CheckOutcome.EXACT else "differs by rounding"
-        return RestartCheck(self._epoch, outcome, f"{subject} {how}", "", True, of_state)
+        names = _shown(", ".join(self._unsaved()))
+        caveat = f"Later steps may differ, because no snapshot holds {names}" if names else ""
+        return RestartCheck(self._epoch, outcome, f"{subject} {how}", caveat, True, of_state)
 
     def _differs(self, step: int, difference: Difference, *, of_state: bool) -> RestartCheck:
         remedy = difference.remedy

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -121,11 +122,22 @@ class Kept:
         for key in self._places:
             self._set(key)
 
-    def start(self) -> None:
-        """The training loop begins."""
+    def start(self, *, resumed: bool) -> str:
+        """The training loop begins; returns a warning about values that the run did not save."""
         self._started = True
+        lacking = [
+            re.split(r"[:#]", key)[-1].rpartition(".")[2]
+            for key, place in self._places.items()
+            if resumed and key not in self._restored and _value(place) is not _MISSING
+        ]
         for key in self._places:
             self._set(key)
+        if not lacking:
+            return ""
+        return (
+            f"the resumed run did not save {', '.join(lacking)}, which therefore start from their "
+            "initial values: for the results of an undisturbed run, use a new run directory"
+        )
 
     def remember(self, undo: ExitStack, device: torch.device) -> None:
         """Have ``undo`` bring the present values back."""

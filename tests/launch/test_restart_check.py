@@ -46,7 +46,7 @@ def test_each_component_that_is_not_restored_is_noticed(tmp_path):
         first, *dropped, last = incidents(launch)
         for one in (first, last):
             assert (one["check"], one["steps_recomputed"]) == ("exact", 1)
-            assert one["text"].endswith("1 step recomputed, 0 samples lost. Check: exact.")
+            assert "1 step recomputed, 0 samples lost. Check: exact." in one["text"]
         for (flaw, name), one in zip(DROPPED.items(), dropped, strict=True):
             assert (flaw, one["check"]) == (flaw, "differs")
             assert name in one["check_reason"], flaw
@@ -61,10 +61,11 @@ def test_each_component_that_is_not_restored_is_noticed(tmp_path):
 
 
 def test_rounding_is_close_and_still_hides_no_lost_state(tmp_path):
-    attempts = ["mean", "", "", "exp_avg_sq", "average"]
+    attempts = ["mean", "count", "", "exp_avg_sq", "average"]
     with launched(tmp_path, source(attempts, noise=1e-3)) as launch:
         assert launch.wait() == 0
         assert [one["check"] for one in incidents(launch)] == ["close"] * 2 + ["differs"] * 2
+        assert "Later steps may differ, because no snapshot holds count" in launch.shown
 
 
 def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_path):

@@ -22,8 +22,10 @@ optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 session = ftrain.Session(model=model, optimizer=optimizer, data=range(5), total_steps=10**6)
 state = {} if mode == "local" else session.state
 state.setdefault("ahead", torch.randn(4, 8))
+count = 0
 for step, _ in session.steps():
-    loss = model(state["ahead"]).square().mean()
+    count += mode == "local"
+    loss = model(state["ahead"]).square().mean() * (1 + count // 100)
     state["ahead"], state["time"] = torch.randn(4, 8), time.time()
     (loss + loss * random.random() if mode == "unseeded" else loss).backward()
     optimizer.step()
@@ -91,6 +93,7 @@ def test_a_prefetched_batch_in_a_local_variable_is_caught():
     assert result["difference"]["step"] == result["resumed_at"][0]
     assert result["difference"]["name"] == "model/weight"
     assert "session.state" in result["remedy"]
+    assert result["unsaved"] == ["count"]
     assert "run 4 of 4" in done.stderr
 
 

@@ -409,6 +409,13 @@ result = main()
     assert run(HEAD + body, steps=4)[0]["result"] == (4, [0, 1, 2, 3])
 
 
+def test_a_value_that_the_resumed_run_did_not_keep_is_named(run):
+    run(HEAD + loop("n = 1", "n += 1"), steps=2)
+    kept = HEAD + loop("n = 1\nftrain.keep(lambda: n)", "n += 1")
+    assert "the resumed run did not save n," in run(kept, steps=3)[2]
+    assert "did not save" not in run(kept, steps=4)[2]
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
