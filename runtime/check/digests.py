@@ -60,17 +60,28 @@ def _sample(value: Any) -> bytes:
     kind = type(value)
     if kind is torch.Tensor and value.is_cpu:
         try:
-            value = value.detach()
-            value = (value.view(torch.int16) if value.dtype is torch.bfloat16 else value).numpy()
+            return _tensor_sample(value.detach())
         except (TypeError, RuntimeError):  # sparse, nested, quantized
             return b""
-        kind = np.ndarray
     if kind is np.ndarray and not value.dtype.hasobject and not value.dtype.names:
-        stride = (value.size // _ELEMENTS_MAX) | 1  # odd: an even one may see a single column
-        return bytes(value.flat[::stride].tobytes())
+        return bytes(value.flat[:: _stride(value.size)].tobytes())
     if kind in (str, bytes):
         return repr(value[:_ELEMENTS_MAX]).encode()
     return repr(hash(value)).encode() if kind in (int, float, bool) and value == value else b""
+
+
+def _tensor_sample(tensor: torch.Tensor) -> bytes:
+    """Through a copy: after ``numpy()`` the script could no longer resize the tensor."""
+    stride = _stride(tensor.numel())
+    if tensor.is_contiguous():
+        sample = tensor.view(-1)[::stride].clone(memory_format=torch.contiguous_format)
+    else:
+        sample = tensor.take(torch.arange(0, tensor.numel(), stride, device="cpu"))
+    return bytes(sample.view(torch.uint8).numpy().tobytes())
+
+
+def _stride(elements: int) -> int:
+    return (elements // _ELEMENTS_MAX) | 1  # odd: an even one may see a single column
 
 
 class SnapshotSampler:

@@ -29,6 +29,7 @@ class Hostile(dict):
     [
         lambda n: torch.full((512, 2048), n).T,
         lambda n: torch.full((3,), n, dtype=torch.bfloat16, requires_grad=True),
+        lambda n: torch.tensor(n, dtype=torch.uint16),
         lambda n: [np.array([n]), object()],
         lambda n: UserDict(ids=torch.tensor([n])),
         lambda n: namedtuple("Pair", "x y")(0, f"text {n}"),
@@ -38,6 +39,12 @@ class Hostile(dict):
 )
 def test_equal_batches_have_equal_digests_and_others_do_not(make):
     assert batch_digest(make(1)) == batch_digest(make(1)) != batch_digest(make(2))
+
+
+def test_the_script_can_still_resize_its_batch():
+    batch = torch.ones(2)
+    assert batch_digest(batch)
+    assert batch.resize_(1000).shape == (1000,)
 
 
 def test_a_batch_without_readable_values_has_no_digest():
