@@ -18,9 +18,10 @@ from ftrain.runtime.diagnosis.hooks import _OPERATORS
 
 ROOT = Path(__file__).parents[2]
 # Of Python, NumPy, Hydra and transformers.  The adapters' frameworks have a version check.
+NOT_TORCH = ("config", "integrations", "libraries")  # folders that deal with other packages
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_chooses_tags _get_layout
-    _make _init_group"""
+    _make _init_group _inst _ns"""
 OPTIONAL = "_dump_nccl_trace_json"  # of nccl_counts(), which is empty without it
 ALL = [
     pytest.param(
@@ -132,7 +133,7 @@ def test_every_private_name_in_the_source_is_listed():
     assert {name for name, _, _ in _OPERATORS} <= listed
     unlisted = {}
     for path in (*ROOT.glob("runtime/**/*.py"), *ROOT.glob("checkpoint/**/*.py")):
-        if path.parent.name not in ("config", "integrations") and path.stem != "torch_interfaces":
+        if path.parent.name not in NOT_TORCH and path.stem != "torch_interfaces":
             used, defined = private_names(ast.parse(path.read_text()))
             unlisted |= dict.fromkeys(used - defined, path.name)
             listed |= defined
