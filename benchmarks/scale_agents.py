@@ -19,6 +19,7 @@ from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.protocol import pacing
 from ftrain.comms.protocol.diagnosis_messages import StepTimes, TelemetryReport
 from ftrain.comms.protocol.messages import (
+    CheckOutcome,
     Directive,
     Held,
     HeldParity,
@@ -27,6 +28,7 @@ from ftrain.comms.protocol.messages import (
     OpenStore,
     Phases,
     RankFailure,
+    RestartCheck,
     StoreOpened,
     VersionId,
 )
@@ -155,4 +157,5 @@ class Host:
     def _stepped(self, epoch: int) -> None:
         phases = Phases(stepped_ns=time.monotonic_ns(), began_step=self._cluster.step)
         self.machine.ranks_stepped(epoch, phases)
+        self.machine.checked(RestartCheck(epoch, CheckOutcome.UNCHECKED, "it is simulated"))
         self._driver.pump()

@@ -18,6 +18,7 @@ if os.path.exists("unequal") and dist.get_rank() == 1:  # state that the other n
     state = optimizer.state[model.module.bias]
     state.update(step=torch.zeros(()), exp_avg=torch.zeros(256), exp_avg_sq=torch.zeros(256))
     state["mine"] = torch.ones(9)
+model.state_is_replicated = True  # or ftrain would compare the replicas, and save each by itself
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=int(open("steps").read()))
 for step, _ in session.steps():
     optimizer.zero_grad()
