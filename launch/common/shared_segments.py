@@ -56,7 +56,11 @@ def mark_segments(agent_pid: int) -> None:
 def remove_segments() -> None:
     """In an agent without live ranks: remove its ranks' segments, and those of dead agents."""
     namespace = _pid_namespace()
-    for marker in _FOLDER.glob(".*.agent-*"):
+    try:
+        markers = list(_FOLDER.glob(".*.agent-*"))
+    except OSError:  # no descriptor is left: the next stop removes them
+        return
+    for marker in markers:
         found = _MARKER.fullmatch(marker.name)
         if found is None or int(found["namespace"]) != namespace:
             continue
