@@ -15,6 +15,7 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.recovery.protocol.planner import Memory
+from ftrain.snapshot.protocol.custody import LEAN_SLOTS
 
 # After these, the repeated steps are meant to come out differently.
 _WRONG_BEFORE = (
@@ -53,6 +54,8 @@ def with_step_to_repeat(
         return plan
     if any(one.epoch == best.epoch and one > best for one in held):
         return plan
+    if plan.round is not None and not _has_third_slot(memory):
+        return plan  # parity holds on to one slot and the restored snapshot to the other
     older = plan_without({one for one in memory.versions if one >= best})
     if older.level != RestoreLevel.MEMORY or older.version != previous:
         return plan
@@ -65,6 +68,12 @@ def with_step_to_repeat(
         reason="; ".join([reason, *plan.reason.split("; ")[1:]]),
         check_steps=best.step - previous.step,
     )
+
+
+def _has_third_slot(memory: Memory) -> bool:
+    """Whether every node that holds whole snapshots holds more than lean mode could."""
+    counts = (len({one.version for one in held if one.whole}) for held in memory.held.values())
+    return all(count > LEAN_SLOTS for count in counts if count)
 
 
 def combined(checks: Collection[RestartCheck]) -> RestartCheck:

@@ -13,11 +13,14 @@ from ftrain.comms.protocol.messages import (
     NodeReport,
     NodeState,
     RankFailure,
+    RoundId,
     Share,
     VersionId,
 )
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.plan import DurableVersion
+from ftrain.recovery.protocol.planner import Memory, plan_restore
+from ftrain.recovery.protocol.restart_check import with_step_to_repeat
 from ftrain.recovery.protocol.restore_policy import RestorePolicy
 
 PLACE = NodePlace(0, 1, 0, 1, "", "")
@@ -168,3 +171,13 @@ def test_the_restart_check_adds_no_second_snapshot_to_one_that_was_bad(bad, expe
     policy.bad_versions.withdraw([VersionId(1, bad)])
     form = Form(2, (PLACE,), (report(snapshots=[28, 29, 30]),), restarts=1, reached=30)
     assert policy.decide(form, CHECKPOINTS, (), 1.0, (), 99).plan.version.step == expected
+
+
+@pytest.mark.parametrize(("snapshots", "expected"), [([29, 30], 30), ([28, 29, 30], 29)])
+def test_the_restart_check_leaves_a_slot_beside_the_one_that_parity_keeps(snapshots, expected):
+    memory = Memory((PLACE,), {0: report(snapshots=snapshots).held})
+    plan = replace(plan_restore(memory, None), round=RoundId(1, 7))
+    older = with_step_to_repeat(
+        plan, memory, lambda out: plan_restore(memory, None, frozenset(out))
+    )
+    assert (older.version.step, older.round) == (expected, plan.round)
