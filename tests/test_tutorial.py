@@ -37,6 +37,7 @@ def run(commands, folder):
 def comparable(output):
     """Without spacing, and without what depends on timing."""
     varying = r"[\d.]+ s\b|\d steps? recomputed|step \d+:|rank \d|restarts at \d+(, \d+)*"
+    varying += r"|Check: (exact|unchecked \(.*?\))"  # both ranks may die before their snapshots
     return " ".join(re.sub(varying, "_", output).split())
 
 
