@@ -127,13 +127,16 @@ class Comparison:
 
     def conclude(self, why: str) -> RestartCheck:
         """The result from the batches and losses so far; ``why`` there may be none."""
-        if self._first is not None:
-            return self._differs(*self._first, of_state=False)
-        if self._later_loss:
+        step, difference = self._first or (self._start, None)
+        if difference is not None and (difference is BATCH or step > self._start):
+            return self._differs(step, difference, of_state=False)
+        if difference is not None:
+            why = f"{difference.subject} differs, which is harmless only for a running mean"
+        elif self._later_loss:
             exact = self._same_losses and not self._rounded
             outcome = CheckOutcome.EXACT if exact else CheckOutcome.CLOSE
             return self._equal(self._start, outcome, of_state=False)
-        if self._rounded:
+        elif self._rounded:
             why = "the state has other bits, and no logged loss says whether that is rounding"
         return RestartCheck(self._epoch, CheckOutcome.UNCHECKED, why, same_data=self._same_data)
 
