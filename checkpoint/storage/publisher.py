@@ -10,7 +10,7 @@ from pathlib import Path
 from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
-from ftrain.comms.errors import FtrainError
+from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.protocol.messages import LostStage, VersionId
 
 _log = logging.getLogger("ftrain.checkpoint")
@@ -89,7 +89,13 @@ class Publisher:
         store, run_id = self._store, self._run_id
         store.require_begun(fence, self._latest, self.seed)
         if contents is None:
-            path = store.publish_written(fence, version, run_id, world_size, lost_stages)
+            try:
+                path = store.publish_written(fence, version, run_id, world_size, lost_stages)
+            except RunDirectoryError as error:
+                if not isinstance(error.__context__, FileNotFoundError):
+                    raise
+                # The ranks have published it, and a sweep took this attempt's temporary file.
+                path = store.publish_written(fence, version, run_id, world_size, lost_stages)
         else:
             topology, files, extra = contents.topology, contents.files, contents.extra
             path = store.publish(fence, version, run_id, topology, world_size, files, extra)

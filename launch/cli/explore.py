@@ -101,6 +101,17 @@ def _is_interrupted(run: Callable[[], None]) -> bool:
             armed = False
             raise KeyboardInterrupt
 
+    def interrupt_again(lost: sys.UnraisableHookArgs) -> None:
+        """Python discards an exception that a signal raises inside a finalizer."""
+        nonlocal armed
+        if lost.exc_type is not KeyboardInterrupt:
+            usual_hook(lost)
+            return
+        armed = True
+        signal.signal(signal.SIGALRM, interrupt)
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+
+    usual_hook, sys.unraisablehook = sys.unraisablehook, interrupt_again
     try:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
@@ -109,6 +120,8 @@ def _is_interrupted(run: Callable[[], None]) -> bool:
         armed = False
     except KeyboardInterrupt:
         return True
+    finally:
+        sys.unraisablehook = usual_hook
     return False
 
 

@@ -263,3 +263,16 @@ def test_the_report_draws_the_cycle_and_shows_the_users_text_as_text(tmp_path, c
     assert "candidate cascade: node_loss → node_loss" in capsys.readouterr().out
     (tmp_path / "exploration.json").write_text("{")
     assert main(["report", str(tmp_path)]) == 2
+
+
+def test_a_ctrl_c_inside_a_finalizer_is_not_lost():
+    script = """
+import signal, sys, time
+from ftrain.launch.cli import explore
+class Finalized:
+    def __del__(self):
+        signal.raise_signal(signal.SIGINT)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+print(explore._is_interrupted(lambda: [Finalized() is None, time.sleep(60)]))
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "True\n"
