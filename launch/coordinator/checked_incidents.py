@@ -50,13 +50,13 @@ class CheckedIncidents:
 
     def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
         """Every one of ``nodes`` has completed a step after this incident."""
-        self.give_up("another failure came first")
+        self.flush("another failure came first")
         why = record.restore.unchecked
         if not record.progress_known:
             why = "the script runs no ftrain.Session loop"
         self._waiting = _Waiting(self._launch, record, frozenset(() if why else nodes))
         if self._is_complete():
-            self.give_up(why)
+            self.flush(why)
         else:
             self._files.submit(partial(self._store, msgspec.json.encode(self._waiting)))
 
@@ -65,10 +65,10 @@ class CheckedIncidents:
         if report.check is not None:
             self._checks[report.node] = report.check
             if self._waiting is not None and self._is_complete():
-                self.give_up("")
+                self.flush("")
 
-    def give_up(self, why: str) -> None:
-        """Wait no longer.  ``why`` is the reason to report if no node has a result."""
+    def flush(self, why: str) -> None:
+        """Publish the waiting record; ``why`` is the reason if no node has a result."""
         if (waiting := self._waiting) is None:
             return
         record, results = waiting.record, self._results()

@@ -361,7 +361,7 @@ class Coordinator:
         hard, phase = self._machine.hard, self._machine.phase
         if hard.incident is not None and self._incident_reported_ns == 0:
             self._incident_reported_ns = time.monotonic_ns()
-            self._incidents.give_up("another failure came first")
+            self._incidents.flush("another failure came first")
         if hard.incident is not None and hard.incident.nodes:  # known at once, or later
             self._parity_coverage.lost(self._incident_reported_ns / 1e9, hard.incident.epoch)
         text = self._failed_starts.end(hard, phase)
@@ -780,7 +780,7 @@ class Coordinator:
 
     async def _end(self, effect: EndJob) -> None:
         self._diagnosis.close()
-        self._incidents.give_up("the job ended first")
+        self._incidents.flush("the job ended first")
         if self._ranks_publish and effect.exit_code != EXIT_FORCED:
             await off_loop(self._checkpoints.discover, self._first_fence)  # before the end event
         if effect.exit_code != EXIT_FORCED:

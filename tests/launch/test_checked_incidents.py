@@ -78,6 +78,6 @@ def test_without_a_result_it_is_unchecked_and_claims_nothing_about_samples(coord
     start, published = coordinator
     incidents = start()
     incidents.add(RECORD, [0])
-    incidents.give_up("the job ended first")
+    incidents.flush("the job ended first")
     (record,) = published
     assert record.line.endswith("0 steps recomputed. Check: unchecked (the job ended first).")
