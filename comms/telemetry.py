@@ -95,6 +95,12 @@ class Word(IntEnum):
     PARITY_NS = 57
     REBUILD_WEIGHT = 59  # CheckFree: of this stage's first source, as a share of WEIGHT_ONE
     COUNTED_STEP = 60  # optimizer steps of a script that runs no Session loop
+    PROTECTION_NS = 61  # training time that protection has taken from this process
+    OVERHEAD_PPM = 62  # its current share of the time, in millionths; 0 = not measured yet
+    STEP_OVERHEAD_PPM = 63  # the part of that which no longer interval would save
+    SNAPSHOT_EVERY = 64  # steps between snapshots; 0 = only for checkpoints, or no snapshots
+    PARITY_EVERY = 65  # steps between snapshots with parity; 0 = none is needed
+    CHECKPOINT_STEP = 66  # agent -> rank: a checkpoint waits for this snapshot, plus one; 0 = none
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
     FAULT_DURATION_NS = 80  # injector -> rank: how long the armed fault lasts

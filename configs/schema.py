@@ -66,7 +66,8 @@ class SnapshotConfig:
     """``snapshot``: copies in memory, on the node itself and as parity on others."""
 
     enabled: bool = True
-    every_steps: int = 1
+    overhead_max: float = 0.03  # share of the time that snapshots and parity may take
+    every_steps: int | None = None  # None: as often as the budget allows
     replicated_every_s: float = 1.0  # at most, while other replica groups have the same state
     slots: int = 3  # newest committed, one in capture, one for a reader
     lean: str = "auto"  # two slots, fewer snapshots: auto (if memory is short) | always | never
@@ -80,12 +81,27 @@ class SnapshotConfig:
     group: int = 8  # nodes that protect each other, or all if they are fewer
     rack: str = ""  # what fails together with this node; with local nodes one for each: "a,a,b,b"
     parity_bytes_per_s_max: float = 0.0  # of fetching what parity is made of, on each node; 0: any
-    parity_lag_max: int = 3  # snapshot intervals that training may be ahead of parity; 0: no limit
+    parity_lag_max: int | None = None  # snapshot intervals that parity may lag; 0: no limit
     parity_wait_s_max: float = 10.0  # longest wait for parity; 0: only warn
     parity_wait_share_max: float = 0.25  # long-run share of time spent waiting for parity
     scrub_every_s: float = 60.0  # between looks whether what is protected is as it was; 0: none
     node_mtbf_s: float = 3.6e7  # mean time between losses of one node, for what is predicted
     rack_mtbf_s: float = 0.0  # ... of one rack; 0: they are not lost
+
+    @property
+    def fixed(self) -> bool:
+        """Whether the user has set the schedule, so that the budget only causes a warning."""
+        return self.every_steps is not None or self.parity_lag_max is not None
+
+    @property
+    def fixed_steps(self) -> int:
+        """The steps between snapshots, as long as the budget does not choose them."""
+        return self.every_steps or 1
+
+    @property
+    def fixed_lag(self) -> int:
+        """The snapshot intervals that parity may lag, as long as the budget does not choose."""
+        return 3 if self.parity_lag_max is None else self.parity_lag_max
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,5 +1,6 @@
 enabled: true
-every_steps: 1
+overhead_max: 0.03  # share of the time that snapshots and parity may take
+every_steps: null  # null: as often as the budget allows
 replicated_every_s: 1.0  # at most, while other replica groups have the same state
 slots: 3
 lean: auto  # two slots, fewer snapshots: auto (if memory is short) | always | never
@@ -13,7 +14,7 @@ parity: 1  # nodes of a group that may be lost at once, where their state is on 
 group: 8  # nodes that protect each other
 rack: ""
 parity_bytes_per_s_max: 0.0
-parity_lag_max: 3  # snapshot intervals that training may be ahead of parity; 0: no limit
+parity_lag_max: null  # snapshot intervals that parity may lag; 0: no limit; null: by the budget
 parity_wait_s_max: 10.0  # longest wait for parity; 0: only warn
 parity_wait_share_max: 0.25  # long-run share of time spent waiting for parity
 scrub_every_s: 60.0

@@ -91,7 +91,7 @@ class Explorer:
         config, first = self._settings.config, self._profiles[0]
         lease_s = config.detection.node_lease_s
         first_second = sum(at_s < first.steps_s[0] + 1 for at_s in first.steps_s)
-        step = max(5, first_second, 2 * config.snapshot.every_steps)
+        step = max(5, first_second, 2 * config.snapshot.fixed_steps)
         return JobShape(
             nodes=config.launch.local_nodes or 1,
             ranks_per_node=config.launch.nproc_per_node,
@@ -138,7 +138,7 @@ class Explorer:
         write_s = max((trace.write_s for trace in self._profiles), default=0.0)
         run = TrialRun(
             folder,
-            Trace(self._step_s, write_s, snapshot.every_steps if snapshot.enabled else 0),
+            Trace(self._step_s, write_s, snapshot.fixed_steps if snapshot.enabled else 0),
             self._limits(plan),
             len(faults),
             background(self._search.trials, plan.config),

@@ -293,7 +293,7 @@ class SnapshotBackend:
         return True
 
     def _is_due(self, step: int, copied_step_s: float) -> bool:
-        every, config = self._config.every_steps, self._context.config.checkpoint
+        every, config = self._config.fixed_steps, self._context.config.checkpoint
         if copied_step_s:
             # A power of two: ranks that measure differently still capture many versions together.
             spared = int(self._config.replicated_every_s / copied_step_s)

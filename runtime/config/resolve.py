@@ -210,6 +210,10 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "launch.threads_per_rank": _at_least(0),
     "launch.join_timeout_s": (lambda v: v > 0, "more than 0"),
     "launch.rejoin_timeout_s": (lambda v: v > 0, "more than 0"),
+    "snapshot.overhead_max": (
+        lambda v: 0 < v <= 1,
+        "more than 0 and at most 1, as in 0.03 for 3 %",
+    ),
     "snapshot.every_steps": _at_least(1),
     "snapshot.replicated_every_s": _at_least(0),
     "snapshot.slots": _at_least(2),
@@ -310,7 +314,7 @@ def _check_ranges(config: FtrainConfig) -> None:
             if isinstance(value, float) and not math.isfinite(value):
                 raise ConfigError(f"{key} must be a finite number, not '{value}'")
             allowed, words = _RANGES.get(key, _ANYTHING)
-            if not allowed(value):
+            if value is not None and not allowed(value):
                 raise ConfigError(f"{key} must be {words}, not '{value}'")
     if config.checkpoint.remote:
         if not config.checkpoint.enabled:

@@ -17,8 +17,8 @@ class ParityLag:
 
     def __init__(self, config: SnapshotConfig) -> None:
         self._config = config
-        self._lag_steps_max = config.parity_lag_max * config.every_steps
-        self.lean_intervals = config.parity_lag_max // 2 + 1
+        self._lag_steps_max = config.fixed_lag * config.fixed_steps
+        self.lean_intervals = config.fixed_lag // 2 + 1
         """Snapshot intervals from one snapshot to the next in lean mode: with this many, a rank
         that keeps the bound has waited for one snapshot's parity before it takes the next."""
         self._first_step: int | None = None

@@ -110,9 +110,10 @@ def test_flags(command):
 @each_release("config")
 def test_config_keys_keep_their_defaults_and_can_be_set(released):
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
-    for config in (resolve([]), resolve(overrides)):
-        today = surface.flatten(config)
-        assert {key: today[key] for key in released} == released
+    by_budget = dict.fromkeys({"snapshot.every_steps", "snapshot.parity_lag_max"} & released.keys())
+    for given, expected in (([], released | by_budget), (overrides, released)):
+        today = surface.flatten(resolve(given))
+        assert {key: today[key] for key in released} == expected
 
 
 @pytest.mark.parametrize("choice", in_any_release("choices"))

@@ -30,7 +30,7 @@ def train(round_s, **options):
             if done_s > (deadline_s if behind else now_s):
                 break
             now_s = max(now_s, done_s)
-            protected, encoding = encoding, step - step % config.every_steps
+            protected, encoding = encoding, step - step % config.fixed_steps
             done_s += round_s(step)
         now_s = deadline_s if behind else now_s
         waited_s += now_s - began_s
