@@ -155,6 +155,7 @@ class CaptureEngine:
         self._program: CopyProgram | None = None
         self._gpu: torch.device | None = None  # that the capturing thread uses
         self._filling = False  # the thread is inside a job, given up or not
+        self._preparing = False  # the thread is reserving, populating or pinning slots
         self._boundary: StreamEvents | None = None  # after the training thread's newest copies
         self._changing = threading.Lock()  # who has slots reserved or granted; taken before _lock
         self._expected: tuple[StateTensor, ...] | None = None  # room is to be made for them
@@ -171,6 +172,12 @@ class CaptureEngine:
         self._thread.start()
 
     # ---- the training thread's side
+
+    @property
+    def busy(self) -> bool:
+        """Whether a snapshot is being copied, hashed or sealed, or slots are being reserved,
+        populated or pinned.  Takes no lock."""
+        return self._job is not None or self._filling or self._preparing
 
     def require_finite(self, check: FiniteCheck) -> None:
         """Seal no snapshot that fails ``check``: set its alarm, and take no later one."""
@@ -291,9 +298,13 @@ class CaptureEngine:
                     return
                 job = self._job
                 self._filling = job is not None
+                self._preparing = self._filling or self._expected is not None
             try:
                 self._capture_next(job)
-                self._make_room()
+                try:
+                    self._make_room()
+                finally:
+                    self._preparing = False
                 request = self._poll()
                 if request is not None:
                     self._finish(request)
