@@ -93,6 +93,7 @@ class Word(IntEnum):
     COMMITTED_NS = 55  # when the agent learned of it
     PARITY_STEP = 56  # the same for the newest snapshot with complete parity
     PARITY_NS = 57
+    RECORDED_UPDATE = 58  # first step of the newest update with a fingerprint, plus one; 0 = none
     REBUILD_WEIGHT = 59  # CheckFree: of this stage's first source, as a share of WEIGHT_ONE
     COUNTED_STEP = 60  # optimizer steps of a script that runs no Session loop
     PROTECTION_NS = 61  # training time that protection has taken from this process

@@ -254,6 +254,7 @@ class NodeReport:
     can_park: bool = False  # all local ranks are alive, also those in `failures`, and may park
     earliest_step: int = 0  # PARKED: the oldest step that the ranks can restore in place
     check: RestartCheck | None = None  # the newest
+    recorded_update: int = -1  # STOPPED: first step of the newest update with a fingerprint
 
 
 @dataclass(frozen=True, slots=True)

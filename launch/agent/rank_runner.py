@@ -500,6 +500,8 @@ class RankRunner:
         if group.any_alive or self.fork_server.forking or self._snapshots.taking_inventory:
             return
         self.monitor.end()
+        if group.recorded_update >= 0:  # else the fingerprints of an earlier generation remain
+            self._machine.recorded(group.recorded_update)
         if self._gpu_memory is None:
             self._stopped()
         elif self._freeing is None and self._machine.phase is Phase.KILLING:

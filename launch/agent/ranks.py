@@ -219,6 +219,11 @@ class RankGroup:
             return None
         return combined(found) if (found := [one for one in results if one]) else None
 
+    @property
+    def recorded_update(self) -> int:
+        """The first step of the newest update with a fingerprint of its result; -1: none."""
+        return max(rank.page[Word.RECORDED_UPDATE] for rank in self.ranks) - 1
+
     def phases(self) -> Phases:
         """When the parts of this start happened."""
         return Phases(

@@ -492,8 +492,7 @@ class Coordinator:
         incident, step_s = self._machine.hard.incident, self._account.step_s
         if incident is None:
             return self._policy.decide(form, durable, problems, step_s)
-        one_step = self._job.config.snapshot.fixed_steps == 1  # else going back costs more
-        end = (self._progress.total_steps or math.inf) if one_step else 0
+        end = self._progress.total_steps or math.inf
         return self._policy.decide(form, durable, problems, step_s, incident.failures, end)
 
     async def _plan_handover(self, effect: PlanHandover) -> None:

@@ -38,19 +38,23 @@ def why_not_comparable(plan: RestorePlan, failures: Iterable[RankFailure]) -> st
 
 
 def with_step_to_repeat(
-    plan: RestorePlan, memory: Memory, plan_without: Callable[[Collection[VersionId]], RestorePlan]
+    plan: RestorePlan,
+    memory: Memory,
+    recorded_update: int,
+    plan_without: Callable[[Collection[VersionId]], RestorePlan],
 ) -> RestorePlan:
-    """The plan for the previous snapshot, if ``plan`` repeats no step whose result is known.
+    """The plan for the previous snapshot, if ``plan`` repeats no update whose result is known.
 
-    A result is known once a rank has sealed the snapshot after the step.  The check never costs
-    more than that one snapshot interval, and never makes a restore come from a slower tier.
+    ``recorded_update`` is the first step of the newest such update.  The check goes back only to a
+    snapshot of that very step, so it never costs more than one update, however far apart the
+    snapshots are.  It never makes a restore come from a slower tier.
     """
     best = plan.version
     if plan.level != RestoreLevel.MEMORY or best is None:
         return plan
     held = {one.version for records in memory.held.values() for one in records}
     previous = max((one for one in held if one < best), default=None)
-    if previous is None or previous.epoch != best.epoch:
+    if previous is None or previous != VersionId(best.epoch, recorded_update):
         return plan
     if any(one.epoch == best.epoch and one > best for one in held):
         return plan

@@ -81,20 +81,22 @@ class RestorePolicy:
             usable: the checkpoints, newest first.
             problems: one for each of the other checkpoints.
             failures: of the open incident.
-            repeat_before: before this step, the restart check may go back by one snapshot.  It
-                does so only if no rank has begun a newer one.
+            repeat_before: before this step, the restart check may go back by one update.  It
+                does so only if no rank has begun a newer snapshot.
         """
         memory = Memory(form.places, form.held, form.parity, form.reached, step_s)
         choice = self.bad_versions.choose(memory, usable, self._config)
         plan = with_replay(choice.plan, form.replay)
         plan = replace(plan, unchecked=self._why_unchecked(plan, failures))
         ordinary = not (plan.unchecked or form.parked) and plan.replay_until < 0
-        begun = max((one.kept_max for one in form.reports if one.node in form.members), default=0)
+        reports = [one for one in form.reports if one.node in form.members]
+        begun = max((one.kept_max for one in reports), default=0)
         if memory.world_size == 1:  # nobody has survived to finish the newer one
             begun = 0
         if ordinary and plan.version is not None and begun <= plan.version.step < repeat_before:
             older = partial(self.bad_versions.plan_without, memory, usable)
-            plan = with_step_to_repeat(plan, memory, older)
+            recorded = max((one.recorded_update for one in reports), default=-1)
+            plan = with_step_to_repeat(plan, memory, recorded, older)
         plan, donors = needed_donors(form, plan)
         if error := dead_end(plan):
             return RestoreDecision(plan, error=error)

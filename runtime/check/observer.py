@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import RestartDiffersError
 from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint, Writer
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
+from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.check.comparison import DETERMINISTIC, NONDETERMINISTIC, Comparison
 from ftrain.runtime.check.digests import SnapshotSampler, batch_digest, tensors_digest
@@ -41,11 +43,13 @@ class RestartCheckObserver(StepObserver):
         self._steps: dict[int, StepFingerprint] = {}
         self._sample: StateSample | None = None  # the newest, during the comparison
         self._error: RestartDiffersError | None = None
+        self._updates: deque[tuple[int, int]] = deque(maxlen=_OPEN_STEPS)  # first step, boundary
 
     def loop_started(self) -> None:
         """Begin to record, and to compare if this generation follows a failure."""
         context, run, plan = self._context, self._run, self._context.formation.restore
         rank = run.training.rank
+        self._updates.append((run.step, run.step))
         writer = Writer.of(rank, run.training.world_size, context.epoch, plan.parent)
         self._log = FingerprintLog(context.telemetry_fd, writer)
         self._generation.records.on_step_loss = self._loss_read
@@ -77,6 +81,9 @@ class RestartCheckObserver(StepObserver):
 
     def before_snapshot(self) -> None:
         """Compare the loss, for which only a repeated step waits."""
+        if self._lifecycle.stepped:
+            with self._lock:
+                self._updates.append((self._updates[-1][1], self._run.step))
         if self._comparison is not None and (now := self._steps.get(self._run.step - 1)):
             self._generation.records.flush()
             with self._lock:
@@ -122,6 +129,9 @@ class RestartCheckObserver(StepObserver):
             if (now := self._steps.get(step - 1)) is not None:
                 now.layout, now.tensors = sampler.layout, tensors_digest(writer)
                 self._take(now, lambda one: one.snapshot_complete(now, sampler, sample))
+            for first, boundary in self._updates:
+                if first < boundary == step:
+                    self._page[Word.RECORDED_UPDATE] = first + 1
         if self._error is not None:
             raise RestartDiffersError("it differs from the first run of its step")
 

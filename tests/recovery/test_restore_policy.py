@@ -146,12 +146,34 @@ def test_a_resize_does_not_save_a_snapshot_that_failed_to_restore():
 def test_the_restart_check_goes_back_one_snapshot(
     snapshots, checkpoint, kind, end, config, expected
 ):
-    form = Form(2, (PLACE,), (report(snapshots=snapshots),), restarts=1, reached=30)
+    recorded = 26 if 26 in snapshots else 29
+    form = Form(2, (PLACE,), (report(snapshots=snapshots, recorded_update=recorded),), 1, 30)
     checkpoints = [DurableVersion(1, checkpoint, "", 1, 1)]
     failures = [RankFailure(0, kind, "", 1)]
     plan = new_policy(**config).decide(form, checkpoints, (), 1.0, failures, end).plan
     assert (plan.level, plan.version.step, plan.check_steps) == ("memory", expected, 30 - expected)
     assert bool(plan.unchecked) == (kind == "desync" or bool(config))
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "recorded", "expected"),
+    [
+        ([8, 39], [38, 38], 39),  # the snapshots in between were skipped, or not due
+        ([35, 39], [35, 31], 35),  # one update of four steps
+        ([31, 39], [35, 35], 39),
+        ([38, 39], [38, 39], 39),  # a later update is repeated anyway
+        ([38, 39], [-1, 38], 38),  # a spare has no fingerprints
+        ([38, 39], [-1, -1], 39),
+    ],
+)
+def test_the_restart_check_costs_at_most_one_update(snapshots, recorded, expected):
+    reports = tuple(
+        report(node, snapshots * (node == 0), recorded_update=step)
+        for node, step in enumerate(recorded)
+    )
+    places = PLACE, replace(PLACE, node=1, first_rank=1, local_world=0)
+    plan = new_policy().decide(Form(2, places, reports, 1, 39), [], (), 1.0, (), 99).plan
+    assert (plan.version.step, plan.check_steps) == (expected, 39 - expected)
 
 
 @pytest.mark.parametrize(("ranks", "expected"), [(1, 29), (2, 30)])
@@ -161,7 +183,8 @@ def test_the_restart_check_adds_to_a_lost_update_only_without_survivors(ranks, e
         for step in (29, 30)
         for rank in range(ranks)
     )
-    form = Form(2, (replace(PLACE, local_world=ranks),), (report(held=held, kept_max=31),), 1, 31)
+    reports = (report(held=held, kept_max=31, recorded_update=29),)
+    form = Form(2, (replace(PLACE, local_world=ranks),), reports, 1, 31)
     assert new_policy().decide(form, [], (), 1.0, (), 99).plan.version.step == expected
 
 
@@ -169,7 +192,7 @@ def test_the_restart_check_adds_to_a_lost_update_only_without_survivors(ranks, e
 def test_the_restart_check_adds_no_second_snapshot_to_one_that_was_bad(bad, expected):
     policy = new_policy()
     policy.bad_versions.withdraw([VersionId(1, bad)])
-    form = Form(2, (PLACE,), (report(snapshots=[28, 29, 30]),), restarts=1, reached=30)
+    form = Form(2, (PLACE,), (report(snapshots=[28, 29, 30], recorded_update=29),), 1, 30)
     assert policy.decide(form, CHECKPOINTS, (), 1.0, (), 99).plan.version.step == expected
 
 
@@ -178,6 +201,6 @@ def test_the_restart_check_leaves_a_slot_beside_the_one_that_parity_keeps(snapsh
     memory = Memory((PLACE,), {0: report(snapshots=snapshots).held})
     plan = replace(plan_restore(memory, None), round=RoundId(1, 7))
     older = with_step_to_repeat(
-        plan, memory, lambda out: plan_restore(memory, None, frozenset(out))
+        plan, memory, 29, lambda out: plan_restore(memory, None, frozenset(out))
     )
     assert (older.version.step, older.round) == (expected, plan.round)

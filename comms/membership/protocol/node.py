@@ -525,6 +525,10 @@ class NodeMember:
         """The local ranks have compared the steps that they repeat."""
         self._tell_now(check=check)
 
+    def recorded(self, first_step: int) -> None:
+        """The newest update whose result the ended ranks have recorded for the restart check."""
+        self._tell(recorded_update=first_step)
+
     def traffic(self, sent: int, received: int) -> None:
         """Bytes that the ranks have exchanged with other replica groups."""
         if self._phase not in _AT_REST:
