@@ -104,6 +104,7 @@ class Word(IntEnum):
     CHECKPOINT_STEP = 66  # agent -> rank: a checkpoint waits for this snapshot, plus one; 0 = none
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
+    REPLICATED = 79  # 1 = the committed snapshot survives the loss of a node without parity
     FAULT_DURATION_NS = 80  # injector -> rank: how long the armed fault lasts
     SLOW_STEP_DELAY_NS = 81  # injected faults that last; 81 to 88 outlive clear()
     SLOW_STEP_UNTIL_NS = 82

@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from ftrain.comms.environment import RankEnvironment
@@ -48,7 +48,7 @@ class Generation:
     def open(self, writing: Writing) -> None:
         """Connect the backend and open the records; each checkpoint is written in ``writing``."""
         environment = self.environment
-        self.backend = backend = open_backend(environment, note, writing)
+        self.backend = backend = open_backend(environment, note, lambda: self._timed(writing))
         self.records = StepRecords(
             backend.run_dir,
             environment.rank,
@@ -58,6 +58,16 @@ class Generation:
         )
         self.records.on_loss = functools.partial(setattr, self.page, "loss")
         self.records.on_timed = functools.partial(_publish_step, self.page)
+
+    @contextmanager
+    def _timed(self, writing: Writing) -> Iterator[None]:
+        """Without snapshots, the cost of protection is the pause for each checkpoint."""
+        began_ns = time.monotonic_ns()
+        try:
+            with writing():
+                yield
+        finally:
+            self.page[Word.PROTECTION_NS] += time.monotonic_ns() - began_ns
 
     def restore(self, run: RunState, waiting: Writing) -> dict[str, Any] | None:
         """Load the planned state into ``run``; returns its non-tensor part, or None for a new run.

@@ -467,7 +467,7 @@ class Manager:
 
     def _tell_committed(self) -> None:
         if self._news is not None:
-            self._link.post(Committed(self._news))
+            self._link.post(Committed(self._news, self._gossip.replicated(self._news, 1)))
             self._news = None
 
     # ------------------------------------------------------------ other nodes

@@ -210,6 +210,17 @@ class Phases:
 
 
 @dataclass(frozen=True, slots=True)
+class ProtectionCost:
+    """What snapshots, parity and checkpoints cost the ranks of a node in one generation."""
+
+    lost_s: float = 0.0  # the most of any rank, since all had completed a step
+    overhead: float = 0.0  # the largest current share of the time; 0: a rank has not measured it
+    step_overhead: float = 0.0  # the part of it that longer intervals would not save
+    snapshot_steps: int = 0  # the interval; 0: only for checkpoints, or no snapshots
+    parity_steps: int = 0  # 0: no parity
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """The whole of what an agent knows about its node."""
 
@@ -254,6 +265,7 @@ class NodeReport:
     can_park: bool = False  # all local ranks are alive, also those in `failures`, and may park
     earliest_step: int = 0  # PARKED: the oldest step that the ranks can restore in place
     check: RestartCheck | None = None  # the newest
+    protection: ProtectionCost = ProtectionCost()  # in `epoch`
     recorded_update: int = -1  # STOPPED: first step of the newest update with a fingerprint
 
 

@@ -38,11 +38,11 @@ groups:
         annotations:
           summary: Goodput was below 90 % in the last hour
       - alert: FtrainSnapshotStale
-        expr: ftrain_copy_age_seconds{level=~"memory|parity"} > 600
+        expr: ftrain_copy_age_seconds{level=~"memory|parity"} > 600 unless ftrain_copy_age_seconds < 3 * ftrain_copy_interval_seconds
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The newest {{ $labels.level }} copy is more than 10 minutes old
+          summary: The newest {{ $labels.level }} copy is more than 10 minutes and three intervals old
       - alert: FtrainCheckpointStale
         expr: ftrain_copy_age_seconds{level="disk"} > 1800 or ftrain_copy_age_seconds{level="remote"} > 7200
         for: 5m

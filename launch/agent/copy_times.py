@@ -16,8 +16,12 @@ class CopyTimes:
     def __init__(self) -> None:
         self._newest: dict[tuple[Word, Word], tuple[VersionId, int]] = {}
 
-    def publish(self, report: NodeReport, pages: Sequence[TelemetryPage]) -> None:
-        """Write what the node's newest report says."""
+    def publish(
+        self, report: NodeReport, pages: Sequence[TelemetryPage], replicated: bool = False
+    ) -> None:
+        """Write what the node's newest report says, and whether its snapshot is on other nodes."""
+        for page in pages:
+            page[Word.REPLICATED] = int(replicated)
         for words, version in (
             ((Word.COMMITTED_STEP, Word.COMMITTED_NS), report.committed),
             ((Word.PARITY_STEP, Word.PARITY_NS), report.protected),

@@ -192,7 +192,8 @@ class Agent:
             self._ranks.report_progress()
             self._driver.tick()
             if (group := self._ranks.group) is not None:
-                copies.publish(self._machine.report, [rank.page for rank in group.ranks])
+                pages = [rank.page for rank in group.ranks]
+                copies.publish(self._machine.report, pages, self._snapshots.replicated)
 
     def _check_health(self, effect: CheckHealth) -> None:
         def done(problem: str) -> None:

@@ -331,7 +331,7 @@ class RankRunner:
             )
 
     def _stepped(self, group: RankGroup) -> None:
-        group.stepped = True
+        group.mark_stepped()
         if self._gpu_memory is not None:
             self._gpu_memory.follow(
                 group.pids, lambda: group is self.group and self.running and group.intact
@@ -411,6 +411,7 @@ class RankRunner:
         if self.group is not None and not self._killing:
             self._machine.counted(self.group.counted_step)
             self._machine.traffic(*self.group.fleet_bytes())
+            self._machine.cost(self.group.protection_cost())
             if self.group.parking and self.group.left_loop:
                 self._machine.cannot_park(self.group.epoch)
             if not self.group.checked and (check := self.group.check()) is not None:

@@ -21,7 +21,14 @@ from ftrain.comms.protocol.error_classes import (
     classify,
     gpu_error_line,
 )
-from ftrain.comms.protocol.messages import FailureKind, Formation, Phases, RankFailure, RestartCheck
+from ftrain.comms.protocol.messages import (
+    FailureKind,
+    Formation,
+    Phases,
+    ProtectionCost,
+    RankFailure,
+    RestartCheck,
+)
 from ftrain.comms.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
 from ftrain.launch.agent.output import OutputTail
 from ftrain.launch.agent.rank_environment import RankPlacement
@@ -47,6 +54,7 @@ class LocalRank:
     pending_status: int = 0  # wait status, if the last poll found it exiting with an error
     diagnosed: bool = False  # its error was read
     earliest_step: int = -1  # that it can restore in place, once it is parked
+    start_protection_ns: int = 0  # is part of the time lost to the start or restart
     stderr: OutputTail = field(default_factory=OutputTail)
 
     @property
@@ -209,6 +217,27 @@ class RankGroup:
     def has_stepped(self) -> bool:
         """Whether every rank completed its first step of this epoch, or ended well before it."""
         return all(r.page[Word.FIRST_STEP_NS] or r.status == 0 for r in self.ranks)
+
+    def mark_stepped(self) -> None:
+        """The start is over, so the time that protection takes from now on is counted as such."""
+        self.stepped = True
+        for rank in self.ranks:
+            rank.start_protection_ns = rank.page[Word.PROTECTION_NS]
+
+    def protection_cost(self) -> ProtectionCost:
+        """The costs of the rank that has the highest, and the schedule if all ranks have it."""
+        if not self.stepped:
+            return ProtectionCost()
+        pages = [rank.page for rank in self.ranks]
+        measured = all(page[Word.OVERHEAD_PPM] for page in pages)  # first: it vouches for the rest
+        schedules = {(page[Word.SNAPSHOT_EVERY], page[Word.PARITY_EVERY]) for page in pages}
+        lost_ns = max(r.page[Word.PROTECTION_NS] - r.start_protection_ns for r in self.ranks)
+        return ProtectionCost(
+            lost_ns / _SECOND_NS,
+            self._latest(Word.OVERHEAD_PPM) / 1e6 if measured and len(schedules) == 1 else 0.0,
+            self._latest(Word.STEP_OVERHEAD_PPM) / 1e6,
+            *max(schedules),
+        )
 
     def check(self) -> RestartCheck | None:
         """The ranks' restart check, once each has its result or has ended without one."""

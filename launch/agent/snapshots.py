@@ -79,6 +79,7 @@ class NodeSnapshots:
         self._files = FileQueue("ftrain-checkpoint-files")
         self._checking: FlushVersion | None = None  # the newest order, without a manager
         self.committed: VersionId | None = None
+        self.replicated = False  # that snapshot survives the loss of a node without parity
         self.manager: SnapshotManagerClient | None = None
         if job.config.snapshot.enabled:
             self.manager = SnapshotManagerClient(
@@ -169,7 +170,7 @@ class NodeSnapshots:
 
     def _from_manager(self, message: Any) -> None:
         if isinstance(message, smp.Committed):
-            self.committed = message.version
+            self.committed, self.replicated = message.version, message.replicated
         elif isinstance(message, smp.ParityComplete):
             self._machine.protected(message.version, message.epoch)
         elif isinstance(message, smp.Withdrawn):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import msgspec
@@ -328,6 +329,32 @@ class MemoryEvent(TextEvent, frozen=True, kw_only=True, tag="memory"):
     """The memory that the snapshots of a node take."""
 
     data: MemoryData
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleData:
+    """Payload of :class:`ScheduleEvent`."""
+
+    snapshot_steps: int  # 0: only for checkpoints
+    snapshot_s: float
+    parity_steps: int  # 0: no parity
+    parity_s: float
+    overhead: float  # share of the time
+    step_overhead: float = 0.0  # the part of it that longer intervals would not save
+
+
+class ScheduleEvent(TextEvent, frozen=True, kw_only=True, tag="schedule"):
+    """The intervals of snapshots and parity were chosen, or fixed ones exceed the budget."""
+
+    data: ScheduleData
+
+
+class OverheadEvent(Event, frozen=True, kw_only=True, tag="overhead"):
+    """The training time that protection has taken so far in one generation."""
+
+    epoch: int
+    lost_s: float
+    step_share: float = 0.0  # of the median step time
 
 
 class WithdrawnEvent(TextEvent, frozen=True, kw_only=True, tag="withdrawn"):

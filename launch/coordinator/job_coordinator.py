@@ -98,6 +98,7 @@ from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.progress import LastStep, Progress
+from ftrain.launch.coordinator.protection_costs import ProtectionCosts
 from ftrain.launch.coordinator.repair import ReplicaRepair
 from ftrain.launch.coordinator.rewinds import RewindCheckpoints, is_known
 from ftrain.launch.coordinator.stalls import report_stalls
@@ -202,6 +203,7 @@ class Coordinator:
         self._incident_reported_ns = 0  # when the open incident was heard of
         self._progress, self._last_step = Progress(self._account), LastStep()
         self._parity_coverage = ParityCoverage(job, told=summary.parity_reported)
+        self._costs = ProtectionCosts(config, summary, self._log, self._notifier.show)
         self._tasks: set[asyncio.Task[None]] = set()
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._effects = self._effect_handlers()
@@ -341,8 +343,11 @@ class Coordinator:
             self._save_requested = False
             self._input(lambda: self._machine.request_flush(kept=True))
         formation, now_s = self._machine.hard.formation, time.monotonic()
-        for notice in self._parity_coverage.hear(self._machine.member_reports(), formation, now_s):
+        reports = self._machine.member_reports()
+        for notice in self._parity_coverage.hear(reports, formation, now_s):
             self._notifier.announce(notice)
+        if self._machine.phase is Phase.RUNNING:
+            self._costs.training(reports, time.time())
 
     def _input(self, call: Callable[..., None], *arguments: object) -> None:
         """Every input of the machine goes through here."""
@@ -650,6 +655,7 @@ class Coordinator:
 
     def _on_report(self, report: NodeReport) -> None:
         self._incidents.hear(report)
+        self._costs.hear(report)
         if report.failures and self._tracebacks.add(report.epoch, report.node, report.failures):
             loop = asyncio.get_running_loop()
             loop.call_later(_TRACEBACKS_S, self._show_tracebacks, report.epoch)
@@ -737,6 +743,7 @@ class Coordinator:
 
     def _close_incident(self, incident: Incident) -> None:
         self._show_tracebacks(incident.epoch)
+        self._costs.flush()
         now_ns = time.monotonic_ns()
         launch = self._job.config.launch
         record = make_record(
@@ -795,6 +802,9 @@ class Coordinator:
             lost_s = (time.monotonic_ns() - self._incident_reported_ns) / 1e9
             text = f"step {hard.incident.step}: {hard.incident.cause}. No step completed since."
             self._log(UnrecoveredEvent(launch=self._launch, text=text, restart_s=lost_s))
+        self._costs.flush()
+        if effect.exit_code in (0, 75):
+            self._costs.finish(self._machine.member_reports())
         rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
         failed = effect.exit_code not in (0, 75)
         saved = effect.exit_code == 75 and hard.durable is not None

@@ -38,7 +38,14 @@ from ftrain.launch.exporter.catalog import Sample, families
 from ftrain.launch.reporting.diagnosis import SYNDROMES, DiagnosisSummary
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES
-from ftrain.launch.reporting.status import RankStatus, SavedStatus, coordinator_up, read_nodes
+from ftrain.launch.reporting.risk import ProtectionStatus
+from ftrain.launch.reporting.status import (
+    RankStatus,
+    SavedStatus,
+    coordinator_up,
+    protection_status,
+    read_nodes,
+)
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
 LOGGED_NAMES_MAX = 64
@@ -135,6 +142,8 @@ class JobSource:
             yield from self._logged.samples(self._path / "steps" / f"rank{min(ranks)}.jsonl")
         if coordinates_here(job):
             yield from self._job_samples(job, now_s)
+        known = self._summary if coordinates_here(job) else RunSummary()
+        yield from _protection_samples(protection_status(nodes, known))
 
     def _job_samples(self, job: JobSpec, now_s: float) -> Iterator[Sample]:
         for fields in self._events.read():
@@ -195,6 +204,25 @@ def _rank_samples(rank: RankStatus, *, in_fleet: bool) -> Iterator[Sample]:
     yield "snapshot_wait_seconds_total", labels, rank.snapshot_wait_s
     if in_fleet:
         yield "fleet_sent_bytes_total", labels, rank.fleet_sent_bytes
+
+
+def _protection_samples(status: ProtectionStatus) -> Iterator[Sample]:
+    if (schedule := status.schedule) is not None:
+        yield "protection_overhead_ratio", {}, schedule.overhead
+        intervals: dict[str, tuple[float, float]] = {
+            "memory": (schedule.snapshot_steps, schedule.snapshot_s)
+        }
+        if not schedule.snapshot_steps:  # only for checkpoints
+            intervals = dict.fromkeys(("memory", "parity"), (math.inf, math.inf))
+        elif schedule.parity_steps:
+            intervals["parity"] = schedule.parity_steps, schedule.parity_s
+        for level, (steps, seconds) in intervals.items():
+            yield "copy_interval_steps", {"level": level}, steps
+            yield "copy_interval_seconds", {"level": level}, seconds
+    for failure, risk in (("rank", status.rank_loss), ("node", status.node_loss)):
+        if risk is not None:
+            yield "at_risk_steps", {"failure": failure}, risk.steps
+            yield "at_risk_seconds", {"failure": failure}, risk.seconds
 
 
 def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:

@@ -196,7 +196,10 @@ class JobHistory:
         split = launch.time_split(ended_s)
         # A launch cannot know which of its steps a later launch will repeat.
         unsaved = self.steps.superseded[own] & ~find_superseded(self.steps.step[own])
-        unsaved_s = min(split.goodput_s, float(self.steps.step_s[own][unsaved].sum()))
+        unsaved_s = float(self.steps.step_s[own][unsaved].sum())
+        if protection_s := split.lost_s["protection"]:  # step times include it
+            unsaved_s *= split.goodput_s / (split.goodput_s + protection_s)
+        unsaved_s = min(split.goodput_s, unsaved_s)
         return Launch(
             began_s,
             account.running_s or None,

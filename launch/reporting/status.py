@@ -35,6 +35,8 @@ from ftrain.launch.reporting.diagnosis import (
     one_line,
     verdict_text,
 )
+from ftrain.launch.reporting.risk import ProtectionStatus, Risk
+from ftrain.launch.reporting.schedule import schedule_of
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.injection.coordinator_hold import PID_FILE
 from ftrain.recovery.node_file import NodeFile, NodeRank, read_node_files
@@ -63,6 +65,11 @@ class RankStatus:
     parity_step: int = -1  # newest snapshot with complete parity
     parity_age_s: float = 0.0
     fleet_sent_bytes: int = 0
+    replicated: bool = False  # the committed snapshot survives the loss of a node without parity
+    snapshot_every_steps: int = 0  # 0: only for checkpoints, or no snapshots
+    parity_every_steps: int = 0  # 0: no parity
+    overhead: float = 0.0  # share of the time that protection takes; 0: not measured yet
+    step_overhead: float = 0.0  # the part of it that longer intervals would not save
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +192,7 @@ class RunStatus:
     past: PastStatus | None = None  # when it does not run
     saved: SavedStatus = field(default_factory=SavedStatus)  # while it runs
     diagnosis: DiagnosisStatus = field(default_factory=DiagnosisStatus)
+    protection: ProtectionStatus = field(default_factory=ProtectionStatus)  # while it runs
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
@@ -208,6 +216,31 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         past=None if running else _past(path, summary),
         saved=SavedStatus.of(summary, time.time()) if running else SavedStatus(),
         diagnosis=DiagnosisStatus.of(found, time.time(), running=running),
+        protection=protection_status(nodes, summary) if running else ProtectionStatus(),
+    )
+
+
+def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> ProtectionStatus:
+    """From the ranks of this host; only the coordinator's ``summary`` knows the checkpoints."""
+    lost_s = sum(summary.latest.account.protection_s.values()) if summary.latest else None
+    newest = max((node.epoch for node in nodes if node.agent_pid), default=0)
+    ranks = [r for node in nodes if node.agent_pid and node.epoch == newest for r in node.ranks]
+    if not ranks or not all(rank.pid and rank.step_s for rank in ranks):  # they are restarting
+        return ProtectionStatus(lost_s=lost_s)
+    step, step_s = max(rank.step for rank in ranks), max(rank.step_s for rank in ranks)
+    slowest, schedule = max(ranks, key=lambda rank: rank.overhead), None
+    if all(rank.overhead for rank in ranks):
+        intervals = slowest.snapshot_every_steps, slowest.parity_every_steps
+        schedule = schedule_of(*intervals, step_s, slowest.overhead, slowest.step_overhead)
+    latest = max(ranks, key=lambda rank: rank.committed_step)
+    memory, disk = {"memory": latest.committed_step}, {"disk": summary.disk_step}
+    elsewhere = memory if latest.replicated else {"parity": max(r.parity_step for r in ranks)}
+    return ProtectionStatus(
+        schedule,
+        lost_s,
+        rank_loss=Risk.of(step, step_s, memory | disk),
+        node_loss=Risk.of(step, step_s, elsewhere | disk),
+        in_fleet=any(rank.fleet_sent_bytes for rank in ranks),
     )
 
 
@@ -342,6 +375,11 @@ def _rank(agent_pid: int, rank: NodeRank, pid: int) -> RankStatus:
             committed_age_s=_age_s(page[Word.COMMITTED_NS]),
             parity_step=page[Word.PARITY_STEP] - 1,
             parity_age_s=_age_s(page[Word.PARITY_NS]),
+            replicated=bool(page[Word.REPLICATED]),
+            snapshot_every_steps=page[Word.SNAPSHOT_EVERY],
+            parity_every_steps=page[Word.PARITY_EVERY],
+            overhead=page[Word.OVERHEAD_PPM] / 1e6,
+            step_overhead=page[Word.STEP_OVERHEAD_PPM] / 1e6,
         )
     finally:
         page.close()
@@ -447,7 +485,7 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         for rank in node.ranks:
             rows.append((name, *_cells(rank)))
             name = ""
-    return head + table_text(rows) + findings
+    return head + "\n".join((table_text(rows), *status.protection.lines())) + findings
 
 
 def _cells(rank: RankStatus) -> tuple[str, str, str, str, str, str, str, str]:

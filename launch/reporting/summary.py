@@ -27,14 +27,19 @@ from ftrain.launch.common.events import (
     EndEvent,
     Event,
     FailedStartEvent,
+    FormationEvent,
     IncidentEvent,
     LaunchEvent,
+    MemoryData,
+    MemoryEvent,
+    OverheadEvent,
     ParityCoverageEvent,
     PhaseEvent,
     ProblemEvent,
     PublishedEvent,
     ResizeEvent,
     RunningEvent,
+    ScheduleEvent,
     SummaryEvent,
     UnrecoveredEvent,
     WithdrawnEvent,
@@ -54,7 +59,7 @@ class TimeSplit:
 
     elapsed_s: float
     goodput_s: float
-    lost_s: dict[str, float]  # by cause: start, restart, recompute, detection, stragglers
+    lost_s: dict[str, float]  # by cause
 
 
 @dataclass(slots=True)
@@ -75,6 +80,8 @@ class Account:
     detection_s: float = 0.0
     recompute_s: float = 0.0  # of the incidents that recorded their step time
     steps_timed: int = 0  # recomputed in those incidents; the others take `step_s` each
+    protection_s: dict[int, float] = field(default_factory=dict)  # by generation
+    protection_share: float = 0.0  # of a median step; repeated steps are counted without it
     # (node, generation): bytes sent to and received from other replica groups
     fleet_bytes: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
     checks: Counter[str] = field(default_factory=Counter)  # incidents, by their check's outcome
@@ -101,20 +108,28 @@ class Account:
         self.detection_s += detection_s
         if step_s:
             self.steps_timed += steps_recomputed
-            self.recompute_s += max(0, steps_recomputed - 1) * step_s  # restart_s has the first
+            further = max(0, steps_recomputed - 1)  # restart_s has the first
+            self.recompute_s += further * step_s * (1 - self.protection_share)
+
+    def protected(self, event: OverheadEvent) -> None:
+        """Take a generation's total so far, which a new coordinator may repeat."""
+        self.protection_s[event.epoch] = max(event.lost_s, self.protection_s.get(event.epoch, 0.0))
+        self.protection_share = min(max(0.0, event.step_share), 1.0)
 
     def time_split(self, now_s: float, restarting_s: float = 0.0) -> TimeSplit:
         """The split at Unix time ``now_s``; ``restarting_s`` is the age of an open incident."""
         elapsed_s = left_s = max(now_s - self.began_s, 1e-9)
         restart_before_s = self.restart_before_s if self.running_s else self.restart_s
+        step_s = self.step_s * (1 - self.protection_share)
         lost_s = {
             "start": (self.running_s or now_s) - self.began_s - restart_before_s,
             "restart": self.restart_s + restarting_s,
             "recompute": self.recompute_s
             + self.diagnosis.audit_s
-            + (self.steps_recomputed - self.steps_timed) * self.step_s,
+            + (self.steps_recomputed - self.steps_timed) * step_s,
             "detection": self.detection_s,
             "stragglers": self.diagnosis.lost_s,
+            "protection": sum(self.protection_s.values()),
         }
         for cause, seconds in lost_s.items():  # an estimate or a clock jump may overshoot
             lost_s[cause] = min(max(0.0, seconds), left_s)
@@ -141,7 +156,7 @@ class Account:
         done = max(0, self.step - self.first_step) if self.running_s else 0
         others = "".join(
             f", {cause} {lost_s[cause]:.2f}"
-            for cause in ("detection", "stragglers")
+            for cause in ("detection", "stragglers", "protection")
             if lost_s[cause] >= 0.005
         )
         return {
@@ -183,6 +198,8 @@ class LaunchSummary:
     published_steps: list[int] = field(default_factory=list)
     sizes: list[ResizeEvent] = field(default_factory=list)  # of an elastic job
     parity_reported: bool = False
+    schedule: ScheduleEvent | None = None  # the newest
+    memory: dict[int, MemoryData] = field(default_factory=dict)  # the newest, by node
     rows: dict[str, Any] = field(default_factory=dict)  # the table printed at the end
     exit_code: int | None = None  # None: it is running, or was killed
     phase: str = ""  # of the coordinator
@@ -234,6 +251,12 @@ class LaunchSummary:
                 self.sizes.append(event)
             case ParityCoverageEvent():
                 self.parity_reported = True
+            case ScheduleEvent():
+                self.schedule = event
+            case OverheadEvent():
+                self.account.protected(event)
+            case MemoryEvent():
+                self.memory[event.data.node] = event.data
             case SummaryEvent():
                 self.rows = event.data.rows
             case EndEvent():
@@ -253,6 +276,7 @@ class RunSummary:
     copied: CopiedEvent | None = None
     copies_failed: int = 0  # since the last successful upload
     withdrawn: set[VersionId] = field(default_factory=set)
+    disk_step: int = -1  # that a restore without snapshots would go back to; -1: unknown
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> RunSummary:
@@ -297,7 +321,10 @@ class RunSummary:
             case WrittenEvent():
                 self.written = event
             case PublishedEvent():
-                self.published = event
+                self.published, self.disk_step = event, event.version.step
+            case FormationEvent() if not event.formation.restore.in_memory:
+                version = event.formation.restore.version
+                self.disk_step = version.step if version else 0
             case CopiedEvent():
                 self.copied, self.copies_failed = event, 0
             case CopyFailedEvent():

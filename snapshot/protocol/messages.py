@@ -176,6 +176,7 @@ class Committed:
     """The newest version that the whole group holds, as far as this node knows."""
 
     version: VersionId
+    replicated: bool = False  # it survives the loss of a node without parity
 
 
 @dataclass(frozen=True, slots=True)

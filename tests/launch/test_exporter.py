@@ -43,6 +43,7 @@ def test_time_is_split_during_and_after_an_incident():
         "recompute": 6,
         "detection": 7,
         "stragglers": 0,
+        "protection": 0,
     }
     assert (split.elapsed_s, split.goodput_s) == (100, 73)
 
@@ -144,6 +145,13 @@ def test_each_alert_fires_on_its_own_problem_only(tmp_path):
             "eval_time": "70m",
             "exp_samples": [{"labels": f'{{alertname="{rule["alert"]}"}}', "value": 1}],
         }
+        tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+    for interval_s, firing in (("300x70", [{"labels": "{}", "value": 1}]), ("2000x70", [])):
+        series = [
+            {"series": 'ftrain_copy_age_seconds{level="parity"}', "values": "0+60x70"},
+            {"series": 'ftrain_copy_interval_seconds{level="parity"}', "values": interval_s},
+        ]
+        check = {"expr": "count(ALERTS)", "eval_time": "70m", "exp_samples": firing}
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
     suite = {"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}
     (tmp_path / "suite.yml").write_text(yaml.safe_dump(suite))

@@ -111,6 +111,7 @@ def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp
 
         # The rank's own records give an independent figure for goodput.
         before_s, (goodput_s,), after_s = time.time(), scraped(port, "goodput_seconds"), time.time()
+        goodput_s += scraped(port, "lost_seconds", cause="protection")[0]  # part of the steps
         records = [r for r in rows(run_dir / "steps/rank0.jsonl") if r["kind"] == "step"]
         first = [r["wall_s"] for r in records if r["epoch"] == records[0]["epoch"]]
         offset_s = first[-1] - first[0] - records[len(first)]["wall_s"]

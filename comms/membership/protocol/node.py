@@ -44,6 +44,7 @@ from ftrain.comms.protocol.messages import (
     NodeState,
     Order,
     Phases,
+    ProtectionCost,
     RankFailure,
     RestartCheck,
     VersionId,
@@ -162,6 +163,7 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "stopped_at": -1,
         "can_park": False,
         "earliest_step": 0,
+        "protection": ProtectionCost(),
     }
 )
 _AT_WORK = (Phase.STARTING, Phase.RUNNING)
@@ -533,6 +535,11 @@ class NodeMember:
         """Bytes that the ranks have exchanged with other replica groups."""
         if self._phase not in _AT_REST:
             self._tell(fleet_bytes=(sent, received))
+
+    def cost(self, protection: ProtectionCost) -> None:
+        """What protection has cost the ranks."""
+        if self._phase not in _AT_REST:
+            self._tell(protection=protection)
 
     def warming(self, warming: bool) -> None:
         """Whether the fork server is still busy with its imports."""

@@ -1,0 +1,138 @@
+"""Turns what the nodes report about the cost and memory of snapshots into events for the job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from ftrain.comms.protocol.messages import NodeReport, Notice, VersionId
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.events import (
+    Event,
+    MemoryData,
+    OverheadEvent,
+    ScheduleData,
+    ScheduleEvent,
+)
+from ftrain.launch.coordinator.parity_coverage import protected_everywhere
+from ftrain.launch.reporting.schedule import ScheduleRules, schedule_of
+from ftrain.launch.reporting.summary import LaunchSummary
+
+_LOG_EVERY_S_MIN, _LOG_EVERY_S_MAX = 2.0, 60.0  # between them: a tenth of the launch's age
+_LOST_S_MIN = 0.001
+_MEMORY_SETTLES_S = 3.0
+_MEMORY_CHANGE = 1.5
+_PARITY_SLOTS = 2  # a node's memory grows with each of the first rounds
+
+
+class ProtectionCosts:
+    """Logs the time lost to protection, and announces the schedule and the memory.
+
+    ``log`` has to fold each event into ``summary``, which is all that a new coordinator needs.
+    Times are Unix times.
+    """
+
+    def __init__(
+        self,
+        config: FtrainConfig,
+        summary: LaunchSummary,
+        log: Callable[[Event], None],
+        show: Callable[[Notice], None],
+    ) -> None:
+        self._rules = ScheduleRules(config.snapshot, config.checkpoint)
+        self._summary, self._log, self._show = summary, log, show
+        self._costliest: dict[int, NodeReport] = {}  # by generation, until it is logged
+        self._logged_s = 0.0
+        self._memory = MemoryLine(summary.memory)
+
+    def hear(self, report: NodeReport) -> None:
+        """Take any report.  Ranks wait for each other, so the largest loss is the job's."""
+        known = self._costliest.get(report.epoch)
+        logged_s = self._summary.account.protection_s.get(report.epoch, 0.0)
+        known_s = known.protection.lost_s if known else logged_s + _LOST_S_MIN
+        if report.protection.lost_s > known_s:
+            self._costliest[report.epoch] = report
+
+    def training(self, reports: Sequence[NodeReport], now_s: float) -> None:
+        """All ranks are training; ``reports``: the newest of each of their nodes."""
+        every_s = (now_s - self._summary.account.began_s) / 10
+        if abs(now_s - self._logged_s) >= min(max(every_s, _LOG_EVERY_S_MIN), _LOG_EVERY_S_MAX):
+            self._logged_s = now_s
+            self.flush()
+        if text := self._memory.due(reports, now_s):
+            self._show(Notice("info", text, {}))
+        schedule = _measured_schedule(reports)
+        if schedule and (text := self._rules.announcement(schedule, self._summary.schedule, now_s)):
+            self._log(ScheduleEvent(text=text, data=schedule))
+            self._show(Notice("warning" if self._rules.is_warning(schedule) else "info", text, {}))
+
+    def flush(self) -> None:
+        """Log what has been lost since the last event."""
+        reports, self._costliest = self._costliest, {}
+        for epoch, report in sorted(reports.items()):
+            lost_s, share = round(report.protection.lost_s, 6), round(_step_share(report), 6)
+            self._log(OverheadEvent(epoch=epoch, lost_s=lost_s, step_share=share))
+
+    def finish(self, reports: Sequence[NodeReport]) -> None:
+        """The job has ended well, perhaps before its memory had settled."""
+        if text := self._memory.text(reports):
+            self._show(Notice("info", text, {}))
+
+
+class MemoryLine:
+    """One line for the job, once its nodes' memory has stopped growing, and after a large change.
+
+    ``nodes`` is kept up to date by the caller; what it holds at first counts as announced.
+    """
+
+    def __init__(self, nodes: dict[int, MemoryData]) -> None:
+        self._nodes = nodes
+        self._told_bytes = max((node.bytes for node in nodes.values()), default=0)
+        self._seen: dict[int, MemoryData] = {}
+        self._changed_s = 0.0
+        self._rounds: set[VersionId] = set()
+
+    def due(self, reports: Sequence[NodeReport], now_s: float) -> str:
+        """The line, if it is time for one; else ""."""
+        if len(self._rounds) < _PARITY_SLOTS and (version := protected_everywhere(reports)):
+            self._rounds.add(version)
+            self._changed_s = now_s
+        if self._seen != self._nodes:
+            self._seen, self._changed_s = dict(self._nodes), now_s
+        growing = len(self._rounds) < _PARITY_SLOTS and any(
+            report.protection.parity_steps for report in reports
+        )
+        settled = abs(now_s - self._changed_s) >= _MEMORY_SETTLES_S
+        return self.text(reports) if settled and not growing else ""
+
+    def text(self, reports: Sequence[NodeReport]) -> str:
+        """The line for the nodes of ``reports``; "" if the user has been told about the same."""
+        known = [self._nodes[report.node] for report in reports if report.node in self._nodes]
+        most = max(known, key=lambda node: node.bytes, default=None)
+        told = self._told_bytes
+        if most is None or told / _MEMORY_CHANGE <= most.bytes <= told * _MEMORY_CHANGE:
+            return ""
+        self._told_bytes = most.bytes
+        size = f"{-(-most.bytes >> 20)} MiB of memory"
+        if len(reports) > 1:
+            size = f"up to {size} on each of {len(reports)} nodes"
+        return f"snapshots take {size}, {most.slots} slots per rank"
+
+
+def _measured_schedule(reports: Sequence[NodeReport]) -> ScheduleData | None:
+    """None until every node has measured its cost, and while they change to another schedule."""
+    costs = [report.protection for report in reports]
+    intervals = {(cost.snapshot_steps, cost.parity_steps) for cost in costs}
+    step_s = max((report.step_s for report in reports), default=0.0)
+    if len(intervals) != 1 or not step_s or not all(cost.overhead for cost in costs):
+        return None
+    overhead = max(cost.overhead for cost in costs)
+    return schedule_of(*intervals.pop(), step_s, overhead, max(c.step_overhead for c in costs))
+
+
+def _step_share(report: NodeReport) -> float:
+    """The share of protection in the median step, which has a snapshot only if every step has."""
+    cost = report.protection
+    if cost.snapshot_steps != 1:
+        return cost.step_overhead
+    trained_s = (report.step_max - report.phases.began_step) * report.step_s
+    return cost.overhead or (min(1.0, cost.lost_s / trained_s) if trained_s > 0 else 0.0)

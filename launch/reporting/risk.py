@@ -1,0 +1,65 @@
+"""The current schedule of snapshots, and how much training a failure would cost now."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ftrain.launch.common.events import ScheduleData
+from ftrain.launch.common.formatting import count_text
+from ftrain.launch.reporting.schedule import duration_text, schedule_text
+
+_COPY_NAMES = {"memory": "snapshot", "parity": "parity", "disk": "checkpoint"}
+
+
+@dataclass(frozen=True, slots=True)
+class Risk:
+    """The completed steps that are newer than the newest copy that survives a failure."""
+
+    steps: int
+    seconds: float
+    source: str  # memory | parity | disk | fresh
+    source_step: int
+
+    @classmethod
+    def of(cls, step: int, step_s: float, copies: dict[str, int]) -> Risk | None:
+        """``copies``: the step at each surviving level, cheapest first, or -1.  None: unknown.
+
+        A copy that is ahead of training belongs to steps that were rolled back.
+        """
+        usable = {source: at for source, at in copies.items() if 0 <= at <= step}
+        if not usable:
+            return None
+        source = max(usable, key=usable.__getitem__)
+        at = usable[source]
+        source = "fresh" if (source, at) == ("disk", 0) else source
+        return cls(step - at, (step - at) * step_s, source, at)
+
+    def text(self) -> str:
+        """``7 steps (3.5 s), back to the snapshot of step 120``."""
+        name = _COPY_NAMES.get(self.source)
+        where = f"the {name} of step {self.source_step}" if name else "the beginning"
+        took = f" ({duration_text(self.seconds)})" if self.seconds else ""
+        return f"{count_text(self.steps, 'step')}{took}, back to {where}"
+
+
+@dataclass(frozen=True, slots=True)
+class ProtectionStatus:
+    """What protection costs a running job, and what it leaves at risk.  None means unknown."""
+
+    schedule: ScheduleData | None = None
+    lost_s: float | None = None  # in this launch
+    rank_loss: Risk | None = None
+    node_loss: Risk | None = None
+    in_fleet: bool = False  # another replica group may have a newer state
+
+    def lines(self) -> list[str]:
+        """For the terminal."""
+        lines = [schedule_text(self.schedule)] if self.schedule else []
+        if self.lost_s:
+            lines.append(f"protection has taken {duration_text(self.lost_s)} of this launch")
+        for what, risk in (("rank", self.rank_loss), ("node", self.node_loss)):
+            if risk is not None:
+                lines.append(f"losing a {what} now costs {risk.text()}")
+        if self.in_fleet and (self.rank_loss or self.node_loss):
+            lines.append("(only if no other replica group is left to take the state from)")
+        return lines

@@ -1,0 +1,137 @@
+"""When to tell the user the schedule of snapshots and parity, and in which words.  No I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ftrain.configs.schema import CheckpointConfig, SnapshotConfig
+from ftrain.launch.common.events import ScheduleData, ScheduleEvent
+from ftrain.launch.common.formatting import age_text, count_text
+
+_LARGE_CHANGE = 2.0
+_QUIET_S = 60.0  # at least, between two announcements
+
+
+def schedule_of(
+    snapshot_steps: int,
+    parity_steps: int,
+    step_s: float,
+    overhead: float,
+    step_overhead: float = 0.0,
+) -> ScheduleData:
+    """The record for two intervals in steps, when a step takes ``step_s``."""
+    return ScheduleData(
+        snapshot_steps=snapshot_steps,
+        snapshot_s=round(snapshot_steps * step_s, 6),
+        parity_steps=parity_steps,
+        parity_s=round(parity_steps * step_s, 6),
+        overhead=overhead,
+        step_overhead=step_overhead,
+    )
+
+
+def schedule_text(schedule: ScheduleData) -> str:
+    """``snapshots every 12 steps (about 6 s), parity every 40 s; cost 2.6 %``."""
+    steps, text = schedule.snapshot_steps, "snapshots only for checkpoints"
+    if steps:
+        every = "step" if steps == 1 else f"{steps} steps"
+        text = f"snapshots every {every} (about {duration_text(schedule.snapshot_s)})"
+        if schedule.parity_steps:
+            text += f", parity every {duration_text(schedule.parity_s)}"
+    return f"{text}; cost {_percent(schedule.overhead)}"
+
+
+def duration_text(seconds: float) -> str:
+    """Two significant digits: 20 ms, 6.2 s, 40 s, 5.0 min."""
+    if seconds >= 10:
+        return age_text(seconds)
+    return f"{seconds:.2g} s" if seconds >= 0.0995 else f"{1e3 * seconds:.2g} ms"
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleRules:
+    """Decides which measurements are worth a line on the terminal."""
+
+    snapshot: SnapshotConfig
+    checkpoint: CheckpointConfig
+
+    def announcement(self, now: ScheduleData, last: ScheduleEvent | None, now_s: float) -> str:
+        """The line that is due at Unix time ``now_s``, or ""; ``last``: the launch's newest."""
+        if self.snapshot.fixed:
+            return self._fixed_text(now) if last is None and self._over_budget(now) else ""
+        if last is not None:
+            quiet = 0 <= now_s - last.wall_s < _QUIET_S
+            if quiet or not self._has_changed(last.data, now):
+                return ""
+        if not now.snapshot_steps:
+            return self._no_snapshots_text()
+        if self._is_bookkeeping(now):
+            return (
+                f"{schedule_text(now)}, more than {self._budget_text} because steps are so short "
+                f"that the bookkeeping in each takes {_percent(now.step_overhead)}"
+            )
+        return schedule_text(now)
+
+    def is_warning(self, now: ScheduleData) -> bool:
+        """Whether the line asks the user to change a setting."""
+        return self.snapshot.fixed or not now.snapshot_steps
+
+    @property
+    def _budget_text(self) -> str:
+        return f"snapshot.overhead_max={self.snapshot.overhead_max:g}"
+
+    def _over_budget(self, now: ScheduleData) -> bool:
+        """By enough to show in the printed figure."""
+        return round(now.overhead, 3) > self.snapshot.overhead_max
+
+    def _is_bookkeeping(self, now: ScheduleData) -> bool:
+        return self._over_budget(now) and now.step_overhead > self.snapshot.overhead_max / 2
+
+    def _has_changed(self, old: ScheduleData, new: ScheduleData) -> bool:
+        """Slower steps alone change no schedule, and good news about the cost needs no line."""
+        if not (old.snapshot_steps or new.snapshot_steps):
+            return False
+        return (
+            (old.snapshot_steps != new.snapshot_steps and _far(old.snapshot_s, new.snapshot_s))
+            or (old.parity_steps != new.parity_steps and _far(old.parity_s, new.parity_s))
+            or (self._is_bookkeeping(new) and not self._is_bookkeeping(old))
+        )
+
+    def _fixed_text(self, now: ScheduleData) -> str:
+        head = f"snapshots and parity cost {_percent(now.overhead)} of the time"
+        head = head if now.parity_steps else head.replace(" and parity", "")
+        head += f", more than {self._budget_text}"
+        if now.step_overhead > now.overhead / 2:
+            return (
+                f"{head}, mostly because steps are so short that the bookkeeping in each takes "
+                f"{_percent(now.step_overhead)}: raise snapshot.overhead_max to accept that"
+            )
+        keys = {
+            "snapshot.every_steps": self.snapshot.every_steps,
+            "snapshot.parity_lag_max": self.snapshot.parity_lag_max,
+        }
+        given = " and ".join(f"{key}={value}" for key, value in keys.items() if value is not None)
+        return (
+            f"{head}: remove {given} to let ftrain choose the schedule, or raise "
+            "snapshot.overhead_max to accept the cost"
+        )
+
+    def _no_snapshots_text(self) -> str:
+        head, config = f"{self._budget_text} is too small for regular snapshots", self.checkpoint
+        if not config.enabled:
+            return f"{head}, and checkpoints are off: a failure costs all training. Raise it"
+        every = duration_text(config.durable_every_s)
+        if config.durable_every_steps:
+            every = count_text(config.durable_every_steps, "step")
+        return (
+            f"{head}, so they are taken only for checkpoints, which go on: a failure costs up to "
+            f"{every} of training. Raise it to risk less"
+        )
+
+
+def _far(a_s: float, b_s: float) -> bool:
+    return max(a_s, b_s) >= _LARGE_CHANGE * min(a_s, b_s)
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.1f} %"
