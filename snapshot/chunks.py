@@ -23,6 +23,7 @@ from ftrain.comms.process import run_in_background
 from ftrain.comms.protocol.messages import RoundId, VersionId
 from ftrain.snapshot.digest_index import DigestIndex
 from ftrain.snapshot.parity.bundle import Bundle
+from ftrain.snapshot.parity.frozen_digests import FrozenDigests
 from ftrain.snapshot.parity.layout import (
     BLOCK_BYTES,
     ImageRow,
@@ -40,6 +41,8 @@ from ftrain.snapshot.protocol.messages import (
     ChunkId,
     ChunkRequest,
     DigestRequest,
+    FrozenAnswer,
+    FrozenRequest,
     RowRequest,
     SoundAnswer,
     SoundRequest,
@@ -52,7 +55,7 @@ _DAMAGE_MAX = 16  # told in one answer
 _SENDERS = 256  # one for each node that asks: who waits for one of us may hold up another
 
 _Answer = TypeVar("_Answer")
-Request = BundleRequest | ChunkRequest | DigestRequest | RowRequest | SoundRequest  # of a manager
+Request = BundleRequest | ChunkRequest | DigestRequest | FrozenRequest | RowRequest | SoundRequest
 
 
 def own_images(store: SlotStore, version: VersionId) -> list[Image]:
@@ -103,6 +106,7 @@ class ChunkServer:
         self._node = node
         self._index = DigestIndex(store)
         self._pool = ThreadPoolExecutor(_SENDERS, "ftrain-send", run_in_background)
+        self._frozen = FrozenDigests(store.blocks, self._pool)
 
     def close(self) -> None:
         """What is under way is left to its end."""
@@ -115,7 +119,13 @@ class ChunkServer:
         elif isinstance(request, SoundRequest):
             with heartbeats(lambda: channel.post(Working())):  # hashing memory can't get stuck
                 answer = await self._sound(request)
+            if answer.damage:
+                self._slots.reusable.recheck()
             await channel.send(answer)
+        elif isinstance(request, FrozenRequest):
+            with heartbeats(lambda: channel.post(Working())):
+                digests = await self._frozen_digests(request)
+            await channel.send(digests)
         elif isinstance(request, DigestRequest):
             await self._send_by_digest(channel, request)
         elif isinstance(request, ChunkRequest):
@@ -133,6 +143,14 @@ class ChunkServer:
             tuple(image.nbytes for image in images),
             tuple(image.digest for image in images),
         )
+
+    async def _frozen_digests(self, request: FrozenRequest) -> FrozenAnswer:
+        try:
+            with self.pinned(request.version) as images:
+                digests = await self._frozen.of_chunk(images, request.chunk, request.chunk_bytes)
+        except (StateError, CorruptionError) as error:
+            return FrozenAnswer(b"", str(error))
+        return FrozenAnswer(digests)
 
     async def _send_chunk(self, channel: Channel, request: ChunkRequest) -> None:
         try:
@@ -220,15 +238,15 @@ class ChunkServer:
 
 
 def _by_block(images: Mapping[int, memoryview], request: ChunkRequest) -> list[memoryview]:
-    """The first bytes of a chunk, so that no frame goes beyond a block that is read at once;
+    """The requested bytes of a chunk, so that no frame goes beyond a block that is read at once;
     StateError for a request that can't be meant."""
     chunk, nbytes = request.chunk, request.nbytes
     if chunk < 0 or request.chunk_bytes < 1:
         raise StateError(f"there is no chunk {chunk} of {request.chunk_bytes} bytes")
     bundle = Bundle(images, request.chunk_bytes)
-    if not 0 <= nbytes <= bundle.present(chunk):
+    if not 0 <= request.start <= nbytes <= bundle.present(chunk):
         raise StateError(f"chunk {chunk} has {bundle.present(chunk)} bytes, not {nbytes}")
-    starts = range(0, nbytes, BLOCK_BYTES)
+    starts = range(request.start, nbytes, BLOCK_BYTES)
     ranges = [(start, min(start + BLOCK_BYTES, nbytes)) for start in starts]
     return [piece for start, stop in ranges for piece in bundle.pieces(chunk, start, stop)]
 
@@ -349,9 +367,18 @@ class Source:
         """What it has of a round that is as it was, if ``lost`` is of its group; takes long."""
         return self._ask(SoundRequest(round_, lost), SoundAnswer, SILENCE_S_MAX)
 
-    def chunk(self, version: VersionId, chunk: int, chunk_bytes: int, nbytes: int) -> RemoteChunk:
-        """The first bytes of a chunk of images."""
-        return self._open(ChunkRequest(version, chunk, chunk_bytes, nbytes), nbytes)
+    def frozen_digests(self, version: VersionId, chunk: int, chunk_bytes: int) -> bytes:
+        """See :meth:`FrozenDigests.of_chunk`; takes long the first time."""
+        answer = self._ask(FrozenRequest(version, chunk, chunk_bytes), FrozenAnswer)
+        if answer.reason:
+            raise StateError(f"node {self.node}: {answer.reason}")
+        return answer.digests
+
+    def chunk(
+        self, version: VersionId, chunk: int, chunk_bytes: int, nbytes: int, start: int = 0
+    ) -> RemoteChunk:
+        """The first bytes of a chunk of images, without those before ``start``."""
+        return self._open(ChunkRequest(version, chunk, chunk_bytes, nbytes, start), nbytes)
 
     def row(self, round_: RoundId, stripe: int, row: int, nbytes: int) -> RemoteChunk:
         """The first bytes of a chunk of parity."""

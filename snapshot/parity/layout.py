@@ -182,12 +182,13 @@ class ParityWriter:
         self.rows = [self._view[first + n * size :][:size] for n in range(len(record.rows))]
         self._digests = [bytearray(row.blocks) for row in record.rows]
 
-    def finish_block(self, row: int, block: int) -> None:
-        """A block of :attr:`rows` is as it is to stay."""
+    def finish_block(self, row: int, block: int, digest: bytes | None = None) -> bytes:
+        """A block of :attr:`rows` is final. Returns its digest, which is computed unless given."""
         start = block * BLOCK_BYTES
         at = block * DIGEST_BYTES
-        digest = digest_of(self.rows[row][start : start + BLOCK_BYTES])
+        digest = digest or digest_of(self.rows[row][start : start + BLOCK_BYTES])
         self._digests[row][at : at + DIGEST_BYTES] = digest
+        return digest
 
     def seal(self) -> ParityRecord:
         """Every block is finished: from now on it counts."""

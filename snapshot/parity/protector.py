@@ -29,13 +29,14 @@ from ftrain.comms.protocol.messages import HeldParity, RoundId, VersionId
 from ftrain.comms.protocol.ready import Address
 from ftrain.snapshot.chunks import Source, node_row, own_images
 from ftrain.snapshot.erasure.engines import engine
+from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import (
     NodeRow,
     ParityRecord,
     ParityWriter,
 )
 from ftrain.snapshot.parity.slots import ParitySlots
-from ftrain.snapshot.parity.stripes import Summer, Term, parity_parts
+from ftrain.snapshot.parity.stripes import Summer
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS
 from ftrain.snapshot.protocol.keeping import Keeping
 from ftrain.snapshot.protocol.messages import SetGroup
@@ -372,30 +373,14 @@ class Protector:
             self._loop.call_soon_threadsafe(self._tell, slow)
         summer = Summer(choice.engine, before)
         try:
-            for number, (stripe, row) in enumerate(self._group.held_by(own.node)):
-                terms = self._terms(job, writer.record, stripe, row)
-                summer.fill(
-                    writer.rows[number],
-                    terms,
-                    lambda block, number=number: writer.finish_block(number, block),  # type: ignore[misc]
-                )
+            encode(
+                writer, self._slots.reusable, self._source, summer, lambda: self._raise_if_over(job)
+            )
         except BaseException:
             for source in self._sources.values():  # what they still send is of no use
                 source.close()
             raise
         return writer
-
-    def _terms(self, job: _Job, record: ParityRecord, stripe: int, row: int) -> list[Term]:
-        terms = []
-        for part in parity_parts(record, stripe, row):
-            chunk = self._group.stripes_of(part.node).index(stripe)
-            start = chunk * record.chunk_bytes
-            present = min(max(record.of(part.node).nbytes - start, 0), record.chunk_bytes)
-            if present and part.factor:
-                source = self._source(part.node)
-                opened = source.chunk(job.version, chunk, record.chunk_bytes, present)
-                terms.append(Term(part.factor, opened))
-        return terms
 
     def _source(self, node: int) -> Source:
         address = self._address_of(node)

@@ -94,6 +94,7 @@ class Scrubber:
         try:
             with self._chunks.pinned(version) as images:
                 answer = await self._do(partial(sound_answer, reader, images))
+                self._slots.reusable.recheck()  # in other slots too, and if this round ends first
                 if not answer.damage or not self._is_current(reader):
                     return
                 await self._mend(reader, images, answer)

@@ -10,6 +10,7 @@ from ftrain.comms.errors import CorruptionError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import HeldParity, ProtectedNode, RoundId
 from ftrain.snapshot.memory import Budget, Region, allocate, in_words
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord, ParityWriter
+from ftrain.snapshot.parity.reuse import ReusableBlocks
 
 _SLOTS_MAX = 4  # kept, being made, and two more after deaths of the manager that leads
 _BLANK = bytes(PAGE_BYTES)
@@ -31,6 +32,7 @@ class ParitySlots:
         self._regions: dict[int, Region] = {}
         self._slots: dict[RoundId, int] = {}  # rounds that something is kept of
         self._readers: dict[RoundId, ParityReader] = {}  # whole ones
+        self.reusable = ReusableBlocks()
 
     def adopt(self, slot: int, fd: int) -> None:
         """Take over an earlier manager's slot, and its descriptor, with what it holds."""
@@ -92,7 +94,9 @@ class ParitySlots:
             self._grow(slot, record.without_digests().total_bytes, record)
         if slot is None or self._slots.get(round_) != slot:  # taking memory takes long
             raise StateError("the round is over")
-        return ParityWriter(self._regions[slot].view, record)
+        writer = ParityWriter(self._regions[slot].view, record)
+        self.reusable.begin(slot, writer)
+        return writer
 
     def sealed(self, record: ParityRecord) -> None:
         """A writer's record is there: the round's parity is whole."""

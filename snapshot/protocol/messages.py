@@ -563,7 +563,7 @@ class BundleAnswer:
 
 @dataclass(frozen=True, slots=True)
 class ChunkRequest:
-    """Send me the first ``nbytes`` of a chunk of your images of ``version``.
+    """Send me the bytes from ``start`` to ``nbytes`` of a chunk of your images of ``version``.
 
     Answered by :class:`ChunkAnswer`, which data frames follow unless it has a reason.
     """
@@ -572,6 +572,24 @@ class ChunkRequest:
     chunk: int
     chunk_bytes: int
     nbytes: int
+    start: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenRequest:
+    """Which blocks of this chunk hold only frozen tensors? Answered by :class:`FrozenAnswer`."""
+
+    version: VersionId
+    chunk: int
+    chunk_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenAnswer:
+    """A digest for each block, or zeros unless it is frozen; empty if none is."""
+
+    digests: bytes
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -678,6 +696,8 @@ MESSAGES: tuple[type, ...] = (
     BundleRequest,
     BundleAnswer,
     ChunkRequest,
+    FrozenRequest,
+    FrozenAnswer,
     RowRequest,
     DigestRequest,
     ChunkAnswer,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -58,12 +58,12 @@ class ParityNodes:
                 **more,
             )
 
-    def join(self) -> None:
+    def join(self, kind: Callable[..., Rank] = Rank) -> None:
         """Ranks connect to their managers."""
         for rank in self.ranks.values():
             rank.close()
         self.ranks = {
-            rank: Rank(
+            rank: kind(
                 self.managers[node],
                 rank,
                 epoch=self.epoch,

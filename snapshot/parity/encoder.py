@@ -1,0 +1,100 @@
+"""Fills a node's parity for one round, and fetches only the blocks that it can't reuse."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+from ftrain.checkpoint.formats.digest import DIGEST_BYTES, NO_DIGEST, digest_of
+from ftrain.comms.errors import CorruptionError
+from ftrain.snapshot.chunks import Source
+from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord, ParityWriter
+from ftrain.snapshot.parity.reuse import Inputs, ReusableBlocks
+from ftrain.snapshot.parity.stripes import Summer, Term, parity_parts
+
+
+@dataclass(frozen=True, slots=True)
+class _Contribution:
+    """Another node's chunk in a row of parity."""
+
+    source: Source
+    factor: int
+    chunk: int
+    nbytes: int  # zeros follow
+    frozen: bytes  # see FrozenDigests.of_chunk
+
+    def digest(self, block: int) -> bytes:
+        return self.frozen[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES] or NO_DIGEST
+
+
+class _VerifiedChunk:
+    """Fetches whole blocks of a contribution, and compares frozen ones with their digests."""
+
+    def __init__(self, record: ParityRecord, part: _Contribution, blocks: Sequence[int]) -> None:
+        self.nbytes = min(part.nbytes, (blocks[-1] + 1) * BLOCK_BYTES)
+        self._part = part
+        self._blocks = iter(blocks)
+        self._chunk = part.source.chunk(
+            record.version, part.chunk, record.chunk_bytes, self.nbytes, blocks[0] * BLOCK_BYTES
+        )
+
+    def read_into(self, buffer: memoryview) -> None:
+        self._chunk.read_into(buffer)
+        digest = self._part.digest(next(self._blocks))
+        if digest != NO_DIGEST and digest_of(buffer) != digest:
+            node = self._part.source.node
+            raise CorruptionError(f"node {node}: its copy of the frozen parameters is damaged")
+
+
+def encode(
+    writer: ParityWriter,
+    reusable: ReusableBlocks,
+    source_of: Callable[[int], Source],
+    summer: Summer,
+    require_current: Callable[[], None],
+) -> None:
+    """Finish every block of ``writer``, which ``reusable`` has begun.
+
+    ``require_current`` raises once the round is given up. Raises CorruptionError for damaged
+    frozen data, and whatever the sources raise.
+    """
+    record = writer.record
+    for number, row in enumerate(record.rows):
+        parts = _contributions(record, row.stripe, row.row, source_of)
+        missing: dict[int, Inputs] = {}
+        for block in range(record.blocks):
+            require_current()
+            inputs = _inputs(parts, block)
+            if not reusable.reuse(number, block, inputs):
+                missing[block] = inputs
+        for _, run in groupby(enumerate(missing), lambda pair: pair[1] - pair[0]):
+            blocks = [block for _, block in run]  # consecutive: one request to each node
+            terms = [
+                Term(part.factor, _VerifiedChunk(record, part, blocks))
+                for part in parts
+                if part.nbytes > blocks[0] * BLOCK_BYTES
+            ]
+            for block in blocks:
+                start = block * BLOCK_BYTES
+                summer.fill_next(writer.rows[number][start : start + BLOCK_BYTES], start, terms)
+                reusable.computed(number, block, missing[block])
+
+
+def _contributions(
+    record: ParityRecord, stripe: int, row: int, source_of: Callable[[int], Source]
+) -> list[_Contribution]:
+    found = []
+    for part in parity_parts(record, stripe, row):
+        chunk = record.group.stripes_of(part.node).index(stripe)
+        nbytes = min(record.of(part.node).nbytes - chunk * record.chunk_bytes, record.chunk_bytes)
+        if nbytes > 0 and part.factor:
+            source = source_of(part.node)
+            frozen = source.frozen_digests(record.version, chunk, record.chunk_bytes)
+            found.append(_Contribution(source, part.factor, chunk, nbytes, frozen))
+    return found
+
+
+def _inputs(parts: Sequence[_Contribution], block: int) -> Inputs:
+    inputs = tuple((p.factor, p.digest(block)) for p in parts if p.nbytes > block * BLOCK_BYTES)
+    return () if any(digest == NO_DIGEST for _, digest in inputs) else inputs
