@@ -24,15 +24,16 @@ class Risk:
     def of(cls, step: int, step_s: float, copies: dict[str, int]) -> Risk | None:
         """``copies``: the step at each surviving level, cheapest first, or -1.  None: unknown.
 
-        A copy that is ahead of training belongs to steps that were rolled back.
+        A copy that is ahead of the step in progress belongs to steps that were rolled back.
         """
-        usable = {source: at for source, at in copies.items() if 0 <= at <= step}
+        usable = {source: at for source, at in copies.items() if 0 <= at <= step + 1}
         if not usable:
             return None
         source = max(usable, key=usable.__getitem__)
         at = usable[source]
         source = "fresh" if (source, at) == ("disk", 0) else source
-        return cls(step - at, (step - at) * step_s, source, at)
+        steps = max(0, step - at)
+        return cls(steps, steps * step_s, source, at)
 
     def text(self) -> str:
         """``7 steps (3.5 s), back to the snapshot of step 120``."""

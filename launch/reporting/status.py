@@ -363,7 +363,6 @@ def _rank(agent_pid: int, rank: NodeRank, pid: int) -> RankStatus:
             pid=pid,
             phase=Phase(page[Word.PHASE]).name.lower() if pid else "gone",
             phase_s=_age_s(page[Word.PHASE_SINCE_NS]),
-            step=page[Word.COUNTED_STEP] or page[Word.STEP],
             total_steps=page[Word.TOTAL_STEPS],
             loss=page.loss if page[Word.LOSS_BITS] else None,
             step_s=page[Word.STEP_MEDIAN_NS] / 1e9,
@@ -380,6 +379,7 @@ def _rank(agent_pid: int, rank: NodeRank, pid: int) -> RankStatus:
             parity_every_steps=page[Word.PARITY_EVERY],
             overhead=page[Word.OVERHEAD_PPM] / 1e6,
             step_overhead=page[Word.STEP_OVERHEAD_PPM] / 1e6,
+            step=page[Word.COUNTED_STEP] or page[Word.STEP],  # last, so that no copy is newer
         )
     finally:
         page.close()

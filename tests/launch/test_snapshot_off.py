@@ -55,6 +55,10 @@ def test_the_ranks_of_a_node_share_the_write_limit(launch):
     assert max(map(float, re.findall(r"checkpoint took (\S+)", launch.shown))) > 0.7
 
 
+def test_the_pauses_for_checkpoints_are_time_lost_to_protection(launch):
+    assert float(re.search(r"time lost .*, protection (\S+)", launch.shown)[1]) > 0.7
+
+
 def test_checkpoints_are_uploaded_during_training(launch):
     assert "uploaded during training: True" in launch.shown
 

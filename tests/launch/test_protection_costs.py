@@ -1,0 +1,239 @@
+"""The accounts of protection: its lost time, the lines about it, and the training at risk."""
+
+from dataclasses import replace
+
+import pytest
+
+from ftrain.comms.protocol.messages import (
+    Formation,
+    NodeReport,
+    NodeState,
+    ProtectionCost,
+    RestorePlan,
+    VersionId,
+)
+from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
+from ftrain.launch.common import events
+from ftrain.launch.coordinator.protection_costs import ProtectionCosts
+from ftrain.launch.reporting.schedule import ScheduleRules, schedule_of
+from ftrain.launch.reporting.status import NodeStatus, RankStatus, protection_status
+from ftrain.launch.reporting.summary import RunSummary
+
+RULES = ScheduleRules(SnapshotConfig(), CheckpointConfig())
+CHOSEN = schedule_of(12, 80, 0.5, 0.026, 0.001)
+LINE = "snapshots every 12 steps (about 6 s), parity every 40 s; cost 2.6 %"
+SHORT_STEPS = schedule_of(400, 0, 0.002, 0.051, 0.04)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "line"),
+    [
+        (CHOSEN, LINE),
+        (schedule_of(1, 0, 0.02, 0.004), "snapshots every step (about 20 ms); cost 0.4 %"),
+        (
+            schedule_of(500, 3000, 1.0, 0.034, 0.001),
+            "snapshots every 500 steps (about 8.3 min), parity every 50.0 min; cost 3.4 %",
+        ),
+        (
+            SHORT_STEPS,
+            "snapshots every 400 steps (about 0.8 s); cost 5.1 %, more than "
+            "snapshot.overhead_max=0.03 because steps are so short that the bookkeeping in each "
+            "takes 4.0 %",
+        ),
+    ],
+)
+def test_the_first_line_says_what_was_chosen(schedule, line):
+    assert RULES.announcement(schedule, None, 0) == line
+    assert not RULES.is_warning(schedule)
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "cost"),
+    [
+        (CheckpointConfig(), "which go on: a failure costs up to 5.0 min of training"),
+        (CheckpointConfig(durable_every_steps=50), "a failure costs up to 50 steps of training"),
+        (CheckpointConfig(enabled=False), "checkpoints are off: a failure costs all training"),
+    ],
+)
+def test_a_budget_too_small_for_snapshots_says_what_a_failure_costs(checkpoint, cost):
+    rules = ScheduleRules(SnapshotConfig(overhead_max=1e-6), checkpoint)
+    none = schedule_of(0, 0, 1.0, 0.002, 0.002)
+    assert cost in rules.announcement(none, None, 0)
+    assert rules.is_warning(none)
+    assert not rules.announcement(replace(none, overhead=0.5), events.ScheduleEvent(data=none), 999)
+
+
+@pytest.mark.parametrize(
+    ("now", "large"),
+    [
+        (schedule_of(20, 50, 0.5, 0.029), False),
+        (schedule_of(12, 80, 5.0, 0.003), False),  # only the steps are slower
+        (schedule_of(48, 320, 0.125, 0.026), False),  # the same intervals in seconds
+        (schedule_of(24, 80, 0.5, 0.026), True),
+        (schedule_of(12, 40, 0.5, 0.026), True),
+        (schedule_of(12, 0, 0.5, 0.026), True),
+        (schedule_of(0, 0, 0.5, 0.026), True),
+        (schedule_of(12, 80, 0.5, 0.05, 0.04), True),
+    ],
+)
+def test_only_a_large_change_gets_another_line_and_not_at_once(now, large):
+    last = events.ScheduleEvent(wall_s=1000, data=CHOSEN)
+    assert not RULES.announcement(now, last, 1059)
+    assert bool(RULES.announcement(now, last, 1060)) == large
+
+
+def test_a_fixed_schedule_gets_one_warning_if_it_exceeds_the_budget():
+    rules = ScheduleRules(SnapshotConfig(every_steps=12), CheckpointConfig())
+    assert not rules.announcement(replace(CHOSEN, overhead=0.0304), None, 0)
+    costly = replace(CHOSEN, overhead=0.12)
+    assert rules.announcement(costly, None, 0) == (
+        "snapshots and parity cost 12.0 % of the time, more than snapshot.overhead_max=0.03: "
+        "remove snapshot.every_steps=12 to let ftrain choose the schedule, or raise "
+        "snapshot.overhead_max to accept the cost"
+    )
+    assert rules.is_warning(costly)
+    assert not rules.announcement(SHORT_STEPS, events.ScheduleEvent(data=costly), 9999)
+    assert "remove" not in rules.announcement(SHORT_STEPS, None, 0)  # that would not help
+
+
+class Job:
+    """A launch that began at time 100 and trained from 102, with coordinators that come and go."""
+
+    def __init__(self):
+        self.events = [
+            events.LaunchEvent(launch="a", wall_s=100),
+            events.RunningEvent(wall_s=102, first_step=0),
+        ]
+        self.shown, self.now_s = [], 102
+        self.new_coordinator()
+
+    def new_coordinator(self):
+        self.summary = RunSummary.of(self.events).latest
+        show = self.shown.append
+        self.costs = ProtectionCosts(FtrainConfig(), self.summary, self.log, lambda n: show(n.text))
+
+    def log(self, event):
+        fields = events.event_fields(event) | {"wall_s": self.now_s}
+        self.events.append(events.parse_event(fields))
+        self.summary.add(self.events[-1])
+
+    def train(self, now_s, *costs, epoch=1, **fields):
+        self.now_s, fields = now_s, {"step_s": 0.5, **fields}
+        reports = [
+            NodeReport(node, 1, 1, epoch, NodeState.RUNNING, 1, "", "", protection=cost, **fields)
+            for node, cost in enumerate(costs)
+        ]
+        for report in reports:
+            self.costs.hear(report)
+        self.costs.training(reports, now_s)
+        return reports
+
+    def memory(self, *mib):
+        for node, size in enumerate(mib):
+            self.log(events.MemoryEvent(data=events.MemoryData(node, size << 20, 4, 1)))
+
+
+def test_each_generation_counts_its_slowest_rank_once_across_coordinators():
+    job = Job()
+    job.train(110, ProtectionCost(1.0), ProtectionCost(2.0))
+    job.train(111, ProtectionCost(2.5), ProtectionCost(2.25))  # too soon to be logged
+    job.new_coordinator()
+    assert job.summary.time_split(111).lost_s["protection"] == 2
+    job.train(112, ProtectionCost(3.0), ProtectionCost(2.5))
+    job.train(130, ProtectionCost(0.5), ProtectionCost(0.25), epoch=2)
+    job.train(131, ProtectionCost(0.5), ProtectionCost(1.0), epoch=2)
+    job.costs.flush()
+    rows = RunSummary.of(job.events).latest.account.rows(140, 1)
+    assert (
+        rows["time lost"] == "6.00 s: start 2.00, restarts 0.00, recomputing 0.00, protection 4.00"
+    )
+    assert rows["goodput"] == "85.0 %"
+
+
+def test_a_day_of_training_adds_an_event_a_minute():
+    job = Job()
+    for now_s in range(110, 86400, 10):
+        job.train(now_s, ProtectionCost(0.03 * now_s))
+    assert 1400 < len(job.events) < 1500
+
+
+@pytest.mark.parametrize(
+    ("cost", "recompute_s"),
+    [
+        (ProtectionCost(10.0, 0.2, 0.01, snapshot_steps=1), 4.0),
+        (ProtectionCost(10.0, snapshot_steps=1), 4.0),  # the share has not been measured yet
+        (ProtectionCost(10.0, 0.2, 0.01, snapshot_steps=20), 4.95),  # the median has no snapshot
+    ],
+)
+def test_repeated_steps_do_not_count_their_protection_again(cost, recompute_s):
+    job = Job()
+    job.train(152, cost, step_max=100)
+    job.log(events.IncidentEvent(restart_s=3, steps_recomputed=11, step_s=0.5))
+    split = job.summary.time_split(160)
+    assert (split.lost_s["recompute"], split.lost_s["protection"]) == (recompute_s, 10)
+    assert split.goodput_s + sum(split.lost_s.values()) == pytest.approx(60)
+
+
+def test_the_schedule_is_announced_once_all_nodes_have_it_and_not_again_after_a_restart():
+    job, cost = Job(), ProtectionCost(0.0, 0.026, 0.001, 12, 80)
+    job.train(110, cost, replace(cost, overhead=0.0))
+    job.train(111, cost, replace(cost, snapshot_steps=1))
+    assert job.shown == []
+    job.train(112, replace(cost, overhead=0.02), cost)
+    job.new_coordinator()
+    job.train(500, *[replace(cost, snapshot_steps=16)] * 2, epoch=2)
+    assert job.shown == [LINE]
+    assert job.summary.schedule.data == CHOSEN
+
+
+def test_memory_is_announced_once_it_has_stopped_growing_and_after_a_large_change():
+    job, costs = Job(), [ProtectionCost(parity_steps=80)] * 2
+    for now_s, mib, protected in ((103, 100, None), (110, 400, 1), (150, 600, 81), (152, 800, 81)):
+        job.memory(mib - 10, mib)
+        job.train(now_s, *costs, protected=protected and VersionId(1, protected))
+        job.train(now_s + 1, *costs, protected=protected and VersionId(1, protected))
+    assert job.shown == []
+    reports = job.train(160, *costs)
+    assert job.shown == [
+        "snapshots take up to 800 MiB of memory on each of 2 nodes, 4 slots per rank"
+    ]
+    job.new_coordinator()
+    job.memory(900, 900)
+    job.costs.finish(reports)
+    assert len(job.shown) == 1
+    job.memory(2000)
+    job.costs.finish(reports[:1])
+    assert job.shown[1:] == ["snapshots take 2000 MiB of memory, 4 slots per rank"]
+
+
+RANK = RankStatus(0, 7, "step", 0.0, 127, 0, None, 0.5, 120, committed_step=120)
+FRESH = events.FormationEvent(formation=Formation(1, (), "", 0, RestorePlan("fresh"), 0))
+SAVED = events.PublishedEvent(fence=1, version=VersionId(1, 60))
+SNAPSHOT = "7 steps (3.5 s), back to the snapshot of step 120"
+CHECKPOINT = "67 steps (34 s), back to the checkpoint of step 60"
+
+
+@pytest.mark.parametrize(
+    ("fields", "log", "rank_loss", "node_loss"),
+    [
+        ({}, [FRESH], SNAPSHOT, "127 steps (1.1 min), back to the beginning"),
+        ({}, [FRESH, SAVED], SNAPSHOT, CHECKPOINT),
+        ({}, [], SNAPSHOT, None),  # on another host than the coordinator's
+        ({"replicated": True}, [SAVED], SNAPSHOT, SNAPSHOT),
+        ({"parity_step": 96}, [SAVED], SNAPSHOT, "31 steps (16 s), back to the parity of step 96"),
+        ({"parity_step": 48}, [SAVED], SNAPSHOT, CHECKPOINT),
+        ({"committed_step": -1}, [SAVED], CHECKPOINT, CHECKPOINT),
+        ({"committed_step": 200, "parity_step": 200}, [SAVED], CHECKPOINT, CHECKPOINT),  # rewound
+        ({"step": 0, "step_s": 0.0}, [SAVED], None, None),  # restarting
+    ],
+)
+def test_a_failure_costs_the_steps_since_the_newest_copy_that_survives_it(
+    fields, log, rank_loss, node_loss
+):
+    node = NodeStatus(0, 1, 1, 5, 6, 0, (replace(RANK, **fields),))
+    status = protection_status([node], RunSummary.of(log))
+    assert status.lines() == [
+        f"losing a {what} now costs {cost}"
+        for what, cost in (("rank", rank_loss), ("node", node_loss))
+        if cost
+    ]
