@@ -60,7 +60,11 @@ def warm_imports() -> Callable[..., AbstractContextManager[object]]:
 
     def also(*modules: str) -> AbstractContextManager[object]:
         layers = f"{os.environ.get('WARM_START_LIBRARIES')};{' '.join(modules)}"
-        return mock.patch.dict(os.environ, WARM_START_LIBRARIES=layers)
+        # The same in all tests, because each combination of such variables has its own images.
+        variables = (
+            {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1"} if "deepspeed" in modules else {}
+        )
+        return mock.patch.dict(os.environ, variables, WARM_START_LIBRARIES=layers)
 
     return also
 

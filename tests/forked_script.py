@@ -23,7 +23,7 @@ from ftrain.launch.worker.fork_server import PRELOADED
 
 FORKED = multiprocessing.get_context("forkserver")
 # With what ZeRO imports when an engine is created, which takes each rank two seconds.
-DEEPSPEED = ("deepspeed", "deepspeed.runtime.zero.muon.muon_optimizer")
+DEEPSPEED = ("deepspeed", "deepspeed.runtime.zero.muon.muon_optimizer", "deepspeed_operators")
 _ALSO = (
     "pytest",
     "ftrain.launch.worker.fork_server",

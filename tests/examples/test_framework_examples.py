@@ -1,5 +1,6 @@
 """The examples for the three frameworks survive a kill, and learn."""
 
+import os
 import re
 import sys
 from pathlib import Path
@@ -52,6 +53,8 @@ def test_lora_lowers_the_validation_loss(tmp_path, model):
         assert start_python(tmp_path).wait() == 0
         (tmp_path / "text").write_text("\n".join(topics.values())[:8000], "utf-8")
         arguments = ["--steps=20", "--model=tiny", "--text=text"]
+    else:
+        del os.environ["HF_HUB_OFFLINE"]  # warm_imports has set it, and restores the environment
     shown, _ = train(tmp_path, "trainer_lora.py", *arguments)
     before, after = map(float, re.findall(r"'eval_loss': '?([\d.]+)", shown))
     assert after < before

@@ -3,12 +3,14 @@
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
+
+from forked_script import DEEPSPEED
+from s3_server import free_port
 
 from ftrain.launch.agent.rank_environment import server_environment
 
@@ -20,8 +22,7 @@ from launching import launched, rows  # noqa: E402
 # For ``warm_imports``. Accelerate and Trainer import DeepSpeed whenever it is installed.
 FRAMEWORKS = (
     *("accelerate", "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft"),
-    *("lightning", "pytorch_lightning", "deepspeed"),
-    "deepspeed.runtime.zero.muon.muon_optimizer",  # ZeRO imports it when an engine is created
+    *("lightning", "pytorch_lightning", *DEEPSPEED),
 )
 _RUN_SCRIPT = """
 import torch, runpy, sys
@@ -52,8 +53,7 @@ def start_python(folder, *arguments, variables=(), **options):
 def plain(folder, script, **options):
     """The ranks' results without ftrain, in torchrun's environment."""
     _prepare(folder, script, options)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
+    port = str(free_port())
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "TORCHELASTIC_RUN_ID": "plain"}
     shared |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "0"}
     with ExitStack() as stack:

@@ -1,11 +1,11 @@
 """Under each framework unsaved state is named, and the advised lines make a restart exact."""
 
 import re
-import socket
 from subprocess import PIPE, STDOUT
 
 import pytest
 from framework_runs import FRAMEWORKS, HERE, launched, rows, start_python
+from s3_server import free_port
 
 JOB = (HERE / "unsaved_job.py").read_text()
 NAMED = {
@@ -18,9 +18,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
-def _warm(warm_imports, monkeypatch):
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+def _warm(warm_imports):
     with warm_imports(*FRAMEWORKS):
         yield
 
@@ -37,8 +35,7 @@ def alone(folder, *arguments):
     """What the script shows without a launcher."""
     variables = {}
     if (folder / "framework").read_text() == "deepspeed":
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            variables = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+        variables = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         variables |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
     output = {"stdout": PIPE, "stderr": STDOUT, "text": True}
     with start_python(folder, *arguments, variables=variables, **output) as process:

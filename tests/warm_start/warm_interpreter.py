@@ -134,6 +134,10 @@ def _import(names):
     for name in names:
         with suppress(ModuleNotFoundError):
             importlib.import_module(name)
+    if not any(name.startswith("ftrain") for name in names):
+        # torch loads ftrain's torchrun plug-in, but checkouts share the images of libraries.
+        for name in [name for name in sys.modules if name.partition(".")[0] == "ftrain"]:
+            del sys.modules[name]
     gc.freeze()
     gc.enable()
     sys.stdout.flush()
