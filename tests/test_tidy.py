@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache, cached_property
@@ -480,3 +481,9 @@ def test_import_root_links_to_the_folders() -> None:
         link = ROOT / "ftrain" / package
         assert link.readlink() == Path("..") / package
         assert (link / "__init__.py").is_file()
+
+
+def test_test_modules_have_distinct_names() -> None:
+    """Test folders are no packages, so pytest can't import two modules of one name."""
+    names = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
+    assert [name for name, count in names.items() if count > 1] == []

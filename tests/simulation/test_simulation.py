@@ -63,7 +63,7 @@ class Rows:
             for phase, row in module.TRANSITIONS.items()
             for event in row
             if not self.taken[phase, event] and event.name != "RESIZE"  # elastic
-            if (phase.name, event.name) != ("GATHERING", "ALL_ENDED")  # test_stop_during_outage.py
+            if (phase.name, event.name) != ("GATHERING", "ALL_ENDED")  # test_outage_stops.py
         ]
 
 
