@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import struct
 import threading
@@ -141,13 +142,12 @@ def test_a_flipped_bit_anywhere_is_noticed(path: Path) -> None:
     digest = write(path, make_image())
     whole = path.read_bytes()
     chance = random.Random(1)
-    for at in range(0, len(whole), 3):
-        damaged = bytearray(whole)
-        damaged[at] ^= 1 << chance.randrange(8)
-        path.write_bytes(damaged)
-        with pytest.raises((CorruptionError, StateError)):
-            read(path, digest)
-    path.write_bytes(whole)
+    with path.open("r+b") as file:  # truncating it each time would wait for the disk
+        for at in range(0, len(whole), 3):
+            os.pwrite(file.fileno(), bytes([whole[at] ^ 1 << chance.randrange(8)]), at)
+            with pytest.raises((CorruptionError, StateError)):
+                read(path, digest)
+            os.pwrite(file.fileno(), whole[at : at + 1], at)
     read(path, digest)
 
 

@@ -115,12 +115,14 @@ def launched(folder: Path, source: str, *tokens: str) -> Iterator[Launch]:
 
 
 def wait_for(question: Callable[[], Any], timeout_s: float = 60.0) -> Any:
-    """The first true answer."""
+    """The first true answer. An expensive question is asked less often, to save CPU time."""
     deadline = time.monotonic() + timeout_s
-    while not (answer := question()):
+    while True:
+        began_s = time.thread_time()
+        if answer := question():
+            return answer
         assert time.monotonic() < deadline, f"waited {timeout_s} s in vain"
-        time.sleep(0.005)
-    return answer
+        time.sleep(min(0.05, 0.005 + 20 * (time.thread_time() - began_s)))
 
 
 def rows(path: Path) -> list[dict[str, Any]]:
