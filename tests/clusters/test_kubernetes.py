@@ -4,7 +4,6 @@ No cluster runs here.  :class:`Pods` plays the Job controller and the kubelet wi
 """
 
 import os
-import socket
 import subprocess
 
 import pytest
@@ -13,6 +12,7 @@ from cluster_run import PATH, PATIENT, RECIPES, Run, undisturbed_weights, weight
 from etcd_server import EtcdCluster
 from kubernetes_validate import ValidationError, validate
 from kubernetes_validate.utils import latest_version
+from s3_server import free_port
 
 OLDEST = "1.33"
 
@@ -95,8 +95,7 @@ class Pods(Run):
         super().__init__(folder)
         self.spec, self.pods, self.codes = job["spec"], {}, []
         (self._container,) = self.spec["template"]["spec"]["containers"]
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = str(probe.getsockname()[1])
+        port = str(free_port())
         host, _, named_port = endpoint.partition(":")
         self._local = {host: "127.0.0.1", named_port: port, "/shared": str(folder)}
         self._more = ("--nproc-per-node=1", *PATIENT, *more)

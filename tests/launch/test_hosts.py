@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from launching import Launch, wait_for
+from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.comms.events import read_events
@@ -33,8 +33,7 @@ class Hosts:
     def __init__(self, place: Path) -> None:
         self.place = place
         self.launches: list[Launch] = []
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.endpoint = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.endpoint = f"127.0.0.1:{free_port()}"
 
     def launch(self, node: int, *tokens: str, source: str = WAITS, shared: bool = True) -> Launch:
         folder = self.place / f"host{node}"

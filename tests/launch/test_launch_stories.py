@@ -6,11 +6,11 @@ import json
 import os
 import re
 import signal
-import socket
 from pathlib import Path
 
 import pytest
 from launching import Launch, launched, wait_for
+from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.launch.cli import main
@@ -142,8 +142,7 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
 
 @pytest.mark.slow
 def test_a_wrong_secret_is_one_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        endpoint = f"127.0.0.1:{probe.getsockname()[1]}"
+    endpoint = f"127.0.0.1:{free_port()}"
     line = ["--nnodes", "2", "--rdzv-endpoint", endpoint, "--run-id", "pair"]
     other = tmp_path / "b"
     other.mkdir()

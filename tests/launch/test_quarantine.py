@@ -8,13 +8,13 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
-import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from launching import Launch, launched, wait_for
+from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.comms.events import read_events
@@ -197,8 +197,7 @@ class Hosts:
     def __init__(self, place: Path, spares: int) -> None:
         self.place, self.spares = place, spares
         self.launches: list[Launch] = []
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.endpoint = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.endpoint = f"127.0.0.1:{free_port()}"
 
     def start(self, node: int) -> Launch:
         host = folder(self.place, f"host{node}")

@@ -13,6 +13,7 @@ from dataclasses import replace
 
 import pytest
 from launching import Launch, wait_for
+from s3_server import free_port
 from test_node_namespaces import hosts  # noqa: F401
 
 from ftrain.comms.channel import Identity, connect, serve
@@ -47,8 +48,7 @@ print("weight", model.module.weight.item())
 
 
 def free_endpoint():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from dataclasses import replace
 import pytest
 from launching import wait_for
 from msgspec import structs
+from s3_server import free_port
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.protocol.messages import RankFailure, RestorePlan, VersionId
@@ -48,8 +48,7 @@ def started(folder, *arguments, **variables):
 
 
 def endpoint():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return f"--rdzv-endpoint=127.0.0.1:{listener.getsockname()[1]}"
+    return f"--rdzv-endpoint=127.0.0.1:{free_port()}"
 
 
 def files(folder):

@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -19,7 +18,7 @@ import pytest
 from launching import Launch, launched, wait_for
 from missing_calls import PLAIN_MOUNT, thread_without
 from remote_samples import segments_of
-from s3_server import S3Server, gateway
+from s3_server import S3Server, free_port, gateway
 
 from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
@@ -222,8 +221,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator:
         thread = stack.enter_context(thread_without(PLAIN_MOUNT))
 
         def start(*options: str) -> list[Launch]:
-            with socket.create_server(("127.0.0.1", 0)) as probe:
-                line = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{probe.getsockname()[1]}"]
+            line = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{free_port()}"]
             pair = []
             for node in range(2):
                 tokens = [*line, f"--node-rank={node}", *options]

@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -18,6 +17,7 @@ from typing import Any
 import pytest
 from forked_script import DEEPSPEED, FORKED, imported
 from forked_script import run as run_script
+from s3_server import free_port
 
 from ftrain.comms.errors import CorruptionError, RestoreError
 from ftrain.runtime.deepspeed import complete_tags, export, verify
@@ -39,8 +39,7 @@ class Run:
     def __init__(self, folder: Path, *options: str, fresh: bool = False) -> None:
         self.checkpoints = folder / "checkpoints"
         self.out = folder / "run"
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            port = str(server.getsockname()[1])
+        port = str(free_port())
         command = [str(JOB), "--folder", str(self.checkpoints), "--out", str(self.out), *options]
         self.log = folder / "log"
         self.ranks = [

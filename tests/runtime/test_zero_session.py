@@ -3,7 +3,6 @@
 import importlib.util
 import json
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 from forked_script import DEEPSPEED, FORKED, imported
 from forked_script import run as run_script
+from s3_server import free_port
 
 HERE = Path(__file__).parent
 JOB, CHECKS = HERE / "zero_session_job.py", HERE / "zero_checks_job.py"
@@ -33,8 +33,7 @@ def warm(warm_imports):
 
 def without_launcher(folder, ranks, *command):
     """Run ranks with the variables of DeepSpeed's launcher."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
+    port = free_port()
     log, processes = folder / "log", []
     for rank in range(ranks):
         place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": ranks, "LOCAL_SIZE": ranks}
