@@ -44,6 +44,10 @@ class Status(IntEnum):
     COMPLETED = 3
 
 
+# Every collective writes these, and looking up an enum's member costs more than the write.
+_COMPLETED, _COMPLETED_COUNT = int(Status.COMPLETED), int(Word.COLLECTIVES_COMPLETED)
+
+
 class _Table:
     """A ring of fixed-size rows; the word ``count`` says how many were ever written."""
 
@@ -53,6 +57,7 @@ class _Table:
         self._row = struct.Struct(f"={row}")
         self._size = self._row.size
         self.end = offset + rows * self._size
+        self.first_words = range(offset // 8, self.end // 8, self._size // 8)  # of each row
 
     def __len__(self) -> int:
         return self._words[self._count]
@@ -65,7 +70,7 @@ class _Table:
 
     def set(self, index: int, column: int, value: int) -> None:
         if self._words[self._count] - index <= self._rows:
-            self._words[(self._offset + index % self._rows * self._size) // 8 + column] = value
+            self._words[self.first_words[index % self._rows] + column] = value
 
     def rows(self, start: int = 0, end: int | None = None) -> Iterator[tuple[int, ...]]:
         """From ``start`` on, without the oldest rows, which may be overwritten meanwhile."""
@@ -81,7 +86,7 @@ class RankTables:
     """Writer and reader of the tables of one page."""
 
     def __init__(self, page: TelemetryPage) -> None:
-        self._page = page
+        self._page, self._words = page, page.words
         self._groups = _Table(page, Word.GROUPS_RECORDED, 4096, GROUPS_MAX, "9q")
         self._collectives = _Table(
             page, Word.COLLECTIVES_RECORDED, self._groups.end, COLLECTIVES_KEPT, "7q"
@@ -102,8 +107,8 @@ class RankTables:
         self, row: int, sequence: int, operation: int, nbytes: int, status: Status, now_ns: int
     ) -> int:
         """Record an operation of the group in ``row``; returns its index."""
-        self._groups.set(row, 4, sequence)
-        return self.add_operation(row, sequence, operation, nbytes, status, now_ns)
+        self._words[self._groups.first_words[row] + 4] = sequence
+        return self._collectives.append(row, sequence, operation, nbytes, status, now_ns, 0)
 
     def add_operation(
         self, row: int, sequence: int, operation: int, nbytes: int, status: Status, now_ns: int
@@ -129,9 +134,9 @@ class RankTables:
     def complete(self, index: int, row: int, completed: int, now_ns: int) -> None:
         """An operation was seen to be complete, and with it ``completed`` of its group."""
         self._collectives.set(index, 6, now_ns)
-        self._collectives.set(index, 4, Status.COMPLETED)
-        self._groups.set(row, 5, completed)
-        self._page[Word.COLLECTIVES_COMPLETED] += 1
+        self._collectives.set(index, 4, _COMPLETED)
+        self._words[self._groups.first_words[row] + 5] = completed
+        self._words[_COMPLETED_COUNT] += 1
 
     def add_step(self, fields: Sequence[float]) -> None:
         """Record a step, given as the fields of :class:`StepTimes` after ``rank``."""

@@ -95,17 +95,21 @@ class CollectiveHooks:
     def _collective_kernel(self, name: str, operation: int, position: int) -> Callable[..., Any]:
         redispatch = getattr(torch.ops.c10d, name).default._handle.redispatch_boxed
         unbox_group = dist.ProcessGroup.unbox
-        recorder, timer = self._recorder, self._timer
+        recorder, timer, graph_task = self._recorder, self._timer, self._graph_task
+        has_peer = name in _WITH_PEER
 
+        # The step leaves the caches cold, so each call in here costs microseconds.
         def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
             tensors = _flat(args[0]) or _flat(args[position - 1])
-            group, tracked, recorded = unbox_group(args[position]), self._in_training_thread(), None
+            group, task, recorded = unbox_group(args[position]), graph_task(), None
+            tracked = task >= 0 or threading.get_ident() == self._thread
             if tensors:
-                nbytes = sum(map(_size, tensors))
-                peer = args[2] if name in _WITH_PEER else -1
+                nbytes, peer = 0, args[2] if has_peer else -1
+                for tensor in tensors:  # `nbytes` refuses sparse tensors
+                    nbytes += tensor.numel() * tensor.element_size()
                 if tensors[0].is_cuda:
                     call = functools.partial(redispatch, keys & self._below, *args, **kwargs)
-                    if name == "allreduce_" and self._graph_task() >= 0 and _called_by_autograd():
+                    if name == "allreduce_" and task >= 0 and _called_by_autograd():
                         call = functools.partial(_with_future, call)
                     return self._call_on_gpu(call, group, tensors[0], operation, nbytes, peer)
                 recorded = recorder.enqueue(
@@ -123,7 +127,8 @@ class CollectiveHooks:
             finally:
                 if tracked:
                     timer.end_wait()
-            recorder.submitted(recorded, group, _work_of(result), awaited=self._watch_backward())
+            in_backward = task >= 0 and self._watch_backward()
+            recorder.submitted(recorded, group, _work_of(result), in_backward)
             return result
 
         return kernel
@@ -267,7 +272,11 @@ class CollectiveHooks:
             if not self._in_training_thread():
                 return wait(work, *args, **kwargs)
             recorded = self._recorder.awaiting(work)
-            span = self._begin_wait(self._recorder.take_unwaited(lambda one: one.work is work))
+            if self._gpu is None:
+                span = None
+                self._timer.begin_wait()
+            else:
+                span = self._begin_wait(self._recorder.take_unwaited(lambda one: one.work is work))
             try:
                 return wait(work, *args, **kwargs)
             finally:
@@ -338,10 +347,6 @@ def _flat(tensors: Any) -> list[torch.Tensor]:
     if tensors and isinstance(tensors[0], list):
         return [tensor for inner in tensors for tensor in inner]
     return tensors
-
-
-def _size(tensor: torch.Tensor) -> int:
-    return tensor.numel() * tensor.element_size()  # `nbytes` refuses sparse tensors
 
 
 def _never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:

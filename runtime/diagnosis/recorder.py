@@ -25,6 +25,7 @@ from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, GpuQueue, Span
 from ftrain.runtime.process_group import backend_for, is_observable
 
 _SEND, _RECV = OPERATIONS.index("send"), OPERATIONS.index("recv")
+_UNTRACKED, _PENDING, _AWAITED = Status.UNTRACKED, Status.PENDING, Status.AWAITED
 _THROUGHPUT_NS = 500_000_000  # over less time, buffers would flatter a slow link
 
 
@@ -58,6 +59,7 @@ class _Group:
     observable: bool
     receives_any_source: bool = False  # then sends and receives can't be paired by counting
     streams: dict[tuple[int, int], _Stream | None] = field(default_factory=dict)
+    collectives: _Stream | None = None  # one of the streams, once it exists
 
 
 @dataclass(slots=True, eq=False)
@@ -108,10 +110,14 @@ class CollectiveRecorder:
             if (group := self._group(pg, device)) is None:
                 return None
             transfer = operation in (_SEND, _RECV)
-            if (stream := self._stream(group, operation, peer if transfer else None)) is None:
+            if transfer:
+                stream = self._stream(group, operation, peer)
+            elif (stream := group.collectives) is None:
+                stream = group.collectives = self._stream(group, operation, None)
+            if stream is None:
                 return None
             stream.enqueued += 1
-            status = Status.AWAITED if tracked else Status.UNTRACKED
+            status = _AWAITED if tracked else _UNTRACKED
             index = self._tables.enqueue(
                 stream.row, stream.enqueued, operation, nbytes, status, time.monotonic_ns()
             )
@@ -130,7 +136,7 @@ class CollectiveRecorder:
             operation.work = work
             if operation.tracked and not awaited:
                 # gloo completes a transfer only inside wait(), so before that nothing is known.
-                status = Status.UNTRACKED if operation.transfer else Status.PENDING
+                status = _UNTRACKED if operation.transfer else _PENDING
                 self._tables.set_status(operation.index, status)
 
     def awaiting(self, work: Any) -> Operation | None:
@@ -138,9 +144,9 @@ class CollectiveRecorder:
         with self._lock:
             for operation in self._open:
                 if work is None and operation.tracked and not operation.transfer:
-                    self._tables.set_status(operation.index, Status.AWAITED)
+                    self._tables.set_status(operation.index, _AWAITED)
                 elif work is not None and operation.work is work:
-                    self._tables.set_status(operation.index, Status.AWAITED)
+                    self._tables.set_status(operation.index, _AWAITED)
                     return operation
             return None
 
@@ -171,6 +177,8 @@ class CollectiveRecorder:
 
     def take_unwaited(self, wanted: Callable[[GpuOperation], bool]) -> list[GpuOperation]:
         """The asynchronous operations that the script is about to wait for."""
+        if not self._unwaited:
+            return []
         with self._lock:
             taken = [operation for operation in self._unwaited if wanted(operation)]
             if taken:
@@ -181,8 +189,10 @@ class CollectiveRecorder:
 
     def end_step(self) -> None:
         """Release the operations that were not waited for, and with them their tensors."""
+        if not self._open and not self._unwaited:
+            return
         with self._lock:
-            for unwaited in self.take_unwaited(lambda _: True) if self._unwaited else ():
+            for unwaited in self.take_unwaited(lambda _: True):
                 unwaited.wait = unwaited.call
             for operation in self._open.copy():
                 work = operation.work

@@ -74,6 +74,8 @@ class StepTimer:
     def set_phase(self, phase: Phase) -> None:
         """The lifecycle has entered ``phase``."""
         if phase in _IN_STEP:
+            if self._base == _COMPUTE:  # the optimizer's begin and end change nothing
+                return
             phase, base, self._between_steps = Phase.STEP, _COMPUTE, False
         else:
             base = _LOADING if self._between_steps and phase is Phase.BOUNDARY else _OTHER
@@ -124,17 +126,18 @@ class StepTimer:
             self._emit_late()
 
     def _emit_late(self) -> None:
-        while self._late and all(mark.passed for mark, _ in self._late[0].marks):
+        while self._late and all(map(_has_passed, self._late[0].marks)):
             ended = self._late.popleft()
-            marks = ended.marks
-            total_ns = _gpu_ns(marks[0][0], marks[-1][0]) if marks else sum(ended.spent_ns)
+            marks, spent_ns = ended.marks, ended.spent_ns
+            total_ns = _gpu_ns(marks[0][0], marks[-1][0]) if marks else sum(spent_ns)
             self._typical_ns += (total_ns - self._typical_ns) / 8
             every = 1 << int(self._record_every_ns / max(self._typical_ns, 1.0)).bit_length()
             if ended.step % every:
                 continue
-            spent_ns = [0, 0, 0, 0] if marks else ended.spent_ns
-            for (begin, section), (end, _) in pairwise(marks):
-                spent_ns[section] += _gpu_ns(begin, end)
+            if marks:
+                spent_ns = [0, 0, 0, 0]
+                for (begin, section), (end, _) in pairwise(marks):
+                    spent_ns[section] += _gpu_ns(begin, end)
             seconds = [ns / 1e9 for ns in (*spent_ns, ended.cpu_wait_ns)]
             self._emit([ended.step, self._role, *seconds, ended.batch_size])
 
@@ -156,6 +159,10 @@ class StepTimer:
             except OSError:  # the thread that opened it has ended
                 self.close()
         return self._cpu_wait_ns - before
+
+
+def _has_passed(marked: tuple[Mark, int]) -> bool:
+    return marked[0].passed
 
 
 def _gpu_ns(begin: Mark, end: Mark) -> int:
