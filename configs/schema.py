@@ -178,7 +178,7 @@ class DetectionConfig:
     diagnosis: bool = True  # record collectives, and compare the ranks of the whole job
     slow_ratio: float = 1.25  # a rank or link is slow if it makes steps this many times longer
     stragglers: str = "report"  # report | swap
-    digest_every_steps: int = 100  # compare replicated parameters; 0: never
+    digest_every_steps: int | None = None  # compare replicas; 0: never; None: 100 or more
     loader_stall_s: float = 30.0  # an idle data loader that other ranks wait for
     node_failures_max: int = 2  # failures of one node's ranks that quarantine it; 0: never
     stop_timeout_s: float = 60.0  # a node whose killed ranks live this long is quarantined

@@ -10,7 +10,7 @@ suspect_steps: 10  # a NaN this soon after a restore: older state is restored; 0
 diagnosis: true  # record collectives, and compare the ranks of the whole job
 slow_ratio: 1.25  # a rank or link is slow if it makes steps this many times longer
 stragglers: report  # report | swap
-digest_every_steps: 100  # compare replicated parameters; 0: never
+digest_every_steps: null  # compare replicas; 0: never; null: 100, or more if that is costly
 loader_stall_s: 30.0  # an idle data loader that other ranks wait for
 node_failures_max: 2  # failures of one node's ranks that quarantine it; 0: never
 stop_timeout_s: 60.0

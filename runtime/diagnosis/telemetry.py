@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -17,6 +18,7 @@ from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
+from ftrain.runtime.diagnosis.digest_schedule import DigestSchedule
 from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.diagnosis.hooks import CollectiveHooks
 from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
@@ -48,7 +50,8 @@ class RankTelemetry:
         self._models, self._warn = models, warn
         self._rank, self._world_size = environment.rank, environment.world_size
         config = environment.config
-        self._digest_every = config.detection.digest_every_steps
+        every_steps = config.detection.digest_every_steps
+        self._schedule = DigestSchedule(every_steps, config.snapshot.overhead_max)
         # For a repair, replicas are also compared at the start, at checkpoints and at the end.
         self._repairs = config.numerics.enabled and not config.fleet.coordinator
         self._checkpoint_every = config.checkpoint.durable_every_steps
@@ -121,13 +124,15 @@ class RankTelemetry:
     def _is_due(self, step: int) -> bool:
         checkpointed = self._checkpoint_every > 0 and step % self._checkpoint_every == 0
         wanted = checkpointed or self._comparisons < FIRST_COMPARISONS
-        return step % self._digest_every == 0 or (self._repairs and wanted)
+        return self._schedule.is_due(step, time.monotonic()) or (self._repairs and wanted)
 
     def _start_digest(self, step: int) -> None:
         self._comparisons, self._uncompared = self._comparisons + 1, None
+        began_s = time.thread_time()
         started = start_replica_digest(
             self._models, self._rank, self._world_size, step, self.optimizer_state
         )
+        self._schedule.taken(step, time.monotonic(), time.thread_time() - began_s)
         if started is not None:
             self._digests.append(started)
 
@@ -143,7 +148,7 @@ class RankTelemetry:
     def end_step(self, completed: int, replicas_equal: bool) -> None:
         """Record the step that made ``completed`` steps, once its snapshot has begun."""
         self._recorder.end_step()
-        self._uncompared = completed if replicas_equal and self._digest_every else None
+        self._uncompared = completed if replicas_equal and self._schedule.enabled else None
         if self._uncompared is not None and self._is_due(completed):
             self._start_digest(completed)
         self._add_digests()

@@ -110,7 +110,8 @@ def test_flags(command):
 @each_release("config")
 def test_config_keys_keep_their_defaults_and_can_be_set(released):
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
-    by_budget = dict.fromkeys({"snapshot.every_steps", "snapshot.parity_lag_max"} & released.keys())
+    intervals = {"snapshot.every_steps", "snapshot.parity_lag_max", "detection.digest_every_steps"}
+    by_budget = dict.fromkeys(intervals & released.keys())
     for given, expected in (([], released | by_budget), (overrides, released)):
         today = surface.flatten(resolve(given))
         assert {key: today[key] for key in released} == expected

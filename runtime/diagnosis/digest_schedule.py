@@ -1,0 +1,39 @@
+"""Chooses the steps at which replicas are compared routinely."""
+
+from __future__ import annotations
+
+import math
+
+_EVERY_STEPS = 100
+_BUDGET_SHARE = 0.1  # of snapshot.overhead_max
+_CHEAP_S = 0.01  # a digest that takes less never lengthens the interval
+
+
+class DigestSchedule:
+    """Every ``every_steps`` steps; if that is None, every 100, 200, 400, … as the budget allows.
+
+    Each interval is a multiple of the shorter ones.  So ranks that measure different costs still
+    have digests at the same steps: those of the longest interval among them.
+    """
+
+    def __init__(self, every_steps: int | None, overhead_max: float) -> None:
+        self.enabled = every_steps != 0
+        self._every_steps = every_steps or _EVERY_STEPS
+        self._share = _BUDGET_SHARE * overhead_max if every_steps is None else math.inf
+        self._cost_s = math.inf  # the lowest, since the first digests also warm up
+        self._newest: tuple[int, float] | None = None  # step and time
+
+    def is_due(self, step: int, now_s: float) -> bool:
+        """Whether the boundary after ``step`` steps gets a digest."""
+        if step % self._every_steps:
+            return False
+        if self._newest is None or self._cost_s < _CHEAP_S or step <= self._newest[0]:
+            return True
+        step_s = (now_s - self._newest[1]) / (step - self._newest[0])
+        multiple = step // self._every_steps
+        longest_steps = self._every_steps * (multiple & -multiple)  # that ends at this step
+        return longest_steps * step_s * self._share >= self._cost_s
+
+    def taken(self, step: int, now_s: float, cost_s: float) -> None:
+        """A digest, routine or not, has taken ``cost_s`` of the training thread's CPU time."""
+        self._newest, self._cost_s = (step, now_s), min(self._cost_s, cost_s)
