@@ -326,7 +326,10 @@ def _encode_dict(tag: _Tag, items: dict[Any, Any], depth: int, check: _Check) ->
     encoded: list[object] = [tag.value]
     for key, value in items.items():
         try:
-            encoded += (_encode(key, depth, check), _encode(value, depth, check))
+            encoded += (  # the usual keys and values need no call
+                key if type(key) is str and key.isascii() else _encode(key, depth, check),
+                value if type(value) in _VERBATIM else _encode(value, depth, check),
+            )
         except _RefusedError as refused:
             refused.steps.append(_step(key))
             raise

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from operator import is_
+from itertools import chain
+from operator import is_, methodcaller
 from typing import Any
 
 import torch
@@ -32,6 +33,11 @@ def current_name(saved: str) -> str:
 def same(objects: Sequence[object], before: Sequence[object]) -> bool:
     """Whether they are the very same objects."""
     return len(objects) == len(before) and all(map(is_, objects, before))
+
+
+def values_in(mappings: Iterable[Mapping[Any, Any]]) -> list[Any]:
+    """The values of all the mappings, without a loop in Python."""
+    return [*chain.from_iterable(map(methodcaller("values"), filter(None, mappings)))]
 
 
 def buffers_of(
@@ -167,10 +173,8 @@ class Modules:
             module.set_extra_state(state)
 
     def _tree(self) -> list[object]:
-        children = [child for modules in self._children for child in modules.values()]
-        parameters = [p for of_module in self._parameters for p in of_module.values()]
-        names = [name for buffers in self._kept for name in buffers]
-        return children + parameters + names
+        names = chain.from_iterable(filter(None, self._kept))
+        return [*values_in(self._children), *values_in(self._parameters), *names]
 
 
 def _can_copy(live: torch.Tensor, saved: torch.Tensor) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.formats.codec import is_plain
-from ftrain.runtime.state.modules import same
+from ftrain.runtime.state.modules import same, values_in
 from ftrain.runtime.state.optimizer_state import kept_by
 from ftrain.runtime.state.sharding import is_dtensor
 from ftrain.runtime.state.tensor_parts import is_wrapper, parts_of
@@ -19,7 +19,8 @@ class Places:
     """Which objects the training state was made of, and where their bytes lay.
 
     Compared at every boundary, when the step has driven all of it out of the caches: so that
-    touches as little memory as can tell, by identity and not by equality.
+    touches as little memory as can tell, by identity and not by equality.  Its loops run in C, and
+    each type is tested once: ``isinstance`` on every value would take most of the time.
     """
 
     def __init__(
@@ -27,7 +28,7 @@ class Places:
     ) -> None:
         self._optimizers = optimizers
         self._counts, self._objects = self._found(parameters)
-        tensors = [*parameters, *_moments(optimizers)]
+        tensors = [*parameters, *_moments(_values(map(kept_by, optimizers)))]
         self._plain = [t for t in tensors if not (is_dtensor(t) or is_wrapper(t)) and is_plain(t)]
         self._wrapped = [t for t in parameters if is_dtensor(t) or is_wrapper(t)]
         self._pointers = self._addresses()
@@ -45,11 +46,10 @@ class Places:
         """All tensors in an order that their numbers, which come first, make unambiguous."""
         states = [kept_by(optimizer) for optimizer in self._optimizers]
         owned = [group["params"] for o in self._optimizers for group in o.param_groups]
-        moments = _moments(self._optimizers)
-        counts = [len(parameters), *map(len, owned), *map(len, states)]
-        counts += [len(values) for values in _values(states)]
-        objects: list[object] = [*parameters, *chain(*owned), *chain(*states), *moments]
-        return [*counts, len(moments)], objects
+        values = _values(states)
+        moments = _moments(values)
+        sizes = map(len, chain((parameters,), owned, states, values, (moments,)))
+        return [*sizes], [*parameters, *chain(*owned), *chain(*states), *moments]
 
     def _addresses(self) -> list[int]:
         inner = [
@@ -58,17 +58,17 @@ class Places:
         return [*map(torch.Tensor.data_ptr, self._plain), *inner]
 
 
-def _moments(optimizers: Iterable[torch.optim.Optimizer]) -> list[torch.Tensor]:
+def _moments(values: Iterable[Mapping[Any, Any]]) -> list[torch.Tensor]:
     """Every tensor in the optimizers' state."""
-    states = [kept_by(optimizer) for optimizer in optimizers]
-    return [
-        value
-        for values in _values(states)
-        for value in values.values()
-        if isinstance(value, torch.Tensor)
-    ]
+    return _instances(values_in(values), torch.Tensor)
 
 
 def _values(states: Iterable[Mapping[Any, Any]]) -> list[Mapping[Any, Any]]:
     """What optimizers keep for one parameter each; what is none of that is told elsewhere."""
-    return [values for state in states for values in state.values() if isinstance(values, Mapping)]
+    return _instances(values_in(states), Mapping)
+
+
+def _instances(values: list[Any], kind: type) -> list[Any]:
+    present = set(map(type, values))
+    wanted = {one for one in present if issubclass(one, kind)}
+    return values if wanted == present else [one for one in values if type(one) in wanted]
