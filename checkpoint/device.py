@@ -22,11 +22,13 @@ Event: TypeAlias = torch.cuda.Event
 
 _SUPPORTED = ("cpu", "cuda", "meta")
 _REGISTER_PORTABLE = 1  # cudaHostRegisterPortable: pinned for every GPU
+_GPU_FAILED = range(700, 800)  # the runtime's codes for errors of earlier kernels
 _NOT_READY = 600  # CUDA_ERROR_NOT_READY
 _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 _cuda: Any = torch.cuda  # much of it has no type annotations
 _model_gpu: torch.device | None = None
+_told_of_refusal = False
 _dropped_copies: list[torch.UntypedStorage] = []  # see copy_to_host
 
 
@@ -246,11 +248,11 @@ def copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
 
 
 class PageLock:
-    """Pins ``view``, a whole writable mapping, until :meth:`release` or garbage collection.
+    """Pins ``view``, whole pages of a mapping, until :meth:`release` or garbage collection.
 
     A GPU copies to pinned memory asynchronously.  Other memory goes through a buffer of the driver
     while the calling thread waits: measured on an H200, at 1 to 13 GB/s instead of 55.  If the
-    driver refuses, copies are slower and still correct.
+    driver refuses, copies are slower and still correct, and ``refusal`` is its error code.
 
     Args:
         view: the memory, which stays mapped while it is pinned.
@@ -259,13 +261,17 @@ class PageLock:
     """
 
     def __init__(self, view: memoryview, gpus: Sequence[torch.device] | None = None) -> None:
+        self.refusal = 0
         self._unpin: Callable[[], object] | None = None
         if gpus is None:
             gpus = [rank_gpu()] if cuda_in_use() else []
         if not view.nbytes or not gpus:
             return
         address = ctypes.addressof(ctypes.c_char.from_buffer(view))
-        if _call_runtime(gpus[0], "cudaHostRegister", address, view.nbytes, _REGISTER_PORTABLE):
+        code = _call_runtime(gpus[0], "cudaHostRegister", address, view.nbytes, _REGISTER_PORTABLE)
+        if code and code not in _GPU_FAILED:
+            self.refusal = code
+        if code == 0:
             # Holds the view: a new mapping at a still pinned address would miss the GPU's copies.
             self._unpin = unpin = weakref.finalize(self, _unpin, gpus[0], address, view)
             unpin.atexit = False
@@ -276,13 +282,29 @@ class PageLock:
             self._unpin()
 
 
+def pin_or_warn(
+    view: memoryview, gpus: Sequence[torch.device] | None, warn: Callable[[str], None]
+) -> PageLock:
+    """A :class:`PageLock`; ``warn`` is called for the first refusal in this process."""
+    global _told_of_refusal
+    lock = PageLock(view, gpus)
+    if lock.refusal and not _told_of_refusal:
+        _told_of_refusal = True
+        warn(
+            f"the driver refused to pin snapshot memory for {gpus[0] if gpus else 'the GPU'} "
+            f"(CUDA error {lock.refusal}), so copies to it are several times slower: check the "
+            "host's free memory and its limit on locked memory (ulimit -l)"
+        )
+    return lock
+
+
 def _unpin(gpu: torch.device, address: int, view: memoryview) -> None:
     _call_runtime(gpu, "cudaHostUnregister", address)
 
 
-def _call_runtime(gpu: torch.device, function: str, *arguments: int) -> bool:
-    """Whether the call succeeded.  It runs in a new thread, because CUDA remembers an error for
-    the calling thread and would raise it at that thread's next kernel."""
+def _call_runtime(gpu: torch.device, function: str, *arguments: int) -> int | None:
+    """The call's error code; None if the GPU has failed.  It runs in a new thread, because CUDA
+    remembers an error for the calling thread and would raise it at that thread's next kernel."""
     results: list[int] = []
 
     def run() -> None:
@@ -293,7 +315,7 @@ def _call_runtime(gpu: torch.device, function: str, *arguments: int) -> bool:
     thread = threading.Thread(target=run, name="ftrain-pin", daemon=True)
     thread.start()
     thread.join()
-    return results == [0]
+    return results[0] if results else None
 
 
 # ---- random number generators

@@ -12,9 +12,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Protocol
+from dataclasses import dataclass
+from typing import Any
 
+from ftrain.checkpoint.pinning import Lock, PinnedPieces, piece_ranges
 from ftrain.comms.errors import MemoryShortError, PeerLostError, RemoteProtocolError, StateError
 from ftrain.comms.local import LocalSocket, close_all, connect_local
 from ftrain.comms.protocol.messages import Held, VersionId
@@ -79,14 +80,8 @@ class OpenedImage:
     buffer: memoryview
 
 
-class Lock(Protocol):
-    """What holds a slot's pages in place; see :class:`~ftrain.checkpoint.device.PageLock`."""
-
-    def release(self) -> None: ...
-
-
 class Unlocked:
-    """Nothing does."""
+    """A :class:`Lock` that pins nothing."""
 
     def __init__(self, view: memoryview) -> None: ...
 
@@ -94,35 +89,42 @@ class Unlocked:
         """There is nothing to release."""
 
 
-@dataclass(slots=True)
 class _Slot:
-    view: memoryview
-    lock_pages: Callable[[memoryview], Lock]
-    entered: bool = False  # its pages are in this process's page table
-    lock: Lock | None = None
-    busy: threading.Lock = field(default_factory=threading.Lock)
+    """This process's map of a slot.  It can be written before it is populated or pinned."""
+
+    def __init__(self, view: memoryview, lock_pages: Callable[[memoryview], Lock]) -> None:
+        self.view = view
+        self.pins = PinnedPieces(view, lock_pages)
+        self._unpopulated = deque(piece_ranges(0, view.nbytes))
+        self._is_one_piece = len(self._unpopulated) == 1
 
     def enter(self) -> None:
-        """Enter them, and let GPUs copy to them."""
-        with self.busy:
-            if not self.entered:
-                populate(self.view)
-                self.lock = self.lock_pages(self.view)
-                self.entered = True
+        """Populate it.  Waits for the pinning of one piece at most."""
+        while self._populate_next():
+            pass
+        if self._is_one_piece:
+            self.pins.pin_all()
 
-    def leave(self) -> None:
-        """The map is going."""
-        with self.busy:
-            self.entered = True  # it need not be any more
-            if self.lock is not None:
-                self.lock.release()
+    def enter_more(self) -> None:
+        """Populate one more piece, and once all are populated, pin one."""
+        self._populate_next()
+        if not self._unpopulated:
+            self.pins.pin_next()
+
+    def _populate_next(self) -> bool:
+        try:
+            start, stop = self._unpopulated.popleft()
+        except IndexError:
+            return False
+        populate(self.view[start:stop])
+        return True
 
 
 class SnapshotClient:
     """One rank's connection to its node's snapshot manager. Usable from several threads.
 
-    ``denied`` says why :meth:`begin` last returned None.  ``lock_pages`` is given a slot's memory
-    before much is written to it; what it returns is released before the memory goes.
+    ``denied`` says why :meth:`begin` last returned None.  ``lock_pages`` is given each piece of
+    a slot (see :meth:`enter_more`); what it returns is released before the memory goes.
 
     A long request waits for as long as the manager reports progress, and ``on_progress`` is called
     with each report.
@@ -237,18 +239,18 @@ class SnapshotClient:
 
     def enter(self) -> None:
         """Enter the pages of the slot of :meth:`begin` into this process's page table, before much
-        is written to it."""
-        with self._lock:
-            slot = self._slots[self._slot] if self._slots and self._slot >= 0 else None
-        if slot is not None:
+        is written to it.  A slot of one piece is pinned too."""
+        if (slot := self._slots.get(self._slot)) is not None:
             slot.enter()
 
     def enter_more(self) -> bool:
-        """Enter those of one more slot; False: all are entered."""
-        slot = next((slot for slot in self._slots.values() if not slot.entered), None)
-        if slot is not None:
-            slot.enter()
-        return slot is not None
+        """Populate or pin one more piece, first of the slot in use; False: nothing is left."""
+        slots = self._slots
+        for slot in (slots.get(self._slot), *slots.values()):
+            if slot is not None and slot.pins.remaining:
+                slot.enter_more()
+                return True
+        return False
 
     def begun(self, version: VersionId) -> None:
         """Tell the manager what is in the slot that was granted ahead, if it does not know yet.
@@ -279,7 +281,6 @@ class SnapshotClient:
             self._slot, self._writing = -1, None
             if isinstance(answer, Granted):
                 self._slot = answer.slot
-                self._slots[answer.slot].enter()
 
     def withdraw(self, version: VersionId) -> None:
         """The image of a version that was sealed is worth nothing; its header is gone already.
@@ -408,7 +409,7 @@ class SnapshotClient:
 
     def _forget_slots(self) -> None:
         for slot in self._slots.values():
-            slot.leave()
+            slot.pins.release()
         self._slots = {}
 
     # ------------------------------------------------------------ conversation

@@ -12,10 +12,12 @@ import mmap
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.process import available_memory_bytes
+from ftrain.snapshot.pages import advise_huge_pages, huge_pages_need_advice, prefer_numa_node
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS
 
 _MADV_POPULATE_WRITE = 23  # Linux 5.14; mmap.mmap(..., MAP_POPULATE) would hold the GIL
@@ -41,12 +43,16 @@ class Region:
 
     @classmethod
     def create(
-        cls, name: str, nbytes: int, on_progress: Callable[[], None] = lambda: None
+        cls,
+        name: str,
+        nbytes: int,
+        on_progress: Callable[[], None] = lambda: None,
+        numa_node: int = -1,
     ) -> Region:
         """New memory, all of it allocated; MemoryShortError."""
         fd = os.memfd_create(name, os.MFD_CLOEXEC)
         try:
-            allocate(fd, nbytes, on_progress)
+            allocate(fd, nbytes, on_progress, numa_node)
         except MemoryShortError:
             os.close(fd)
             raise
@@ -58,7 +64,9 @@ class Region:
         self.view = memoryview(b"")
 
 
-def allocate(fd: int, nbytes: int, on_progress: Callable[[], None] = lambda: None) -> None:
+def allocate(
+    fd: int, nbytes: int, on_progress: Callable[[], None] = lambda: None, numa_node: int = -1
+) -> None:
     """Make a memfd at least this long, with all its pages; MemoryShortError."""
     # Asked first, because the kernel would rather kill some process than say that it has no more.
     free = available_memory_bytes()
@@ -66,9 +74,14 @@ def allocate(fd: int, nbytes: int, on_progress: Callable[[], None] = lambda: Non
     missing = nbytes - before.st_blocks * _BLOCK_BYTES
     why = f"{in_words(free)} are free"
     if missing < free:
+        prefer_numa_node(fd, nbytes, numa_node)
+        advise = huge_pages_need_advice(nbytes)
         try:
             for start in range(0, nbytes, _ALLOCATION_BYTES):
-                os.posix_fallocate(fd, start, min(_ALLOCATION_BYTES, nbytes - start))
+                size = min(_ALLOCATION_BYTES, nbytes - start)
+                if advise:
+                    _take_huge_pages(fd, start, size)
+                os.posix_fallocate(fd, start, size)
                 on_progress()
         except OSError as error:
             os.ftruncate(fd, before.st_size)
@@ -81,6 +94,15 @@ def allocate(fd: int, nbytes: int, on_progress: Callable[[], None] = lambda: Non
     )
 
 
+def _take_huge_pages(fd: int, start: int, nbytes: int) -> None:
+    """Allocate through a mapping, because ``fallocate`` can't ask for huge pages."""
+    with suppress(OSError):
+        os.ftruncate(fd, max(start + nbytes, os.fstat(fd).st_size))
+        mapping = mmap.mmap(fd, nbytes, offset=start)
+        advise_huge_pages(mapping)
+        populate(memoryview(mapping))
+
+
 def in_words(nbytes: int) -> str:
     """A size for people: MiB below one GiB."""
     return f"{nbytes / _GIB:.2f} GiB" if nbytes >= _GIB else f"{nbytes / _MIB:.4g} MiB"
@@ -91,7 +113,10 @@ def map_fd(fd: int, nbytes: int, *, writable: bool = True) -> memoryview:
     if nbytes == 0:
         return memoryview(b"")
     protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
-    return memoryview(mmap.mmap(fd, nbytes, flags=mmap.MAP_SHARED, prot=protection))
+    mapping = mmap.mmap(fd, nbytes, flags=mmap.MAP_SHARED, prot=protection)
+    if writable and huge_pages_need_advice(nbytes):
+        advise_huge_pages(mapping)
+    return memoryview(mapping)
 
 
 def map_lazily(nbytes: int) -> memoryview:

@@ -52,6 +52,7 @@ class SlotStore:
         self.budget = Budget(share_max=memory_share_max, slots=slots, taken_bytes=taken_bytes)
         self.blocks = FrozenBlocks()
         self.progress = Progress()
+        self.numa_nodes: dict[int, int] = {}  # by rank; -1: it is not bound to one
         self._regions: dict[Place, Region] = {}
         self._held: dict[Place, Held] = {}
         self._shares: dict[int, tuple[bytes, tuple[Share, ...]]] = {}  # by rank: of which index
@@ -157,7 +158,7 @@ class SlotStore:
         else:
             fd = os.dup(region.fd)
         try:
-            allocate(fd, nbytes, self.progress.advance)
+            allocate(fd, nbytes, self.progress.advance, self.numa_nodes.get(rank, -1))
         except (MemoryShortError, OSError):
             os.close(fd)
             raise

@@ -17,6 +17,7 @@ from ftrain.checkpoint.capture.checksums import BoundaryChecksums
 from ftrain.checkpoint.capture.copying import CopyProgram
 from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.gpu_streams import GpuStreams, streams_on
+from ftrain.checkpoint.capture.workers import Workers, cores_of_rank
 from ftrain.checkpoint.device import StreamEvents
 from ftrain.checkpoint.formats.digest import NO_DIGEST, digest_of
 from ftrain.checkpoint.formats.image import ImageWriter
@@ -66,16 +67,21 @@ class FrozenChunks:
 
 
 class ChunkCopier:
-    """Fills chunks from host or GPU memory, and adds up the time spent copying and hashing."""
+    """Fills chunks from host or GPU memory, and adds up the time spent copying and hashing.
 
-    def __init__(self) -> None:
+    It uses the cores of one of ``local_ranks`` ranks.
+    """
+
+    def __init__(self, local_ranks: int = 1) -> None:
+        self._workers = Workers(cores_of_rank(local_ranks))
         self.copy_ns = 0
         self.hash_ns = 0
         self.finite: FiniteCheck | None = None
         self._streams: GpuStreams | None = None
 
     def close(self) -> None:
-        """Release the GPU streams."""
+        """Release the GPU streams and the threads."""
+        self._workers.close()
         if self._streams is not None:
             self._streams.close()
         self._streams = None
@@ -100,8 +106,7 @@ class ChunkCopier:
                 began = time.monotonic_ns()
                 if program.has_on_gpu(kinds) or not program.gpus:  # else pinning can wait
                     map_pages()
-                for chunk in range(writer.chunks):
-                    program.copy(writer, chunk, kinds)
+                program.copy_all(writer, kinds, self._workers)
                 self.copy_ns += time.monotonic_ns() - began
             return StreamEvents(program.gpus), program.has_on_gpu(kinds)
         except BaseException:  # whatever it was: the caller is about to free the buffer
@@ -137,6 +142,35 @@ class ChunkCopier:
         self.copy_ns += copied - began
         self._hash(writer, chunk)
         self.hash_ns += time.monotonic_ns() - copied
+
+    def copy_rest(
+        self, writer: ImageWriter, program: CopyProgram, wanted: Callable[[], bool]
+    ) -> None:
+        """Copy the host tensors that were not copied eagerly, for as long as ``wanted()``."""
+        began = time.monotonic_ns()
+        copy = partial(self._copy, writer, program=program)
+        self._each_chunk(writer, copy, wanted, beside_training=True)
+        self.copy_ns += time.monotonic_ns() - began
+
+    def hash_all(self, writer: ImageWriter, wanted: Callable[[], bool], *, urgent: bool) -> None:
+        """Hash all chunks, for as long as ``wanted()``; raises as :meth:`fill`.
+
+        ``urgent``: training is going to wait for it, so it may take all cores.
+        """
+        began = time.monotonic_ns()
+        self._each_chunk(writer, partial(self._hash, writer), wanted, beside_training=not urgent)
+        self.hash_ns += time.monotonic_ns() - began
+
+    def _each_chunk(
+        self,
+        writer: ImageWriter,
+        task: Callable[[int], None],
+        wanted: Callable[[], bool],
+        *,
+        beside_training: bool,
+    ) -> None:
+        threads = self._workers.threads_for(len(writer.data), beside_training=beside_training)
+        self._workers.run(writer.chunks, lambda chunk: task(chunk) if wanted() else None, threads)
 
     def fill_missing(
         self,
@@ -178,7 +212,8 @@ class ChunkCopier:
                 landed_ns = time.monotonic_ns()
             self._hash(writer, chunk, checksums)
 
-        streams.finish(landed, finish)
+        threads = self._workers.threads_for(len(writer.data), beside_training=True)
+        streams.finish(landed, finish, self._workers, threads)
         self.copy_ns += landed_ns - began_ns
         self.hash_ns += time.monotonic_ns() - landed_ns
 

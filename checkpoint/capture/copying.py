@@ -12,15 +12,19 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
 
 import torch
 
+from ftrain.checkpoint.capture.workers import Workers
 from ftrain.checkpoint.device import gpus_of
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Piece
+from ftrain.checkpoint.pinning import piece_ranges
 from ftrain.checkpoint.tensors import Changes, StateTensor
 
 _SMALL_COPY_BYTES = 128 * 1024  # below this, giving up the GIL costs more than the copy
+_TASK_BYTES_MIN = 4 * 1024 * 1024  # that a thread takes on at a time
 
 # The same memmove twice: one gives up the GIL while it copies, the other does not.
 _memmove_free = ctypes.memmove
@@ -53,6 +57,8 @@ class CopyProgram:
         self._moves: dict[tuple[int, Changes], list[_Move]] = {}
         self._others: dict[tuple[int, Changes], list[Piece]] = {}
         self._from_gpus: dict[tuple[int, Changes], list[tuple[Piece, torch.Tensor | None]]] = {}
+        self._data_offset = plan.layout.data_offset
+        self._tasks: dict[tuple[int, frozenset[Changes]], tuple[list[list[_Move]], int]] = {}
         for chunk in range(plan.layout.chunks):
             for piece in plan.pieces(chunk):
                 self._add(chunk, piece)
@@ -67,8 +73,36 @@ class CopyProgram:
         """Whether anything of these kinds is to be copied from a GPU."""
         return any(kind in kinds for _, kind in self._from_gpus)
 
-    def copy(self, writer: ImageWriter, chunk: int, kinds: Iterable[Changes]) -> None:
-        """Copy what lies in ``chunk`` and is of these kinds; from GPUs: launch the copies."""
+    def copy_all(self, writer: ImageWriter, kinds: Collection[Changes], workers: Workers) -> None:
+        """:meth:`copy` for all chunks.  ``workers`` share the contiguous host tensors."""
+        key = writer.chunks, frozenset(kinds)
+        if self._from_gpus or self._others:
+            for chunk in range(writer.chunks):
+                self.copy(writer, chunk, kinds, contiguous=False)
+        if key not in self._tasks:
+            places = [(chunk, kind) for kind in kinds for chunk in range(writer.chunks)]
+            moves = [move for place in places for move in self._moves.get(place, ())]
+            nbytes = sum(move[3] for move in moves)
+            threads = workers.threads_for(nbytes)
+            self._tasks[key] = _tasks_of(moves, -(-nbytes // threads)), threads
+        tasks, threads = self._tasks[key]
+        if not tasks:
+            return
+        base = ctypes.addressof(ctypes.c_char.from_buffer(writer.data))
+
+        def run(task: int) -> None:
+            for move, offset, source, nbytes in tasks[task]:
+                move(base + offset, source, nbytes)
+
+        workers.run(len(tasks), run, threads)
+
+    def copy(
+        self, writer: ImageWriter, chunk: int, kinds: Iterable[Changes], *, contiguous: bool = True
+    ) -> None:
+        """Copy what lies in ``chunk`` and is of these kinds; from GPUs: launch the copies.
+
+        Without ``contiguous``, the host's contiguous tensors are left out.
+        """
         data = writer.data
         base = ctypes.addressof(ctypes.c_char.from_buffer(data))
         for kind in kinds:
@@ -77,7 +111,9 @@ class CopyProgram:
                     data, dtype=torch.uint8, count=piece.nbytes, offset=piece.offset
                 )
                 target.copy_(self._bytes(piece) if part is None else part, non_blocking=True)
-            for move, offset, source, nbytes in self._moves.get((chunk, kind), ()):
+            for move, offset, source, nbytes in (
+                self._moves.get((chunk, kind), ()) if contiguous else ()
+            ):
                 move(base + offset, source, nbytes)
             for piece in self._others.get((chunk, kind), ()):
                 self._copy_piece(piece, base)
@@ -92,8 +128,17 @@ class CopyProgram:
             else:
                 place = chunk, Changes.ANYTIME
         if tensor.is_cuda:  # one that is not contiguous is rearranged on the GPU for each copy
-            part = self._bytes(piece) if tensor.is_contiguous() else None
-            self._from_gpus.setdefault(place, []).append((piece, part))
+            first = self._data_offset + piece.offset
+            for start, stop in piece_ranges(first, first + piece.nbytes):  # as they are pinned
+                skipped = start - first
+                one = replace(
+                    piece,
+                    offset=piece.offset + skipped,
+                    start=piece.start + skipped,
+                    nbytes=stop - start,
+                )
+                part = self._bytes(one) if tensor.is_contiguous() else None
+                self._from_gpus.setdefault(place, []).append((one, part))
             return
         if not tensor.is_contiguous() or not tensor.is_cpu:
             self._others.setdefault(place, []).append(piece)
@@ -110,6 +155,34 @@ class CopyProgram:
     def _bytes(self, piece: Piece) -> torch.Tensor:
         tensor = self._tensors[piece.segment.name].tensor
         return bytes_of(tensor)[piece.start : piece.start + piece.nbytes]
+
+
+def _tasks_of(moves: Iterable[_Move], bytes_max: int) -> list[list[_Move]]:
+    """Group ``moves`` into tasks, the largest first, so that threads end at about the same time.
+
+    A tensor's pieces are joined again, up to ``bytes_max``: libc bypasses the caches only for a
+    very large copy, which is faster.
+    """
+    joined: list[_Move] = []
+    for move, offset, source, nbytes in moves:
+        if joined:
+            _, last_offset, last_source, size = joined[-1]
+            follows = (last_offset + size, last_source + size) == (offset, source)
+            if follows and size + nbytes <= bytes_max:
+                size += nbytes
+                move = _memmove_held if size < _SMALL_COPY_BYTES else _memmove_free
+                joined[-1] = move, last_offset, last_source, size
+                continue
+        joined.append((move, offset, source, nbytes))
+    tasks: list[list[_Move]] = []
+    size = _TASK_BYTES_MIN
+    for one in sorted(joined, key=lambda one: -one[3]):
+        if size >= _TASK_BYTES_MIN:
+            tasks.append([])
+            size = 0
+        tasks[-1].append(one)
+        size += one[3]
+    return tasks
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:

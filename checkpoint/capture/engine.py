@@ -16,6 +16,9 @@ Three kinds of tensors (:class:`Changes`):
   each of their chunks must have the digest that it had in the version before.  A version in which
   one differs is given up, and from then on they are copied at the boundary.
 
+The barrier waits for copies.  It waits for hashing only if the next boundary would have to, or the
+snapshot is small (see :meth:`CaptureEngine.start`).
+
 The first kind's treatment is after DataStates-LLM (Maurya et al., HPDC 2024).
 
 This module decides when to copy and what becomes of a snapshot; chunk_copier.py moves the bytes.
@@ -52,7 +55,7 @@ from ftrain.checkpoint.capture.copying import CopyProgram
 from ftrain.checkpoint.capture.finite import FiniteCheck, NonFiniteError
 from ftrain.checkpoint.capture.frozen_tensors import FrozenTensors, OpenBlock
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
-from ftrain.checkpoint.capture.slots import FinishRequest, Slots
+from ftrain.checkpoint.capture.slots import FinishRequest, SlotPreparer, Slots
 from ftrain.checkpoint.device import StreamEvents, in_cuda_graph, use_in_thread
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX, ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter, resume_writer
@@ -68,6 +71,7 @@ _eventfd_write = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.c_uint64)(
 )
 _SMALL_BYTES_MIN = 16 * 1024
 _WAIT_S_MAX = 1e6  # for ever; a lock can't wait for infinity
+_QUICK_BYTES_MAX = 16 * 1024 * 1024  # hashed within a few milliseconds
 _SMALL_GROWTH = 4  # room for the small state of later versions, when it is reserved ahead
 
 
@@ -91,7 +95,7 @@ class _Stage(Enum):
     """How far a version is; changed with the engine's lock held."""
 
     COPYING = auto()
-    LAUNCHED = auto()  # all copies from GPUs are, and what is on the host is copied
+    COPIED = auto()  # from host memory; copies from GPUs are launched
     SEALED = auto()
     GIVEN_UP = auto()
 
@@ -99,7 +103,6 @@ class _Stage(Enum):
 @dataclass(slots=True)
 class _Job:
     version: VersionId
-    tensors: tuple[StateTensor, ...]
     program: CopyProgram
     writer: ImageWriter
     ready: StreamEvents | None  # the GPUs have made the version; None: it is in the host's memory
@@ -108,11 +111,17 @@ class _Job:
     late: LateTree | None  # the small state, if it is not in the image yet
     checksums: PendingChecksums | None  # of the tensors that GPUs copy behind the step
     stage: _Stage = _Stage.COPYING
+    seals_first: bool = False  # the barrier waits until it is sealed
 
     @property
     def may_change(self) -> bool:
         """Whether what is launched from now on may change the tensors."""
         return self.stage is not _Stage.COPYING
+
+    @property
+    def holds_up_optimizer(self) -> bool:
+        """Whether the barrier waits."""
+        return not self.may_change or (self.seals_first and self.stage is _Stage.COPIED)
 
 
 class CaptureEngine:
@@ -136,6 +145,7 @@ class CaptureEngine:
         on_note: Callable[[str], None] = lambda text: None,
         open_block: OpenBlock | None = None,
         needs_memory: bool = False,
+        local_ranks: int = 1,
     ) -> None:
         self._slots = slots
         self._identity_of = identity_of
@@ -150,19 +160,20 @@ class CaptureEngine:
         self._lock = threading.Condition()
         self._job: _Job | None = None  # being captured
         self._live: _Job | None = None  # the live tensors still are this version
+        self._copied_version: VersionId | None = None  # ranks copied all of it at the boundary
         self._plan: ImagePlan | None = None
         self._planned_for: tuple[StateTensor, ...] = ()
         self._program: CopyProgram | None = None
         self._gpu: torch.device | None = None  # that the capturing thread uses
         self._filling = False  # the thread is inside a job, given up or not
-        self._preparing = False  # the thread is reserving, populating or pinning slots
+        self._preparer = SlotPreparer(slots, on_note)
         self._boundary: StreamEvents | None = None  # after the training thread's newest copies
         self._changing = threading.Lock()  # who has slots reserved or granted; taken before _lock
         self._expected: tuple[StateTensor, ...] | None = None  # room is to be made for them
         self._frozen: FrozenChunks | None = None
         self._block = FrozenTensors(open_block, on_note)
         self._slot_bytes = 0  # that the plan needs
-        self._copier = ChunkCopier()
+        self._copier = ChunkCopier(local_ranks)
         self._launched: StreamEvents | None = None  # after the newest copies from GPUs
         self._checksums = BoundaryChecksums(())
         self._closing = False
@@ -177,7 +188,8 @@ class CaptureEngine:
     def busy(self) -> bool:
         """Whether a snapshot is being copied, hashed or sealed, or slots are being reserved,
         populated or pinned.  Takes no lock."""
-        return self._job is not None or self._filling or self._preparing
+        reserving = self._expected is not None or self._changing.locked()
+        return self._job is not None or self._filling or reserving or self._preparer.busy
 
     def require_finite(self, check: FiniteCheck) -> None:
         """Seal no snapshot that fails ``check``: set its alarm, and take no later one."""
@@ -191,6 +203,7 @@ class CaptureEngine:
         collectives: int = -1,
         *,
         wait_s: float | None = None,
+        next_is_due: bool = True,
     ) -> None:
         """Begin to capture ``version``: when this returns, ``small`` is in the image and so is
         every tensor that may change at any time; the others follow behind the step (unless writes
@@ -198,12 +211,16 @@ class CaptureEngine:
         a GPU is copied before anything that is launched in its current stream later.  ``wait_s`` is
         for what must not be skipped only because the slots' owner is being replaced.
 
+        ``next_is_due``: the next update gets a snapshot too, which has to wait for this one.  For
+        state in host memory the barrier then does that waiting, so that a kill costs one step at
+        most.  Otherwise it waits for the hashing of a small snapshot only.
+
         Raises MemoryShortError when there is no memory for the first version.
         """
         with self._lock:
             while self._job is not None:  # no step was made since, or it is being hashed
                 self._lock.wait()
-            self._live = None
+            self._live = self._copied_version = None
             filling = self._filling
         finite = self._copier.finite
         if finite is not None and finite.alarm is not None:
@@ -216,6 +233,10 @@ class CaptureEngine:
                 job = self._begin(version, tensors, small, collectives, wait_s)
                 with self._lock:
                     self._job = self._live = job
+                    if job is not None and job.ready is None:
+                        job.seals_first = next_is_due or len(job.writer.data) <= _QUICK_BYTES_MAX
+                        if job.program.guarded:
+                            job.stage, self._copied_version = _Stage.COPIED, version
         except NonFiniteError as error:
             self._sound_alarm(version, error)
             return
@@ -236,7 +257,7 @@ class CaptureEngine:
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
         """Have room made for versions of these tensors, which nobody waits for; those that are not
-        there yet may be on the device ``meta``.  To be called behind the first :meth:`start`."""
+        there yet may be on the device ``meta``."""
         with self._lock:
             self._expected = tensors
         _eventfd_write(self._wake, 1)
@@ -251,16 +272,16 @@ class CaptureEngine:
             if in_cuda_graph():
                 self._leave_to_the_graph()
                 return
-            if not self._lock.wait_for(self._may_change, min(wait_s_max, _WAIT_S_MAX)):
-                assert self._job is not None
+            self._lock.wait_for(self._lets_optimizer_run, min(wait_s_max, _WAIT_S_MAX))
+            if self._job is not None and not self._job.may_change:
                 self._abandon(self._job, f"not copied within {wait_s_max:g} s")
             self._live = None
             if self._launched is not None:
                 self._launched.hold_back()
         self._statistics.barrier_ns += time.monotonic_ns() - began
 
-    def _may_change(self) -> bool:
-        return self._job is None or self._job.may_change
+    def _lets_optimizer_run(self) -> bool:
+        return self._job is None or not self._job.holds_up_optimizer
 
     def drain(self, wait_s: float) -> bool:
         """Wait until nothing is being captured, without letting the tensors change."""
@@ -273,6 +294,7 @@ class CaptureEngine:
             self._closing = True
         _eventfd_write(self._wake, 1)
         self._thread.join()
+        self._preparer.close()
         self._job = self._live = None  # they keep their slots mapped
         self._copier.close()
         self._block.close()
@@ -298,13 +320,9 @@ class CaptureEngine:
                     return
                 job = self._job
                 self._filling = job is not None
-                self._preparing = self._filling or self._expected is not None
             try:
                 self._capture_next(job)
-                try:
-                    self._make_room()
-                finally:
-                    self._preparing = False
+                self._make_room()
                 request = self._poll()
                 if request is not None:
                     self._finish(request)
@@ -343,23 +361,22 @@ class CaptureEngine:
 
     def _make_room(self) -> None:
         """Reserve what is expected, as far as no version has to wait for it."""
+        if self._expected is None:
+            return
         if not self._changing.acquire(blocking=False):
             return  # a version is being begun: by and by
         try:
             with self._lock:
                 expected, plan = self._expected, self._plan
-                if expected is None or plan is None or self._job is not None:
+                if expected is None or self._job is not None:
                     return
                 self._expected = None
-            room = _SMALL_GROWTH * plan.small_bytes_max
+            room = _SMALL_GROWTH * (_SMALL_BYTES_MIN if plan is None else plan.small_bytes_max)
             with suppress(FtrainError, OSError):  # it will be said when they are captured
                 wanted = plan_image(expected, self._share_of, room, self._chunk_bytes)
                 self._reserve(self._block.slot_bytes(wanted, expected))
         finally:
             self._changing.release()
-        with suppress(FtrainError, OSError):
-            while self._job is None and self._slots.enter_more():
-                pass
 
     def _await_news(self) -> None:
         watched = select.poll()  # select knows no descriptors from 1024 on
@@ -402,7 +419,7 @@ class CaptureEngine:
             writer.declare()
         eager = eager or (checksums is not None and wait_s is not None)
         has_block = block_bytes > 0
-        return _Job(version, tensors, program, writer, ready, eager, has_block, late, checksums)
+        return _Job(version, program, writer, ready, eager, has_block, late, checksums)
 
     def _capture(self, job: _Job) -> None:
         writer = job.writer
@@ -411,15 +428,7 @@ class CaptureEngine:
         if job.ready is not None:
             self._fill_from_gpus(job, job.ready)
         else:
-            self._slots.enter()  # here, where nobody waits for it yet
-            for chunk in range(writer.chunks):
-                if self._job is not job:
-                    return  # the barrier gave up on it
-                self._copier.fill(writer, chunk, job.program)
-            if not self._declare(job):
-                return
-            if job.has_block:
-                self._block.finish(writer)
+            self._fill_from_host(job)
         with self._lock:
             if self._job is not job:
                 return
@@ -470,19 +479,40 @@ class CaptureEngine:
         if self._boundary is not None:  # its version may have been given up before it was copied
             self._boundary.synchronize()
         self._slots.reserve(image_bytes)
+        self._preparer.start()
+
+    def _fill_from_host(self, job: _Job) -> None:
+        """Copy what the boundary has left, let the optimizer run, and hash."""
+
+        def wanted() -> bool:
+            return self._job is job  # else the barrier gave up on it
+
+        self._slots.enter()  # here, where nobody waits for it yet
+        if not job.may_change:
+            self._copier.copy_rest(job.writer, job.program, wanted)
+            if not self._copied(job):
+                return
+        if job.has_block:  # first, because it reads the live tensors
+            self._block.finish(job.writer)
+        self._copier.hash_all(job.writer, wanted, urgent=job.seals_first)
+        self._declare(job)
+
+    def _copied(self, job: _Job, launched: StreamEvents | None = None) -> bool:
+        """Let the tensors change, behind ``launched``; False if the snapshot was given up."""
+        with self._lock:
+            if self._job is not job:
+                return False
+            self._launched = launched or self._launched
+            job.stage = _Stage.COPIED
+            self._lock.notify_all()
+            return True
 
     def _fill_from_gpus(self, job: _Job, ready: StreamEvents) -> None:
         """Launch all copies from the GPUs, and hash each chunk as it arrives."""
         self._slots.enter()
         copies = self._copier.copy_from_gpus(job.writer, job.program, ready, self._checksums)
         with copies as (copied, hash_chunks):
-            with self._lock:
-                if self._job is not job:
-                    return  # the barrier gave up on it
-                self._launched = copied
-                job.stage = _Stage.LAUNCHED
-                self._lock.notify_all()
-            if not self._declare(job):
+            if not (self._copied(job, copied) and self._declare(job)):
                 return
             hash_chunks()
             if job.has_block:
@@ -515,16 +545,22 @@ class CaptureEngine:
             return None
 
     def _finish(self, request: FinishRequest) -> None:
-        """Complete a dead rank's image from this rank's equal bytes, while they still are equal."""
+        """Complete a dead rank's image from this rank's equal bytes, while they still are equal.
+
+        An image that was copied at the boundary needs only hashing, which is possible later too.
+        """
         held = None
         with self._lock:
-            live = self._live
-            if live is not None and live.version == request.version:
+            live, program = self._live, self._program
+            is_live = live is not None and live.version == request.version
+            if program is not None and (is_live or self._copied_version == request.version):
                 try:
-                    writer = resume_writer(request.buffer)
-                    mine = {tensor.name: tensor.share for tensor in live.tensors}
+                    writer, tensors = resume_writer(request.buffer), self._planned_for
+                    mine = {tensor.name: tensor.share for tensor in tensors}
                     if all(mine.get(s.name) == s.share for s in writer.plan.segments):
-                        self._copier.fill_missing(writer, live.tensors, live.ready, live.program)
+                        self._copier.fill_missing(
+                            writer, tensors, None if live is None else live.ready, program
+                        )
                         writer.seal()
                         held = writer.held()
                         self._statistics.finished_for_others += 1

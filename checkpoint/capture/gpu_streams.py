@@ -7,34 +7,24 @@ its kernels back until the copies are done, and nobody waits for the hashes.
 
 from __future__ import annotations
 
-import threading
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from queue import SimpleQueue
 
 import torch
 
+from ftrain.checkpoint.capture.workers import Workers
 from ftrain.checkpoint.device import StreamEvents, new_stream, on_stream, use_in_thread
 from ftrain.checkpoint.formats.image import ImageWriter
-from ftrain.comms.process import let_others_run_on
 
 _MARKED_BYTES = 64 * 1024 * 1024  # copied between two events, about a millisecond
-_HASHERS = 4  # threads; one hashes slower than a GPU copies
 
 
 class GpuStreams:
-    """A stream on each of some GPUs, and threads that hash what was copied there."""
+    """A stream on each of some GPUs."""
 
     def __init__(self, gpus: Sequence[torch.device]) -> None:
         self.gpus = tuple(gpus)
         self._streams = [new_stream(gpu) for gpu in gpus]
-        self._works: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        for number in range(_HASHERS):
-            # Not a pool of the library: those take no work any more when a script has ended, and
-            # an exit would wait for a GPU that hangs.
-            name = f"ftrain-hash-{number}"
-            threading.Thread(target=self._hash, name=name, daemon=True).start()
 
     @contextmanager
     def behind(self, ready: StreamEvents) -> Iterator[None]:
@@ -62,31 +52,21 @@ class GpuStreams:
                     launched = 0
         return landed
 
-    def finish(self, landed: Sequence[StreamEvents], finish_chunk: Callable[[int], None]) -> None:
-        """Call ``finish_chunk`` for each chunk that has landed, several at a time; raises what one
-        of them raised, when all have ended."""
-        remaining = iter(range(len(landed)))
-        errors: list[BaseException] = []
-        ended = threading.Semaphore(0)
+    def finish(
+        self,
+        landed: Sequence[StreamEvents],
+        finish_chunk: Callable[[int], None],
+        workers: Workers,
+        threads: int,
+    ) -> None:
+        """Call ``finish_chunk`` for each chunk when it has landed; see :meth:`Workers.run`."""
 
-        def work() -> None:
-            try:
-                use_in_thread(self.gpus[0])
-                while (chunk := next(remaining, None)) is not None:  # whoever comes first
-                    landed[chunk].synchronize()
-                    finish_chunk(chunk)
-            except BaseException as error:  # whatever it was: it is raised where it is waited for
-                errors.append(error)
-                deque(remaining, maxlen=0)
-            finally:
-                ended.release()
+        def work(chunk: int) -> None:
+            use_in_thread(self.gpus[0])
+            landed[chunk].synchronize()
+            finish_chunk(chunk)
 
-        for _ in range(_HASHERS):
-            self._works.put(work)
-        for _ in range(_HASHERS):
-            ended.acquire()
-        if errors:
-            raise errors[0]
+        workers.run(len(landed), work, threads)
 
     def synchronize(self) -> None:
         """Return when no copy is under way."""
@@ -94,15 +74,8 @@ class GpuStreams:
             stream.synchronize()
 
     def close(self) -> None:
-        """The same, and the threads end."""
+        """The same; the streams are not used again."""
         self.synchronize()
-        for _ in range(_HASHERS):
-            self._works.put(None)
-
-    def _hash(self) -> None:
-        let_others_run_on()
-        while (work := self._works.get()) is not None:
-            work()
 
 
 def streams_on(gpus: Sequence[torch.device], before: GpuStreams | None) -> GpuStreams:

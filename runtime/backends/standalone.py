@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -22,9 +23,10 @@ from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.capture.slots import FinishRequest
-from ftrain.checkpoint.device import PageLock, gpus_of
+from ftrain.checkpoint.device import gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.pinning import PinnedPieces
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.lock import hold_versions
@@ -68,13 +70,14 @@ _holders: Counter[str] = Counter()  # how many Sessions of it save there
 class LocalSlots:
     """One image in this process's own memory, for the capture engine to write to."""
 
-    def __init__(self) -> None:
+    def __init__(self, note: Callable[[str], None] = lambda text: None) -> None:
+        self._note = note
         self.denied = ""
         self.image: memoryview | None = None
         self.held: Held | None = None
         self.gpus: Sequence[torch.device] | None = None  # that copy to it; see PageLock
         self._map: mmap.mmap | None = None
-        self._lock: PageLock | None = None
+        self._lock: PinnedPieces | None = None
 
     @property
     def nbytes(self) -> int:
@@ -106,7 +109,9 @@ class LocalSlots:
     def enter(self) -> None:
         """Have GPUs copy to it at full speed; else its pages are taken when they are written to."""
         if self._map is not None and self._lock is None:
-            self._lock = PageLock(memoryview(self._map), self.gpus)
+            pin = partial(pin_or_warn, gpus=self.gpus, warn=self._note)
+            self._lock = PinnedPieces(memoryview(self._map), pin)
+            self._lock.pin_all()
 
     def close(self) -> None:
         """Nothing is copied to it any more."""
@@ -206,7 +211,7 @@ class StandaloneBackend:
         self._agreement = Agreement()
         self._looks = Looks(self._config.durable_every_s / 4)
         self._answer: Callable[[], list[int]] | None = None  # of the ranks, on its way from a GPU
-        self._slots = LocalSlots()
+        self._slots = LocalSlots(note)
         self._engine: CaptureEngine | None = None
         self._verify: Callable[[], None] = lambda: None
         self._save_asked = False
@@ -502,6 +507,7 @@ class StandaloneBackend:
             rank=environment.rank,
             chunk_bytes=config.chunk_bytes,
             compare=False,
+            local_ranks=environment.local_world_size,
             on_note=self._note,
         )
         self._slots.gpus = gpus_of(one.tensor for one in tensors)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import mmap
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +19,14 @@ import torch
 
 from ftrain.checkpoint.capture.chunk_copier import ChunkCopier
 from ftrain.checkpoint.capture.copying import CopyProgram
-from ftrain.checkpoint.device import PageLock, use_in_thread
+from ftrain.checkpoint.device import pin_or_warn, use_in_thread
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
+from ftrain.checkpoint.pinning import PinnedPieces
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.deepspeed.tree import Folder, Leaf
+from ftrain.runtime.generation import note
 
 CHUNK_BYTES = 8 * 1024 * 1024
 _SHARE = "file"  # each file is whole in itself
@@ -35,7 +38,7 @@ class Room:
 
     def __init__(self) -> None:
         self._map: mmap.mmap | None = None
-        self._lock: PageLock | None = None
+        self._lock: PinnedPieces | None = None
         self.copier = ChunkCopier()
         self._free = threading.Semaphore()
 
@@ -54,7 +57,9 @@ class Room:
     def lock_pages(self, gpus: Sequence[torch.device] | None = None) -> None:
         """Let GPUs copy to it at full speed."""
         if self._lock is None and self._map is not None:
-            self._lock = PageLock(memoryview(self._map), gpus)
+            pin = partial(pin_or_warn, gpus=gpus, warn=note)
+            self._lock = PinnedPieces(memoryview(self._map), pin)
+            self._lock.pin_all()
 
     def close(self) -> None:
         """No copy is made any more."""

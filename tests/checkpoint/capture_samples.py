@@ -55,6 +55,8 @@ class Memory:
         self.reserved.append((threading.current_thread().name, image_bytes))
         self.unlock()
         self.maps = [mmap.mmap(-1, image_bytes) for _ in range(2)]
+        if threading.current_thread() is not threading.main_thread():
+            self.room_made.set()
 
     def unlock(self) -> None:
         while self.locks:
@@ -66,7 +68,6 @@ class Memory:
             self.locks = [PageLock(memoryview(found)) for found in self.maps]
 
     def enter_more(self) -> bool:
-        self.room_made.set()
         return False
 
     def begin(self, version: VersionId, wait_s: float | None = None) -> memoryview | None:

@@ -336,14 +336,27 @@ def test_a_survivor_finishes_a_dead_ranks_image(
     expect_values(image, tensors())
 
 
-def test_a_survivor_refuses_when_its_tensors_moved_on(
+def test_a_survivor_that_moved_on_still_hashes_what_was_copied_at_the_boundary(
     engine: CaptureEngine, memory: Memory
 ) -> None:
-    state = tensors()
+    state, version = tensors(), VersionId(1, 8)
+    engine.start(version, state, b"mine")
+    buffer = unfinished(1, state, version)
+    engine.barrier(10)
+    for tensor in state:
+        tensor.tensor.add_(1)
+    assert memory.ask(Finish(version, 1, buffer)) is not None
+    expect_values(ImageReader(buffer), tensors())
+
+
+def test_a_survivor_refuses_when_its_tensors_moved_on(
+    unguarded: CaptureEngine, memory: Memory
+) -> None:
+    state, engine = tensors(), unguarded
     version = VersionId(1, 8)
     engine.start(version, state, b"mine")
     engine.barrier(10)  # the optimizer may write now
-    buffer = unfinished(1, state, version)
+    buffer = unfinished(1, state, version, guarded=False)
     assert memory.ask(Finish(version, 1, buffer)) is None
     assert ImageReader(buffer).state is ImageState.WRITING
 
