@@ -68,8 +68,8 @@ def until(condition):
 def failing_after_one_copy():
     copy = CopyProgram.copy
 
-    def fail(*arguments):
-        copy(*arguments)
+    def fail(*arguments, **options):
+        copy(*arguments, **options)
         raise RuntimeError("CUDA out of memory")
 
     with mock.patch.object(CopyProgram, "copy", fail):
