@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import dis
 import functools
+import inspect
+import sys
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import ParamSpec, TypeVar
 
 from ftrain.comms.errors import FtrainError, UsageError
@@ -38,6 +42,20 @@ def recorded(function: Callable[_P, _R]) -> Callable[_P, _R]:
             raise
 
     return call
+
+
+def left_by_break() -> bool:
+    """In a generator that is being closed: whether a ``break`` or ``return`` has ended its loop.
+
+    Python closes it in the same way for an exception, which it can't see.  So this looks at the
+    instruction that has dropped it, behind other generators that wrap it.  If in doubt: False.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    if frame is None:
+        return False
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
 
 
 def cuda_error(error: BaseException) -> BaseException | None:

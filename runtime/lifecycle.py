@@ -25,6 +25,7 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend
 from ftrain.runtime.data.skips import Skips
 from ftrain.runtime.entry import launcher
@@ -107,6 +108,8 @@ class StepLifecycle:
         self._steps_done = 0  # likewise
         self._clock = StepClock()
         self._pending: Boundary | None = None
+        self._updated_to = -1  # the newest boundary after an update
+        self._skipped_to = -1  # the newest boundary after a skipped update
         self._checked_loss: tuple[int, float] | None = None
         self.generation: Generation = Generation(environment, self.run.total_steps or 0)
         self._on = Events(standard_observers(self))
@@ -387,10 +390,11 @@ class StepLifecycle:
             call()
         collectives = collectives_enqueued() if self.in_lockstep else -1
         if self.stepped and self.in_lockstep:
+            self._updated_to = run.step
             self._capture(collectives)  # before the agent can see that the boundary was reached
         elif self._skipping and self.in_lockstep and self.skips.between_updates(run.step):
             # No snapshot yet: the skip is taken back if the next batches fail too.
-            self._describe(collectives)
+            self._skipped_to = self._describe(collectives).step
         if self._rolled_back(last=run.finished):
             return
         if self._steps_done == _UNSTEPPED_WARNING:
@@ -431,6 +435,35 @@ class StepLifecycle:
         if not any(defers(self._keep_deferred) for defers in self._on.defers_last_snapshot):
             self._keep_pending()
 
+    def keep_update(self) -> None:
+        """On all ranks, before code that may write to the state, such as an evaluation, and after
+        which the run may end: snapshot the newest update, if that was not due."""
+        if self._lacks_snapshot and self._pending and self._pending.step != self._skipped_to:
+            self.keep_last()
+
+    def break_off(self) -> None:
+        """The script has left its loop with ``break``, and may never close the Session."""
+        if not self._lacks_snapshot:
+            return
+        if self.updated:
+            self.warn(
+                f"the loop was left after the update of step {self.run.step}, so the run is saved "
+                f"at its newest snapshot, step {self.generation.page[Word.KEPT_STEP]}: to save all "
+                "completed steps, break before optimizer.step(), or use total_steps"
+            )
+        else:
+            self.abandon_step()
+            self.keep_update()
+            self.generation.backend.drain()
+
+    @property
+    def _lacks_snapshot(self) -> bool:
+        """Whether an update of a completed step is in no snapshot and in no other replica group."""
+        in_memory = self._generation_open and isinstance(self.generation.backend, SnapshotBackend)
+        if not in_memory or self.strategy.connected or not (self.in_lockstep and self.captures):
+            return False
+        return self._updated_to > self.generation.page[Word.KEPT_STEP]
+
     def _keep_deferred(self) -> None:
         self._keep_pending()
         self.generation.backend.drain()  # the caller may write to the parameters next
@@ -447,7 +480,14 @@ class StepLifecycle:
 
     def _keep_pending(self) -> None:
         pending, self._pending = None if self.rollback.requested else self._pending, None
-        if pending is None or not pending.stands(self.run.step, self.stage is Stage.IN_STEP):
+        if pending is None:
+            return
+        if not pending.stands(self.run.step, self.stage is Stage.IN_STEP):
+            if self._lacks_snapshot:
+                self.warn(
+                    f"step {pending.step} gets no snapshot, because later steps may have changed "
+                    "tensors that no optimizer owns: the run continues from an earlier one"
+                )
             return
         # Without a snapshot manager saving is a collective, which no rank may leave out alone.
         if isinstance(self.generation.backend, SnapshotBackend) and (name := pending.written()):

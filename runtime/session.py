@@ -23,7 +23,7 @@ from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.data.epochs import EpochLoop
 from ftrain.runtime.data.position import open_data
 from ftrain.runtime.entry import mark_loaded
-from ftrain.runtime.failures import recorded
+from ftrain.runtime.failures import left_by_break, recorded
 from ftrain.runtime.generation import note, unsaved
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.pipeline.stage import STAGE, find_stage
@@ -178,6 +178,8 @@ class Session:
                         lifecycle.end_step()
         except GeneratorExit:  # a break, or an exception in the body
             if self._epochs is None and not sys.is_finalizing():  # then threads no longer run
+                if left_by_break():
+                    lifecycle.break_off()
                 lifecycle.leave()
             raise
         finally:

@@ -8,10 +8,13 @@ and what it does to the saved state is undone.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.failures import left_by_break
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import random_state, set_random_state
@@ -26,6 +29,7 @@ class EpochLoop:
         self._lifecycle = lifecycle
         self._run = lifecycle.run
         self._count = count
+        self._first_step = 0  # of the current epoch in this process
         self._rewind: Rewind | None = None  # while an epoch is re-entered
 
     def __iter__(self) -> Iterator[int]:
@@ -35,7 +39,12 @@ class EpochLoop:
             if run.epoch_random is None and run.finished:
                 break
             self._enter()
-            yield run.data.epoch
+            try:
+                yield run.data.epoch
+            except GeneratorExit:
+                if left_by_break() and not (lifecycle.closed or sys.is_finalizing()):
+                    lifecycle.break_off()
+                raise
             if lifecycle.stage is Stage.STOPPED or lifecycle.closed:
                 return
             self._undo_second_run()
@@ -54,6 +63,8 @@ class EpochLoop:
         # Code between epochs may write to parameters, for example to validate an EMA copy.
         if not self._has(self._run.data.epoch + 1):
             self._lifecycle.keep_last()
+        elif self._lifecycle.generation.page[Word.KEPT_STEP] > self._first_step:
+            self._lifecycle.keep_update()  # not in epochs shorter than the snapshot interval
         self._lifecycle.generation.backend.drain()
         return False
 
@@ -62,6 +73,7 @@ class EpochLoop:
 
     def _enter(self) -> None:
         run = self._run
+        self._first_step = run.step
         if run.epoch_random is not None or run.data.index:
             self._rewind = Rewind(run)
         if run.epoch_random is None:

@@ -251,6 +251,8 @@ class StepDriver:
             else:
                 batch = self._begin_step(position)
         except StopIteration:
+            if lifecycle.stage is Stage.BETWEEN_STEPS:  # an evaluation may follow, and the end
+                lifecycle.keep_update()
             self.pause()
             raise
         self.batches += 1

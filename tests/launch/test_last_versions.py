@@ -101,17 +101,46 @@ def test_the_end_of_the_data_is_durable(tmp_path: Path, snapshot: str) -> None:
 
 def test_the_boundary_before_a_break_is_durable(tmp_path: Path) -> None:
     early = "if step == 10: break"
-    with launched(tmp_path, script(early=early), *TWO) as launch:
+    with launched(tmp_path, script(early=early), *TWO, "snapshot.every_steps=4") as launch:
         assert launch.wait() == 0, launch.shown
         assert "trained to step 10" in launch.shown
         assert saved(launch) == [10]
 
 
-def test_after_a_break_the_newest_version_that_was_kept_counts(tmp_path: Path) -> None:
-    early = "if step == 10: break"
+def test_a_break_after_the_update_says_which_snapshot_counts(tmp_path: Path) -> None:
+    early = "if step == 10: optimizer.step(); break"
     with launched(tmp_path, script(early=early), *TWO, "snapshot.every_steps=4") as launch:
         assert launch.wait() == 0, launch.shown
         assert saved(launch) == [8]
+        assert "the run is saved at its newest snapshot, step 8" in launch.shown
+
+
+EPOCHS = """
+import torch, ftrain
+
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+session = ftrain.Session(model=model, optimizer=optimizer, data=[torch.ones(4)] * LENGTH)
+for epoch in session.epochs(9):
+    for step, batch in session.steps():
+        model(batch).sum().backward()
+        optimizer.step()
+    EVALUATE
+    if epoch == 1:
+        break
+"""
+
+
+@pytest.mark.parametrize(
+    ("length", "evaluate"), [(7, "model.load_state_dict(model.state_dict())"), (1, "pass")]
+)
+def test_early_stopping_after_an_evaluation_saves_the_last_epoch(
+    tmp_path: Path, length: int, evaluate: str
+) -> None:
+    source = EPOCHS.replace("LENGTH", str(length)).replace("EVALUATE", evaluate)
+    with launched(tmp_path, source, "snapshot.every_steps=4") as launch:
+        assert launch.wait() == 0, launch.shown
+        assert saved(launch) == [2 * length]
 
 
 def test_a_stop_in_the_last_evaluation_leaves_the_end_durable(tmp_path: Path) -> None:
