@@ -51,6 +51,8 @@ def memory_at(address: int, nbytes: int) -> memoryview:
 
 def address_of(memory: memoryview) -> int:
     """Where the bytes lie, whether or not they may be written to."""
+    if memory.nbytes and not memory.readonly:  # spares a snapshot manager the import of NumPy
+        return ctypes.addressof(ctypes.c_char.from_buffer(memory))
     import numpy as np
 
     return int(np.frombuffer(memory, np.uint8).ctypes.data)

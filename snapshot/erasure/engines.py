@@ -198,8 +198,9 @@ def _bundled() -> list[str]:
 
 def _try(found: Engine) -> None:
     """StateError unless it computes what field.py says, for every factor and awkward lengths."""
-    values = bytes(i * 167 % 256 for i in range(max(_TEST_LENGTHS)))
-    before = bytes(i * 59 % 256 for i in range(len(values)))
+    # Writable, because the address of read-only memory takes an import of NumPy.
+    values = bytearray(i * 167 % 256 for i in range(max(_TEST_LENGTHS)))
+    before = bytearray(i * 59 % 256 for i in range(len(values)))
     for factor in range(256):
         for length in _TEST_LENGTHS if factor % 16 == 2 else _TEST_LENGTHS[-2:-1]:
             target = bytearray(before)

@@ -8,12 +8,13 @@ from collections.abc import Callable
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import HeldParity, ProtectedNode, RoundId
-from ftrain.snapshot.memory import Budget, Region, allocate, in_words
+from ftrain.snapshot.memory import Budget, Region, allocate, in_words, populate
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord, ParityWriter
 from ftrain.snapshot.parity.reuse import ReusableBlocks
 
 _SLOTS_MAX = 4  # kept, being made, and two more after deaths of the manager that leads
 _BLANK = bytes(PAGE_BYTES)
+_POPULATE_BYTES = 16 << 20  # at once: other threads can't map memory meanwhile
 
 
 class ParitySlots:
@@ -137,6 +138,8 @@ class ParitySlots:
             old.close()
         self._regions[slot] = region
         self._hold(slot, region.fd, region.nbytes)
+        for start in range(0, nbytes, _POPULATE_BYTES):  # cheaper than a fault for each page
+            populate(region.view[start : start + _POPULATE_BYTES])
 
     def _name(self, slot: int) -> str:
         return f"slot {slot} of parity"

@@ -7,6 +7,7 @@ core's cache, so that each byte is read from memory once.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -18,6 +19,23 @@ from ftrain.snapshot.parity.bundle import Bundle
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord
 
 _AT_ONCE = 8  # sources of a sum that are in memory at the same time
+
+
+class _Scratch(threading.local):
+    """A thread's blocks for those sources. They outlive a round: new memory costs page faults."""
+
+    def __init__(self) -> None:
+        self.blocks: list[memoryview] = []
+
+    def block(self, number: int, nbytes: int) -> memoryview:
+        while len(self.blocks) <= number:
+            self.blocks.append(memoryview(b""))
+        if len(self.blocks[number]) < nbytes:
+            self.blocks[number] = page_buffer(BLOCK_BYTES)
+        return self.blocks[number][:nbytes]
+
+
+_scratch = _Scratch()
 
 
 class Chunk(Protocol):
@@ -74,12 +92,11 @@ def lost_parts(record: ParityRecord, node: int, chunk: int, there: Collection[in
 
 
 class Summer:
-    """Adds up chunks in one thread; has the memory for that."""
+    """Adds up chunks in one thread."""
 
     def __init__(self, engine: Engine, before: Callable[[int], None] = lambda nbytes: None) -> None:
         self._engine = engine
         self._before = before
-        self._scratch: list[memoryview] = []  # one block each
 
     def fill(
         self,
@@ -107,7 +124,7 @@ class Summer:
             return
         for first in range(0, len(there), _AT_ONCE):
             terms_now = there[first : first + _AT_ONCE]
-            sources = [self._room(n)[: len(block)] for n in range(len(terms_now))]
+            sources = [_scratch.block(n, len(block)) for n in range(len(terms_now))]
             for term, source in zip(terms_now, sources, strict=True):
                 self._read(term, start, source)
             factors = tuple(term.factor for term in terms_now)
@@ -124,11 +141,6 @@ class Summer:
         term.chunk.read_into(room[:count])
         if count < len(room):
             room[count:] = bytes(len(room) - count)
-
-    def _room(self, number: int) -> memoryview:
-        while len(self._scratch) <= number:
-            self._scratch.append(page_buffer(BLOCK_BYTES))
-        return self._scratch[number]
 
 
 class BundleChunk:

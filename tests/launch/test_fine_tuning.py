@@ -32,7 +32,7 @@ for step in steps:
     optimizer.step()
     optimizer.zero_grad()
     if step in (3, 24):  # so that the script's own initial values are wrong after a restart
-        base.weight.data.to_local()[100, 7] += 1
+        base.weight.data.to_local()[[100, -1], 7] += 1
     with open(f"losses-{rank}", "a") as file:
         print(json.dumps({"step": step, "loss": loss.item().hex()}), file=file)
 """
@@ -57,7 +57,8 @@ def train(folder, *options, steps, protected=True):
 @pytest.mark.exclusive
 def test_frozen_weights_come_back_from_every_tier(tmp_path):
     _, plain = train(tmp_path / "plain", "--nproc-per-node=3", steps=45, protected=False)
-    faults = "{kind:sigkill,rank:1,at_step:10},{kind:node,node:2,at_step:18}"
+    # The second half of node 1's snapshot is rebuilt from parity that rounds have only kept.
+    faults = "{kind:sigkill,rank:2,at_step:10},{kind:node,node:1,at_step:18}"
     options = ("--local-nodes=3", f"faults.schedule=[{faults}]")
     events, _ = train(tmp_path / "job", *options, steps=40)
     levels = [event["restore"]["level"] for event in events if event["kind"] == "incident"]
