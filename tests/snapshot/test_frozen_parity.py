@@ -249,6 +249,15 @@ def test_parity_is_right_after_any_history(small_blocks, seed):
             group.assert_fully_encoded()
 
 
+def test_damaged_parity_is_not_copied_into_another_slot(small_blocks):
+    with group_of(alike(3, 100), 1) as group:
+        group.round()
+        row = group.nodes[0].slots.writable(group.newest, 0)
+        row[:] = bytes(len(row))
+        group.round()
+        group.assert_fully_encoded()
+
+
 @pytest.mark.parametrize("hashed_before", [False, True])
 def test_damaged_frozen_weights_never_enter_parity(small_blocks, hashed_before):
     with group_of(alike(3, 100), 1) as group:
