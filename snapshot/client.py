@@ -20,6 +20,7 @@ from ftrain.comms.errors import MemoryShortError, PeerLostError, RemoteProtocolE
 from ftrain.comms.local import LocalSocket, close_all, connect_local
 from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.snapshot.memory import map_fd, map_image, populate
+from ftrain.snapshot.pages import bound_numa_node
 from ftrain.snapshot.progress import SILENCE_S_MAX
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS
 from ftrain.snapshot.protocol.messages import (
@@ -152,6 +153,7 @@ class SnapshotClient:
         self._world_size = world_size
         self._epoch = epoch
         self._node = node
+        self._numa_node = bound_numa_node()
         self._lock = threading.RLock()
         self._socket: LocalSocket | None = None
         self._requests = 0
@@ -497,7 +499,14 @@ class SnapshotClient:
     def _greet(self, deadline_s: float) -> None:
         self._socket = connect_local(self._path, max(0.001, deadline_s - time.monotonic()))
         hello = ClientHello(
-            0, self._rank, self._world_size, self._node, self._epoch, self._slot, self._writing
+            0,
+            self._rank,
+            self._world_size,
+            self._node,
+            self._epoch,
+            self._slot,
+            self._writing,
+            self._numa_node,
         )
         answer, _ = self._ask(hello, ClientWelcome, deadline_s)
         if answer.slot < 0 and self._writing is None:

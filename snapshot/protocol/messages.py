@@ -279,6 +279,7 @@ class ClientHello:
     epoch: int
     slot: int = -1
     version: VersionId | None = None
+    numa_node: int = -1  # that the rank is bound to, and its slots should lie on
 
 
 @dataclass(frozen=True, slots=True)
