@@ -22,7 +22,8 @@ from launching import launched, rows  # noqa: E402
 # For ``warm_imports``. Accelerate and Trainer import DeepSpeed whenever it is installed.
 FRAMEWORKS = (
     *("accelerate", "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft"),
-    *("lightning", "pytorch_lightning", *DEEPSPEED),
+    *("lightning", "pytorch_lightning", *DEEPSPEED, "framework_caches"),
+    *("omegaconf", "rich._emoji_codes", "torchdata.stateful_dataloader"),  # imported on first use
 )
 _RUN_SCRIPT = """
 import torch, runpy, sys

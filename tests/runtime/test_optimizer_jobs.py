@@ -16,7 +16,8 @@ CLI = ("-m", "ftrain.launch.cli")
 
 @pytest.fixture(autouse=True)
 def libraries(warm_imports):
-    with warm_imports("torchao.optim", "torch.distributed.optim", "pytorch_optimizer"):
+    compiler = "torch._dynamo.repro.after_dynamo"  # torchao's first step imports it
+    with warm_imports("torchao.optim", "torch.distributed.optim", "pytorch_optimizer", compiler):
         yield
 
 
