@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +13,6 @@ from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
-from overhead_job import capture_thread_s, manager_s
 from peft import LoraConfig, get_peft_model
 from torch.nn.parallel import DistributedDataParallel
 from transformers import AutoModelForCausalLM
@@ -24,6 +24,22 @@ from ftrain.recovery.node_file import node_file_path, read_node_file
 
 WARMUP_STEPS = 4
 TOKENS = 64
+
+
+def capture_thread_s() -> float:
+    """CPU time of the thread that copies and hashes; 0 without one."""
+    idents = [t.ident for t in threading.enumerate() if t.name == "ftrain-capture" and t.ident]
+    return sum(time.clock_gettime(time.pthread_getcpuclockid(ident)) for ident in idents)
+
+
+def manager_s() -> float:
+    """CPU time of the node's snapshot manager."""
+    context = rank_environment().context
+    assert context is not None
+    node = read_node_file(node_file_path(Path(context.run_dir), context.node))
+    assert node is not None
+    threads = Path(f"/proc/{node.smp_pid}/task").glob("*/schedstat")
+    return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
 
 
 def snapshot_bytes() -> int:

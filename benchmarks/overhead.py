@@ -1,222 +1,157 @@
-"""What a snapshot in memory after every step costs, by state size and step time.
+"""What the default protection costs, beside no protection and beside torch's async DCP.
 
 ::
 
-    python benchmarks/overhead.py [--presets 0.5m 5m 10m 124m] [--writes]
+    python benchmarks/overhead.py [--rates 0.1 2 10 20] [--hosts sleeping computing] [--nodes 1 3]
 
-Each size and batch is one training that takes snapshots in one block of steps and none in the next,
-in turn; all ranks train and all cores are busy.  Core time is that of every rank and of the
-snapshot manager together, beside memcpy into a memory file and xxh3-128 of the same bytes, measured
-by the same processes between the blocks.  Told apart: *lost* is how much longer a step takes,
-*barrier* is how long optimizer.step waited for the copy, *blocking* is how much longer the script
-stands at the boundary.  Figures are medians over the rounds; lost ms has its quartiles beside it.
-
-``--writes`` measures what it costs to keep writes outside the optimizer out of snapshots: the other
-blocks then have snapshots too, as with ``snapshot.rehash=false``.
+A rate is GB of state, on all ranks together, per second of step.  One node has two ranks; three
+nodes have one rank each, and parity.  The other two arms run under torchrun, DCP at the interval
+that ftrain chose.  *At risk* is the most training that a failure would have repeated.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
-import os
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean, median, quantiles
+from statistics import median
 
-from common import FTRAIN, ROOT, Record, launched, print_table, write_results
-from summaries import condensed
+from common import (
+    FTRAIN,
+    RESULTS,
+    ROOT,
+    TORCHRUN,
+    Record,
+    launched,
+    merged,
+    print_records,
+    write_results,
+)
 
 JOB = ROOT / "benchmarks" / "overhead_job.py"
-BATCHES = {"0.5m": (2, 8), "5m": (1, 2, 4), "10m": (1, 4), "124m": (1,)}
-STEPS = {"0.5m": 30, "5m": 12, "10m": 6, "124m": 3}  # counted in each block
-ROUNDS = {"0.5m": 8, "5m": 8, "10m": 6, "124m": 4}
-LOST_PERCENT_MAX = 5.0
-
-
-def measure(preset: str, batch: int, args: argparse.Namespace) -> Record:
-    """One launch, as medians over its rounds."""
-    with tempfile.TemporaryDirectory(prefix="ftrain-overhead-", dir=args.dir) as folder:
-        own = ("launch", "--nproc-per-node", str(args.ranks), "--run-dir", folder)
-        rounds = args.rounds or ROUNDS[preset]
-        size = ("--preset", preset, "--batch-size", str(batch))
-        length = ("--steps", str(STEPS[preset]), "--rounds", str(rounds))
-        places = ("--cache", args.cache, "--out", folder, *["--writes"] * args.writes)
-        command = (*FTRAIN, *own, "checkpoint=off", JOB, *size, *length, *places)
-        threads = str(max(1, (os.cpu_count() or 1) // args.ranks))
-        with launched(command, Path(folder), {"OMP_NUM_THREADS": threads}) as launch:
-            launch.finish(args.patience_s)
-        ranks = [json.loads(path.read_text()) for path in Path(folder).glob("rank*.json")]
-    return cost_of_writes(ranks) if args.writes else summary(ranks)
-
-
-def cost_of_writes(ranks: Sequence[Record]) -> Record:
-    """CPU ms of one rank's snapshot by thread, as medians over all ranks' blocks."""
-    found: Record = {"state_mb": ranks[0]["state_bytes"] / 1e6}
-    for arm, name in (("off", "unchecked"), ("on", "default")):
-        blocks = [block for rank in ranks for block in rank["blocks"] if block["arm"] == arm]
-        for thread, key in (("training", "boundary_cpu_s"), ("capture", "capture_thread_s")):
-            found[f"{name}_{thread}_ms"] = median(1e3 * b[key] / b["steps"] for b in blocks)
-        found[f"{name}_ms"] = found[f"{name}_training_ms"] + found[f"{name}_capture_ms"]
-    found["added_percent_of_200_ms"] = (found["default_ms"] - found["unchecked_ms"]) / 2
-    for name in ("hash", "checksum"):
-        found[f"{name}_ms_per_mb"] = median(r[name] for rank in ranks for r in rank["reference"])
-    return found
-
-
-def per_step(blocks: Sequence[Record]) -> Record:
-    """One block of every rank: sums over the ranks where they add up, else means."""
-
-    def total_ms(name: str, unit: float) -> float:
-        return float(sum(block[name] / block["steps"] for block in blocks)) * unit
-
-    def mean_ms(name: str, unit: float) -> float:
-        return total_ms(name, unit) / len(blocks)
-
-    return {
-        "step_ms": mean_ms("wall_s", 1e3),
-        "boundary_ms": mean_ms("boundary_s", 1e3),
-        "barrier_ms": mean_ms("barrier_ns", 1e-6),
-        "core_ms": total_ms("process_s", 1e3) + mean_ms("manager_s", 1e3),
-        "capture_core_ms": total_ms("capture_thread_s", 1e3),
-        "manager_core_ms": mean_ms("manager_s", 1e3),
-        "copy_ms": total_ms("copy_ns", 1e-6),
-        "hash_ms": total_ms("hash_ns", 1e-6),
-        "copied_mb": total_ms("bytes_copied", 1e-6),
-        "skipped": total_ms("skipped", 1.0),
-    }
-
-
-def compare(off: Record, on: Record, memcpy: float, hashing: float) -> Record:
-    """One round: what the snapshots added, in all and per MB (``memcpy``, ``hashing``: ms)."""
-    copied_mb = on["copied_mb"] or float("nan")
-    lost_ms = on["step_ms"] - off["step_ms"]
-    added_ms = on["core_ms"] - off["core_ms"]
-    own_ms = on["capture_core_ms"] + on["manager_core_ms"]
-    return {
-        "step_ms": off["step_ms"],
-        "with_snapshots_ms": on["step_ms"],
-        "lost_ms": lost_ms,
-        "barrier_ms": on["barrier_ms"],
-        "blocking_ms": on["boundary_ms"] - off["boundary_ms"],
-        "skipped": on["skipped"],
-        "copied_mb": copied_mb,
-        "memcpy": memcpy,
-        "hash": hashing,
-        "our_copy": on["copy_ms"] / copied_mb,
-        "our_hash": on["hash_ms"] / copied_mb,
-        "capture": on["capture_core_ms"] / copied_mb,
-        "manager": on["manager_core_ms"] / copied_mb,
-        "all_added": added_ms / copied_mb,
-        "capture_to_reference": own_ms / copied_mb / (memcpy + hashing),
-        "all_to_reference": added_ms / copied_mb / (memcpy + hashing),
-    }
-
-
-def summary(ranks: Sequence[Record]) -> Record:
-    """Medians over the rounds of one launch."""
-    rounds = []
-    for number in range(len(ranks[0]["reference"])):
-        off, on = (
-            per_step([b for r in ranks for b in r["blocks"] if (b["arm"], b["round"]) == at])
-            for at in (("off", number), ("on", number))
-        )
-        memcpy, hashing = (
-            fmean(rank["reference"][number][name] for rank in ranks) for name in ("memcpy", "hash")
-        )
-        rounds.append(compare(off, on, memcpy, hashing))
-    found: Record = {name: median(r[name] for r in rounds) for name in rounds[0]}
-    found["lost_ms_quartiles"] = quartiles([r["lost_ms"] for r in rounds])
-    found["lost_percent"] = 100 * found["lost_ms"] / found["step_ms"]
-    found["state_mb"] = ranks[0]["state_bytes"] / 1e6
-    found["rounds"] = rounds
-    return found
-
-
-def quartiles(values: Sequence[float]) -> tuple[float, float]:
-    """The first and the third."""
-    if len(values) < 2:
-        return values[0], values[0]
-    first, _, third = quantiles(values, n=4, method="inclusive")
-    return first, third
-
-
-TIME = (
-    "batch",
-    "step ms",
-    "with L1",
-    "lost ms",
-    "quartiles",
-    "lost %",
-    "barrier ms",
-    "blocking ms",
+BUDGET_PERCENT = 3.0
+COLUMNS = (
+    ("host", lambda r: r["host"]),
+    ("nodes", lambda r: str(r["nodes"])),
+    ("GB/s", lambda r: f"{r['rate']:g}"),
+    ("slowdown %", lambda r: f"{r['slowdown_percent']:.1f}"),
+    ("reported %", lambda r: f"{r['reported_percent']:.1f}"),
+    ("DCP %", lambda r: f"{r['dcp_percent']:.0f}"),
+    ("every", lambda r: str(r["every"])),
+    ("parity every", lambda r: str(r["parity_every"] or "")),
+    ("at risk s: rank", lambda r: f"{r['rank_risk_s']:.1f}"),
+    ("node", lambda r: f"{r['node_risk_s']:.1f}" if r["parity_every"] else ""),
+    ("blocking ms", lambda r: f"{r['blocking_ms']:.0f}"),
+    ("of a plain copy", lambda r: f"{r['blocking_ratio']:.2f}"),
 )
-CORE = ("batch", "memcpy", "hash", "our copy*", "our hash*", "capture", "manager", "all added")
 
 
-def show(preset: str, found: dict[int, Record], ranks: int) -> None:
-    """Two tables for one state size: time, and core time by stage."""
-    times, cores = [], []
-    for batch, run in found.items():
-        first, third = run["lost_ms_quartiles"]
-        times.append(
-            (
-                *(batch, run["step_ms"], run["with_snapshots_ms"]),
-                *(run["lost_ms"], f"{first:.2g} to {third:.2g}", run["lost_percent"]),
-                *(run["barrier_ms"], run["blocking_ms"]),
-            )
-        )
-        stages = ("memcpy", "hash", "our_copy", "our_hash", "capture", "manager", "all_added")
-        ratios = (run["capture_to_reference"], run["all_to_reference"])
-        cores.append((batch, *(run[stage] for stage in stages), *ratios))
-    any_run = next(iter(found.values()))
-    title = f"overhead, {any_run['state_mb']:.0f} MB of state (preset {preset}), {ranks} ranks"
-    print_table(f"{title}, {os.cpu_count()} cores: time per step", TIME, times)
-    head = (*CORE, "(capture+manager)/(memcpy+hash)", "all added/(memcpy+hash)")
-    print_table("core-ms per MB by stage; * wall time inside the capture thread", head, cores)
-    good = [r["step_ms"] for r in found.values() if r["lost_percent"] <= LOST_PERCENT_MAX]
-    least = f"{min(good):.0f} ms" if good else "none of these"
-    needed_ms = 100 / LOST_PERCENT_MAX * median(max(0.0, r["lost_ms"]) for r in found.values())
-    skipped = sum(r["skipped"] for r in found.values())
-    print(
-        f"smallest measured step with at most 5 % lost: {least}; from lost ms: {needed_ms:.0f} ms;"
-        f" versions skipped per step: {skipped:g}"
-    )
+def run(args: argparse.Namespace, host: str, nodes: int, rate: float, *arm: str) -> list[Record]:
+    """One launch; returns each rank's result."""
+    with tempfile.TemporaryDirectory(prefix="ftrain-overhead-", dir=args.dir) as folder:
+        launcher = (*TORCHRUN, "--standalone", f"--nproc-per-node={2 if nodes == 1 else nodes}")
+        if "--protected" in arm:
+            shape = "--nproc-per-node=2" if nodes == 1 else f"--local-nodes={nodes}"
+            launcher = (*FTRAIN, "launch", shape, "--run-dir", folder, *args.overrides)
+        size = f"--state-bytes={int(rate * args.step_s * 1e9)}", f"--step-s={args.step_s}"
+        command = (*launcher, JOB, *size, f"--host={host}", f"--out={folder}", *arm)
+        with launched(command, Path(folder)) as launch:
+            launch.finish(args.timeout_s)
+            if args.verbose:
+                print(launch.tail(60))
+        return [json.loads(path.read_text()) for path in sorted(Path(folder).glob("rank*.json"))]
 
 
-def parse_arguments() -> argparse.Namespace:
-    """Read the command line."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--presets", nargs="+", choices=BATCHES, default=list(BATCHES))
-    parser.add_argument("--rounds", type=int, default=0, help="0: by preset")
-    parser.add_argument("--writes", action="store_true", help="the cost of snapshot.rehash")
-    parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--patience-s", type=float, default=600, help="for one launch")
-    parser.add_argument(
-        "--dir", help="where run directories are made; default: the temporary folder"
-    )
-    cache = Path(tempfile.gettempdir()) / f"llama-corpus-{os.getuid()}"
-    parser.add_argument("--cache", type=Path, default=cache)
-    return parser.parse_args()
+def summary(ranks: list[Record], plain_s: float) -> Record:
+    """The figures of a protected launch; ``plain_s`` is a step without protection."""
+    start = max(rank["rows"][0]["step"] for rank in ranks)
+    every_row = [[row for row in rank["rows"] if row["step"] >= start] for rank in ranks]
+    rows = every_row[0]
+    seconds, steps = rows[-1]["left_s"] - rows[0]["left_s"], rows[-1]["step"] - start
+    # Each row already has the cost of the updates before its boundary.
+    lost_s = max(own[-1]["protection_ns"] - own[0]["protection_ns"] for own in every_row) / 1e9
+    boundaries = [[row["boundary_s"] for row in same] for same in zip(*every_row, strict=True)]
+    kept = [row["kept_step"] == row["step"] for row in rows]
+    usual = [max(times) for times, snapshot in zip(boundaries, kept, strict=True) if not snapshot]
+    blocking_s = median(max(times) for times in itertools.compress(boundaries, kept))
+    blocking_s -= median(usual or [0.0])
+    return {
+        "slowdown_percent": 100 * (seconds / steps / plain_s - 1),
+        "reported_percent": 100 * lost_s / (seconds - lost_s),
+        "announced_percent": max(rank["ppm"] for rank in ranks) / 1e4,
+        "every": ranks[0]["every"],
+        "parity_every": ranks[0]["parity_every"],
+        "rank_risk_s": plain_s * max(row["step"] + 1 - row["committed_step"] for row in rows),
+        "node_risk_s": plain_s * max(row["step"] + 1 - row["parity_step"] for row in rows),
+        "blocking_ms": 1e3 * blocking_s,
+        "blocking_ratio": blocking_s / max(rank["copy_s"] for rank in ranks),
+    }
+
+
+def measure(args: argparse.Namespace, host: str, nodes: int) -> list[Record]:
+    """All rates for one kind of job.  Without protection, the size of the state does not matter."""
+    seconds, short = f"--seconds={args.seconds}", f"--seconds={args.seconds / 3}"
+    plain_s = run(args, host, nodes, min(args.rates), seconds)[0]["step_s"]
+    records = []
+    for rate in args.rates:
+        record = summary(run(args, host, nodes, rate, seconds, "--protected"), plain_s)
+        dcp_s = float("nan")
+        if args.dcp:
+            dcp_s = run(args, host, nodes, rate, short, f"--dcp-every={record['every']}")[0][
+                "step_s"
+            ]
+        job = {"host": host, "nodes": nodes, "rate": rate, "plain_step_s": plain_s}
+        records.append(job | record | {"dcp_percent": 100 * (dcp_s / plain_s - 1)})
+        print_records("measured", COLUMNS, records[-1:])
+    return records
+
+
+def plot(records: list[Record], path: Path) -> None:
+    """The slowdown against the rate, for ftrain and DCP."""
+    import matplotlib as mpl
+
+    mpl.use("Agg")
+    from matplotlib import pyplot
+
+    figure, axes = pyplot.subplots(figsize=(7, 4.2), layout="constrained")
+    jobs = sorted({(record["host"], record["nodes"]) for record in records})
+    for number, (host, nodes) in enumerate(jobs):
+        own = [r for r in records if (r["host"], r["nodes"]) == (host, nodes)]
+        own.sort(key=lambda record: record["rate"])
+        rates, label = [r["rate"] for r in own], f"{host} host, {nodes} node{'s' * (nodes > 1)}"
+        axes.plot(rates, [r["slowdown_percent"] for r in own], "o-", c=f"C{number}", label=label)
+        axes.plot(rates, [r["dcp_percent"] for r in own], "x--", c=f"C{number}")
+    axes.axhline(BUDGET_PERCENT, color="grey", linewidth=1, label="default budget")
+    axes.set(xscale="log", yscale="log", xlabel="GB of state per second of step")
+    axes.set(ylabel="slowdown, %", title="ftrain (solid) and async DCP at its interval (dashed)")
+    axes.legend(fontsize="small", ncols=2)
+    figure.savefig(path, dpi=110)
 
 
 def main() -> None:
-    """Each size and batch is one launch; then tables and the JSON file."""
-    args = parse_arguments()
-    everything: Record = {}
-    if args.writes:
-        for preset in args.presets:
-            everything[preset] = measure(preset, BATCHES[preset][0], args)
-            print_table(preset, ("figure", "value"), list(everything[preset].items()))
-        write_results("overhead-writes", {"ranks": args.ranks, "presets": everything})
-        return
-    for preset in args.presets:
-        found = {batch: measure(preset, batch, args) for batch in BATCHES[preset]}
-        show(preset, found, args.ranks)
-        everything[preset] = found
-    results = {"ranks": args.ranks, "presets": everything}
-    write_results("overhead", condensed(results, "rounds"))
+    """Measure, and merge the figures with the stored ones."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rates", nargs="+", type=float, default=[0.1, 2, 10, 20])
+    parser.add_argument("--hosts", nargs="+", default=["sleeping", "computing"])
+    parser.add_argument("--nodes", nargs="+", type=int, default=[1, 3])
+    parser.add_argument("--step-s", type=float, default=0.1)
+    parser.add_argument("--seconds", type=float, default=15, help="measured in a launch, at least")
+    parser.add_argument("--overrides", nargs="+", default=[], help="for ftrain launch")
+    parser.add_argument("--no-dcp", dest="dcp", action="store_false")
+    parser.add_argument("--verbose", action="store_true", help="show the launches' output")
+    parser.add_argument("--timeout-s", type=float, default=600, help="for one launch")
+    parser.add_argument("--dir", help="for run directories; default: the temporary folder")
+    args = parser.parse_args()
+    records = []
+    for host, nodes in itertools.product(args.hosts, args.nodes):
+        records += measure(args, host, nodes)
+    if args.dcp and not args.overrides:
+        records = merged("overhead", records, "host", "nodes", "rate")
+        write_results("overhead", {"records": records})
+        plot(records, RESULTS / "overhead.png")
+    print_records("overhead with the default settings", COLUMNS, records)
 
 
 if __name__ == "__main__":

@@ -1,210 +1,151 @@
-"""The training that ``overhead`` measures: one rank's times and costs over blocks of steps.
+"""The training that overhead.py measures; each rank writes ``<out>/rank<r>.json``.
 
-Run by overhead.py under ``ftrain launch``; each rank writes ``<out>/rank<r>.json``.
+It stands for a GPU job.  Its sharded state is large, but a step updates only a small part, sums a
+number over the ranks, and otherwise sleeps or computes for a fixed time.
 """
 
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import json
-import mmap
 import os
-import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, cast
+from statistics import median
+from typing import Any
 
 import torch
 import torch.distributed as dist
-import xxhash
+import torch.distributed.checkpoint as dcp
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Shard
 
-import ftrain
-from ftrain.checkpoint.capture.checksums import SummedPiece
-from ftrain.comms.environment import rank_environment
-from ftrain.recovery.node_file import read_node_file
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "examples" / "llama"))
-import train as example
-
-PRESETS = {**example.PRESETS, "5m": example.LlamaConfig(256, layers=6, heads=4, hidden=704)}
-REFERENCE_BYTES = 64 * 1024 * 1024  # larger than the caches, as training state is
+TENSORS = 48
+WARMUP_STEPS = 5
+WORDS = ("KEPT_STEP", "COMMITTED_STEP", "PARITY_STEP", "PROTECTION_NS")
 
 
-def core_ms_per_mb(work: Callable[[], object], megabytes: float, at_least_s: float = 0.15) -> float:
-    """CPU time of this thread that the work takes."""
-    work()
-    began, rounds = time.thread_time(), 0
-    while (spent := time.thread_time() - began) < at_least_s:
-        work()
-        rounds += 1
-    return spent * 1e3 / rounds / megabytes
+class Training:
+    """A model with AdamW, whose state has ``state_bytes`` on all ranks together."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        world_size = dist.get_world_size()
+        mesh = init_device_mesh("cpu", (world_size,))
+        length = args.state_bytes // (3 * 4 * TENSORS * world_size)
+        shards = (DTensor.from_local(torch.rand(length), mesh, [Shard(0)]) for _ in range(TENSORS))
+        self.model = nn.ParameterList([*shards, torch.rand(64)])
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), foreach=False)
+        for parameter in self.model:  # one at a time, to save memory
+            parameter.grad = torch.ones_like(parameter)
+            self.optimizer.step()
+            parameter.grad = None
+        self._sleeps = args.host == "sleeping"
+        self._step_s = args.step_s
+        self._cpu_s = args.step_s * min(1.0, len(os.sched_getaffinity(0)) / world_size)
+
+    def step(self, done: bool) -> bool:
+        """Returns whether any rank is ``done``."""
+        if self._sleeps:
+            time.sleep(self._step_s)
+        else:  # by CPU time, so that the machine's changing speed is not measured
+            work, until_s = torch.rand(96, 96), time.thread_time() + self._cpu_s
+            while time.thread_time() < until_s:
+                work @ work
+        flag = torch.tensor(float(done))
+        dist.all_reduce(flag)
+        self.model[-1].grad = torch.ones(64)
+        self.optimizer.step()
+        return bool(flag)
+
+    def state(self) -> dict[str, Any]:
+        """The tensors to save."""
+        states = self.optimizer.state_dict()["state"]
+        return {"model": self.model.state_dict(), "optimizer": states}
+
+    def plain_copy_s(self) -> float:
+        """The time that torch's threads take to copy the state, on all ranks at once."""
+        states = self.optimizer.state.values()
+        tensors = [*self.model, *(value for state in states for value in state.values())]
+        pairs = [(t.to_local() if isinstance(t, DTensor) else t).detach() for t in tensors]
+        copies, times_s = [tensor.clone() for tensor in pairs], []
+        for _ in range(5):
+            time.sleep(self._step_s)  # a snapshot finds the cores idle too
+            dist.barrier()
+            began_s = time.monotonic()
+            for copy, tensor in zip(copies, pairs, strict=True):
+                copy.copy_(tensor)
+            times_s.append(time.monotonic() - began_s)
+        return median(times_s)
 
 
-def reference(place: example.Place) -> dict[str, float]:
-    """memcpy into a memory file, hash, and the checksum of a GPU's copy, on all ranks at once."""
-    fd = os.memfd_create("overhead-reference", os.MFD_CLOEXEC)
-    os.ftruncate(fd, REFERENCE_BYTES)
-    memory = mmap.mmap(fd, REFERENCE_BYTES)
-    os.close(fd)
-    target = torch.frombuffer(memory, dtype=torch.uint8)
-    source = torch.randint(0, 256, (REFERENCE_BYTES,), dtype=torch.uint8)
-    if place.world_size > 1:
-        dist.barrier()
-    megabytes = REFERENCE_BYTES / 1e6
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    memcpy = core_ms_per_mb(lambda: target.copy_(source), megabytes)
-    torch.set_num_threads(threads)
-    digest = core_ms_per_mb(lambda: xxhash.xxh3_128_digest(memory), megabytes)
-    piece = SummedPiece(source, 0, REFERENCE_BYTES)
-    checksum = core_ms_per_mb(lambda: piece.of_copy(memoryview(memory)), megabytes)
-    return {"memcpy": memcpy, "hash": digest, "checksum": checksum}
+def unprotected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
+    """With ``--dcp-every``, torch's ``async_save`` runs at that interval, one at a time."""
+    every, group = args.dcp_every, dist.new_group(backend="gloo")
+    saving: Future[Any] | None = None
+    warmup, step, began_s = every or WARMUP_STEPS, 0, 0.0
+    while True:
+        if step == warmup:
+            began_s = time.monotonic()
+        if every and step % every == 0:
+            if saving is not None:
+                saving.result()
+            place = args.out / "dcp"
+            saving = dcp.async_save(training.state(), checkpoint_id=place, process_group=group)
+        step += 1
+        whole = step > warmup and step % (every or 1) == 0
+        if training.step(whole and time.monotonic() > began_s + args.seconds):
+            break
+    if saving is not None:
+        saving.result()
+    return {"step_s": (time.monotonic() - began_s) / (step - warmup)}
 
 
-def capture_thread_s() -> float:
-    """CPU time of the thread that copies and hashes; 0 without one."""
-    idents = [t.ident for t in threading.enumerate() if t.name == "ftrain-capture" and t.ident]
-    return sum(time.clock_gettime(time.pthread_getcpuclockid(ident)) for ident in idents)
+def protected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
+    """Measures from a snapshot after the schedule was announced, for whole intervals."""
+    import ftrain
+    from ftrain.comms.telemetry import Word
+    from ftrain.runtime.budget import pacer
 
-
-def manager_s() -> float:
-    """CPU time of the node's snapshot manager."""
-    context = rank_environment().context
-    assert context is not None, "run by overhead.py under ftrain launch"
-    node = read_node_file(Path(context.run_dir) / "state" / f"node{context.node}.json")
-    assert node is not None
-    threads = Path(f"/proc/{node.smp_pid}/task").glob("*/schedstat")
-    return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
-
-
-class Meter:
-    """Trains in blocks with and without snapshots, in turn, and counts what each block took.
-
-    With ``writes`` the second kind of block has snapshots too, as with ``snapshot.rehash=false``.
-    """
-
-    def __init__(
-        self, session: ftrain.Session, place: example.Place, rounds: int, *, writes: bool
-    ) -> None:
-        self.session = session
-        self.place = place
-        self.rounds = rounds
-        self.arm = "on"
-        self.boundary_s = self.boundary_cpu_s = 0.0
-        self.results: list[dict[str, Any]] = []
-        self._references: list[dict[str, float]] = []
-        capture = session._lifecycle._capture  # no public call skips single snapshots
-
-        def gated(*arguments: Any) -> None:
-            engine = cast("Any", session._lifecycle.generation.backend)._engine
-            guarded = self.arm == "on"
-            if writes and engine._guarded != guarded:
-                engine.drain(60)
-                engine._guarded, engine._planned_for = guarded, ()
-            began_s = time.thread_time()
-            if writes or guarded:
-                capture(*arguments)
-            self.boundary_cpu_s += time.thread_time() - began_s
-
-        session._lifecycle._capture = gated  # type: ignore[method-assign]
-
-    def blocks(self, warmup: int, settle: int, steps: int) -> Iterator[bool]:
-        """Once per step: whether the script may go on. Counts the last ``steps`` of each block."""
-        for _ in range(warmup):
-            yield True
-        for number in range(self.rounds):
-            self._references.append(reference(self.place))
-            for arm in ("off", "on") if number % 2 else ("on", "off"):
-                self.arm = arm
-                for _ in range(settle):
-                    yield True
-                before = self._usage()
-                for _ in range(steps):
-                    yield True
-                after = self._usage()
-                spent = {name: after[name] - value for name, value in before.items()}
-                self.results.append({"arm": arm, "round": number, "steps": steps, **spent})
-        yield False
-
-    def report(self) -> dict[str, Any]:
-        """Everything, for the parent."""
-        return {"reference": self._references, "blocks": self.results}
-
-    def _usage(self) -> dict[str, float]:
-        """Everything counted so far."""
-        counted = dataclasses.asdict(self.session.statistics())
-        return {
-            "wall_s": time.monotonic(),
-            "process_s": time.process_time(),
-            "capture_thread_s": capture_thread_s(),
-            "manager_s": manager_s(),
-            "boundary_s": self.boundary_s,
-            "boundary_cpu_s": self.boundary_cpu_s,
-            **{name: float(v) for name, v in counted.items() if type(v) is int},
-        }
-
-
-def state_bytes(model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
-    """Parameters and optimizer moments."""
-    tensors = list(model.parameters())
-    for entry in optimizer.state.values():
-        tensors += [value for value in entry.values() if isinstance(value, torch.Tensor)]
-    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
-
-
-def parse_arguments() -> argparse.Namespace:
-    """Read the command line."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--preset", choices=PRESETS, default="0.5m")
-    parser.add_argument("--batch-size", type=int, default=8)
-    parser.add_argument("--seq", type=int, default=128)
-    parser.add_argument("--warmup", type=int, default=4)
-    parser.add_argument("--settle", type=int, default=2, help="steps at the start of each block")
-    parser.add_argument("--steps", type=int, default=10, help="counted in each block")
-    parser.add_argument("--rounds", type=int, default=6, help="of one block with, one without")
-    parser.add_argument("--writes", action="store_true")
-    parser.add_argument("--cache", type=Path, required=True)
-    parser.add_argument("--out", type=Path, required=True)
-    return parser.parse_args()
+    pacer.SMALL_S = 0.0  # the first minute of a job with little state is not measured
+    copy_s = training.plain_copy_s()
+    session = ftrain.Session(model=training.model, optimizer=training.optimizer, total_steps=10**9)
+    page = session._lifecycle.generation.page
+    rows: list[dict[str, float]] = []
+    left_s, done = time.monotonic(), False
+    for step, _ in session.steps():
+        now_s, kept = time.monotonic(), page[Word.KEPT_STEP] == step
+        if rows or (kept and page[Word.OVERHEAD_PPM]):
+            row = {"step": step, "left_s": left_s, "boundary_s": now_s - left_s}
+            rows.append(row | {word.lower(): page[Word[word]] for word in WORDS})
+            whole = step - rows[0]["step"] >= max(
+                page[Word.PARITY_EVERY], 2 * page[Word.SNAPSHOT_EVERY]
+            )
+            done = kept and whole and now_s >= rows[0]["left_s"] + args.seconds
+        if training.step(done):
+            break
+        left_s = time.monotonic()
+    every, parity_every = page[Word.SNAPSHOT_EVERY], page[Word.PARITY_EVERY]
+    schedule = {"every": every, "parity_every": parity_every, "ppm": page[Word.OVERHEAD_PPM]}
+    return {"rows": rows, "copy_s": copy_s, **schedule}
 
 
 def main() -> None:
-    """Train, and write what each block of steps cost."""
-    args = parse_arguments()
-    place = example.join()
-    torch.manual_seed(0)
-    windows = example.Windows(example.read_corpus("training", args.cache), args.seq)
-    sampler = DistributedSampler(windows, place.world_size, place.rank, drop_last=True)
-    loader = DataLoader(windows, args.batch_size, sampler=sampler, drop_last=True)
-    llama = example.Llama(PRESETS[args.preset]).to(place.device)
-    model = DistributedDataParallel(llama) if place.world_size > 1 else llama
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
-    session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=10**6)
-    meter = Meter(session, place, args.rounds, writes=args.writes)
-    blocks = meter.blocks(args.warmup, args.settle, args.steps)
-
-    left_s = time.monotonic()
-    for _, batch in session.steps():
-        meter.boundary_s += time.monotonic() - left_s  # loading the batch included, in both arms
-        if not next(blocks):
-            break
-        loss = model(batch.to(place.device))
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
-        session.log(loss=loss.detach())
-        left_s = time.monotonic()
-    result = {"state_bytes": state_bytes(llama, optimizer), **meter.report()}
-    (args.out / f"rank{place.rank}.json").write_text(json.dumps(result))
-    if place.world_size > 1:
-        dist.destroy_process_group()
+    """Train, and write what was measured."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--state-bytes", type=int, required=True)
+    parser.add_argument("--step-s", type=float, required=True)
+    parser.add_argument("--host", choices=("sleeping", "computing"), required=True)
+    parser.add_argument("--seconds", type=float, required=True, help="to measure, at least")
+    parser.add_argument("--protected", action="store_true")
+    parser.add_argument("--dcp-every", type=int, default=0)
+    parser.add_argument("--out", type=Path, required=True)
+    args = parser.parse_args()
+    dist.init_process_group("gloo")
+    result = (protected if args.protected else unprotected)(Training(args), args)
+    (args.out / f"rank{dist.get_rank()}.json").write_text(json.dumps(result))
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -101,7 +101,6 @@ class Word(IntEnum):
     STEP_OVERHEAD_PPM = 63  # the part of that which no longer interval would save
     SNAPSHOT_EVERY = 64  # steps between snapshots; 0 = only for checkpoints, or no snapshots
     PARITY_EVERY = 65  # steps between snapshots with parity; 0 = none is needed
-    CHECKPOINT_STEP = 66  # agent -> rank: a checkpoint waits for this snapshot, plus one; 0 = none
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
     REPLICATED = 79  # 1 = the committed snapshot survives the loss of a node without parity

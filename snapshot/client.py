@@ -49,6 +49,7 @@ from ftrain.snapshot.protocol.messages import (
     Withdraw,
     Working,
 )
+from ftrain.snapshot.protocol.schedule import Schedule, ScheduleStatus, Wish
 
 UNAVAILABLE = "snapshot manager unavailable"
 
@@ -144,6 +145,8 @@ class SnapshotClient:
         lock_pages: Callable[[memoryview], Lock] = Unlocked,
     ) -> None:
         self.denied = ""
+        self.schedule_status = ScheduleStatus()
+        self.schedules: deque[Schedule] = deque()  # that have arrived, for the caller to take
         self.on_progress: Callable[[], None] = lambda: None
         self._probe_at_s = 0.0  # when a missing manager gets more time again
         self._progress_s = 0.0  # of the newest report
@@ -191,6 +194,16 @@ class SnapshotClient:
     def lean(self) -> bool:
         """Whether no slot is free until parity protects this rank's newest snapshot."""
         return len(self._slots) == LEAN_SLOTS and self._parity.needed
+
+    @property
+    def needs_parity(self) -> bool:
+        """Whether the newest committed snapshot has data on too few nodes."""
+        return self._parity.needed
+
+    @property
+    def slot_bytes(self) -> int:
+        """The size of the largest slot."""
+        return max((slot.view.nbytes for slot in self._slots.values()), default=0)
 
     def open_block(self, nbytes: int, fresh: bool) -> memoryview:
         """Map this rank's frozen block (see :class:`OpenBlock`); raises as :meth:`reserve`."""
@@ -307,6 +320,28 @@ class SnapshotClient:
                 min(timeout_s, threading.TIMEOUT_MAX),
             )
             return None if reached else self._parity.step
+
+    def wish(self, wish: Wish) -> bool:
+        """Send ``wish``; False if another thread is using the connection."""
+        if not self._lock.acquire(blocking=False):
+            return False
+        try:
+            self._tell(wish)
+        finally:
+            self._lock.release()
+        return True
+
+    def refresh(self) -> None:
+        """Take in what the manager has sent, while the thread that polls is busy; never waits."""
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            while True:
+                self._take_unrequested(*self._receive(0.0))
+        except (TimeoutError, PeerLostError):
+            return
+        finally:
+            self._lock.release()
 
     def _set_parity(self, status: ParityStatus) -> None:
         with self._parity_changed:
@@ -453,7 +488,7 @@ class SnapshotClient:
             except TimeoutError:
                 self._disconnect()  # a late answer must not be taken for another's
                 raise PeerLostError(f"{UNAVAILABLE}: no answer at {self._path}") from None
-            pushed = isinstance(answer, FinishTask | ParityStatus)
+            pushed = isinstance(answer, FinishTask | ParityStatus | ScheduleStatus)
             if pushed or getattr(answer, "request", request) != request:
                 self._take_unrequested(answer, fds)
             elif isinstance(answer, Working):
@@ -535,6 +570,11 @@ class SnapshotClient:
     def _take_unrequested(self, message: object, fds: list[int]) -> None:
         if isinstance(message, ParityStatus):
             self._set_parity(message)
+        elif isinstance(message, ScheduleStatus):
+            if message.schedule not in (None, self.schedule_status.schedule):
+                assert message.schedule is not None
+                self.schedules.append(message.schedule)
+            self.schedule_status = message
         elif isinstance(message, FinishTask) and len(fds) == 1 + bool(message.block_offset):
             self._tasks.append((message, fds))
             return
@@ -546,6 +586,7 @@ class SnapshotClient:
             self._socket.close()
             self._socket = None
             self._set_parity(ParityStatus())
+            self.schedule_status = ScheduleStatus()
         while self._tasks:
             close_all(self._tasks.popleft()[1])
 

@@ -56,6 +56,7 @@ class Flusher:
 
     ``answer`` gets a Flushed or FlushRefused for each Flush, and FlushProgress while a long one
     goes on.  ``on_trouble`` gets a sentence for the user when something fails that never should.
+    ``on_waiting`` gets the step whose commit a Flush waits for, and -1 when that has ended.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class Flusher:
         answer: Callable[[Flushed | FlushRefused | FlushProgress], None],
         on_trouble: Callable[[str], None],
         on_written: Callable[[Written], None] = lambda written: None,
+        on_waiting: Callable[[int], None] = lambda step: None,
     ) -> None:
         self._store = store
         self._pace = Pace(bytes_per_s_max)
@@ -74,7 +76,8 @@ class Flusher:
         self._trouble = on_trouble
         self._on_written = on_written
         self._threads: list[int] = []  # that write
-        self._waiting: Flush | None = None  # for a version to be committed
+        self._on_waiting = on_waiting
+        self._awaited: Flush | None = None
         self._writing: Flush | None = None
         self._next: Flush | None = None  # came while another was written
         self._withdrawn: deque[VersionId] = deque(maxlen=_REMEMBERED)
@@ -82,6 +85,16 @@ class Flusher:
         self._thread = ThreadPoolExecutor(1, "ftrain-flush", self._begin_thread)
         self._writers = ThreadPoolExecutor(_WRITERS, "ftrain-write", self._begin_thread)
         self._task: asyncio.Task[None] | None = None
+
+    @property
+    def _waiting(self) -> Flush | None:
+        """The order that waits for a version to be committed."""
+        return self._awaited
+
+    @_waiting.setter
+    def _waiting(self, flush: Flush | None) -> None:
+        self._awaited = flush
+        self._on_waiting(-1 if flush is None else flush.version.step)
 
     def request(self, flush: Flush) -> None:
         """The agent wants a durable version; the same order again changes nothing."""

@@ -22,6 +22,7 @@ from ftrain.comms.protocol.messages import Sealed, SealedSeen, VersionId
 from ftrain.comms.protocol.ready import Address
 from ftrain.snapshot.protocol import protection
 from ftrain.snapshot.protocol.messages import Peer, SetGroup, Standing, Whereabouts
+from ftrain.snapshot.protocol.schedule import Schedule, Wish
 from ftrain.snapshot.protocol.standings import Standings
 from ftrain.snapshot.protocol.topology import Neighbours, tree_of
 from ftrain.snapshot.store import SlotStore
@@ -45,6 +46,7 @@ class Gossip:
         on_committed: every node of the group holds this version.
         on_heard: a neighbour announced a version of its present epoch.
         on_parity: a message of the rounds of parity came from a node of the group.
+        on_schedule: likewise, one about the snapshots' schedule.
         on_trouble: one sentence for the user.
     """
 
@@ -59,6 +61,7 @@ class Gossip:
         on_heard: Callable[[Sealed], None],
         on_parity: Callable[[object], None],
         on_trouble: Callable[[str], None],
+        on_schedule: Callable[[object], None] = lambda message: None,
     ) -> None:
         self._store = store
         self._identity = identity
@@ -66,6 +69,7 @@ class Gossip:
         self._on_committed = on_committed
         self._on_heard = on_heard
         self._on_parity = on_parity
+        self._on_schedule = on_schedule
         self._on_trouble = on_trouble
         self._commit = VersionCommit(me=identity.node)
         self._driver: Driver[None] = Driver(
@@ -94,7 +98,8 @@ class Gossip:
         members = sorted([me, *near.nodes])
         self._commit.new_group(group.epoch, members, members, tree=near.tree, holders=near.holders)
         self._announced = {v for v in self._announced if v.epoch >= group.epoch}
-        # Rounds of parity use the tree.  The parity group is linked to learn of a new address.
+        # Parity rounds and schedules use the tree.
+        # The parity group is linked to learn of a new address.
         parent, children = tree_of(me, nodes, group.fan_out)
         linked = {*near.nodes, parent, *children, *group.guards}
         wanted = {node: peer for node, peer in self._peers.items() if node in linked}
@@ -174,7 +179,7 @@ class Gossip:
         if known is None or known.incarnation != peer.incarnation:
             return
         said = message.message if isinstance(message, protection.ParityMade) else message
-        if isinstance(said, Sealed | SideVote | Standing) and said.node != peer.node:
+        if isinstance(said, Sealed | SideVote | Standing | Wish) and said.node != peer.node:
             raise RemoteProtocolError(f"{peer} speaks for node {said.node}")
         if isinstance(message, Sealed):
             if message.incarnation != peer.incarnation:
@@ -188,6 +193,8 @@ class Gossip:
             self._driver.receive(message)
         elif isinstance(message, protection.MESSAGES):
             self._on_parity(message)
+        elif isinstance(message, Wish | Schedule):
+            self._on_schedule(message)
         elif isinstance(message, Standing):
             self._send_all(self._standings.hear(message))
         elif isinstance(message, Whereabouts):

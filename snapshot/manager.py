@@ -70,6 +70,7 @@ from ftrain.snapshot.protocol.messages import (
 from ftrain.snapshot.protocol.rescue import RescueRequest
 from ftrain.snapshot.ranks import RankServer
 from ftrain.snapshot.rescue import RescueServer
+from ftrain.snapshot.scheduling import Scheduling
 from ftrain.snapshot.store import SlotStore
 
 _SETUP_S_MAX = 30.0
@@ -107,21 +108,7 @@ class Manager:
         port = parse_address(bound_address(self._listener))[1]
         self._address = format_address(setup.host, port)
         self._lean = self._make_lean_mode()
-        self._ranks = RankServer(
-            self._store,
-            Fetcher(self._store, identity, secret, lambda notice: self._link.post(notice)),
-            self._lean,
-            on_sealed=self._image_sealed,
-            on_withdrawn=self._withdrawn,
-            on_skipped=lambda: self._gossip.tell_standing(),
-            on_change=self._captures_changed,
-            on_hold=self._hold,
-            on_drop=lambda rank, slot: self._link.post(Drop(rank, slot)),
-            on_grown=self._grown,
-            on_repaired=self._repaired,
-            on_trouble=self._trouble,
-            settled=lambda version: self._rebuilder.settled(version),
-        )
+        self._ranks = self._make_rank_server(identity, secret)
         self._gossip = Gossip(
             self._store,
             identity,
@@ -130,7 +117,11 @@ class Manager:
             on_committed=self._committed,
             on_heard=lambda sealed: self._counts.add(sealed),
             on_parity=lambda message: self._protector.receive(message),
+            on_schedule=lambda message: self._scheduling.receive(message),
             on_trouble=self._trouble,
+        )
+        self._scheduling: Scheduling = Scheduling(
+            setup.node, setup.generation, self._gossip.post, self._ranks.set_schedule
         )
         self._link = LocalLink(sock, self._from_agent, lambda _: self._over.set())
         self._counts = CountsNews(self._link.post)
@@ -169,6 +160,24 @@ class Manager:
             else:
                 self._store.adopt(taken.rank, taken.slot, fd)
 
+    def _make_rank_server(self, identity: Identity, secret: bytes) -> RankServer:
+        return RankServer(
+            self._store,
+            Fetcher(self._store, identity, secret, lambda notice: self._link.post(notice)),
+            self._lean,
+            on_sealed=self._image_sealed,
+            on_withdrawn=self._withdrawn,
+            on_skipped=lambda: self._gossip.tell_standing(),
+            on_change=self._captures_changed,
+            on_hold=self._hold,
+            on_drop=lambda rank, slot: self._link.post(Drop(rank, slot)),
+            on_grown=self._grown,
+            on_repaired=self._repaired,
+            on_wish=lambda rank, wish: self._scheduling.wish(rank, wish),
+            on_trouble=self._trouble,
+            settled=lambda version: self._rebuilder.settled(version),
+        )
+
     def _make_lean_mode(self) -> LeanMode:
         return LeanMode(
             self._store,
@@ -186,6 +195,7 @@ class Manager:
             self._link.post,
             self._trouble,
             self._written,
+            self._scheduling.checkpoint_waits,
         )
 
     def _make_protector(self) -> Protector:
@@ -198,6 +208,7 @@ class Manager:
             bytes_per_s_max=self._setup.parity_bytes_per_s_max,
             post=self._gossip.post,
             address_of=self._gossip.address_of,
+            on_begun=self._scheduling.round_began,
             on_made=self._parity_made,
             on_protected=self._protected,
             on_trouble=self._trouble,
@@ -243,6 +254,7 @@ class Manager:
             self._protector.close()
             self._rebuilder.close()
             self._gossip.close()
+            self._scheduling.close()
             self._counts.close()
             if self._stating is not None:
                 self._stating.cancel()
@@ -279,6 +291,7 @@ class Manager:
             for epoch in [epoch for epoch in self._finishing if epoch < group.epoch]:
                 self._answer_finishing(epoch)
         self._gossip.set_group(group)
+        self._scheduling.set_group(group)
         self._protector.set_group(group)
         self._lean.set_group(group)
         asked = group.rebuild.group if group.rebuild is not None else ()
@@ -387,6 +400,7 @@ class Manager:
         self._link.post(Notice("repair", f"{what}; {remedy}", data))
 
     def _protected(self, version: VersionId) -> None:
+        self._scheduling.round_ended()
         status = self._ranks.parity
         self._ranks.set_parity(replace(status, step=max(status.step, version.step)))
         self._link.post(ParityComplete(version, self._store.custody.epoch))
@@ -454,7 +468,7 @@ class Manager:
         step = self._ranks.parity.step if needed else version.step
         self._ranks.set_parity(ParityStatus(needed, step))
         if needed and self._protector.leads:
-            self._protector.held_by_all(version)
+            self._protector.held_by_all(version, self._scheduling.parity_every)
         self._drop_surplus()
         self._ranks.committed()
         if self._news is None:

@@ -49,6 +49,7 @@ from ftrain.snapshot.protocol.messages import (
     Withdraw,
     Working,
 )
+from ftrain.snapshot.protocol.schedule import ScheduleStatus, Wish
 from ftrain.snapshot.protocol.takeover import Task
 from ftrain.snapshot.store import Place, SlotStore, places_of
 
@@ -75,6 +76,7 @@ class RankServer:
         on_drop: close that descriptor again: rank, slot.
         on_grown: slots take more memory than before.
         on_repaired: a rank was restored although images were damaged.
+        on_wish: a rank has said which intervals it can afford.
         on_trouble: one sentence for the user.
         settled: returns once a version is not being rebuilt here.
     """
@@ -95,6 +97,7 @@ class RankServer:
         on_repaired: Callable[[Repaired], None],
         on_trouble: Callable[[str], None],
         settled: Callable[[VersionId], Awaitable[None]],
+        on_wish: Callable[[int, Wish], None] = lambda rank, wish: None,
     ) -> None:
         self.store = store
         self.fetcher = fetcher
@@ -108,6 +111,7 @@ class RankServer:
         self.on_drop = on_drop
         self.on_grown = on_grown
         self.on_repaired = on_repaired
+        self.on_wish = on_wish
         self.on_trouble = on_trouble
         self.settled = settled
         self._sessions: dict[int, _RankSession] = {}  # by rank
@@ -118,6 +122,7 @@ class RankServer:
         self.patient = True  # a rank may wait for other nodes; once, until they are heard again
         self._told_short = False
         self.parity = ParityStatus()
+        self.schedule = ScheduleStatus()
         self._growth: dict[int, asyncio.Lock] = {}  # by rank
 
     def listen(self, path: str) -> None:
@@ -156,6 +161,12 @@ class RankServer:
         if status != before and (status.needed or before.needed):
             for session in list(self._sessions.values()):
                 session.link.post(status)
+
+    def set_schedule(self, status: ScheduleStatus) -> None:
+        """Tell the ranks when to take snapshots, and what goes on in the background."""
+        self.schedule = status
+        for session in list(self._sessions.values()):
+            session.link.post(status)
 
     def is_lean(self, rank: int) -> bool:
         """Whether the rank has the fewest slots that work."""
@@ -320,6 +331,7 @@ class _RankSession:
             Release: self._release,
             Finished: self._finished,
             Repaired: lambda message: self._server.on_repaired(message),
+            Wish: lambda message: self._server.on_wish(self.rank, message),
         }
         self.link = LocalLink(sock, self._message, lambda _: self.end())
 
@@ -366,6 +378,8 @@ class _RankSession:
         self.link.post(ClientWelcome(hello.request, slot))
         if self._server.parity.needed:
             self.link.post(self._server.parity)
+        if self._server.schedule != ScheduleStatus():
+            self.link.post(self._server.schedule)
         self._announce_all()
         self._server.on_change()
 

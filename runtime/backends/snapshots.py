@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from pathlib import Path
 from typing import Any, Protocol
 
 from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
 from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState
-from ftrain.checkpoint.device import PageLock, gpus_of
+from ftrain.checkpoint.device import PageLock, gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.manifest import stated_version
@@ -29,6 +28,8 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.backends.standalone import StandaloneBackend, Writing
+from ftrain.runtime.budget.pacer import Pacer
+from ftrain.runtime.budget.stalls import Stall, timed
 from ftrain.runtime.pipeline.repartition import saved_layout
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.from_files import FileRestoration
@@ -38,7 +39,6 @@ from ftrain.runtime.restore.restorer import Restoration, file_readers, restore
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
-from ftrain.snapshot.protocol.lag import ParityLag
 
 Note = Callable[[str], None]
 _LAST_S_MAX = 15.0  # for the run's last version: a manager that hangs is replaced by then
@@ -116,8 +116,9 @@ class SnapshotBackend:
             tuple(range(first, first + environment.local_world_size)),
         )
         self._topology = ""
-        self._lag = ParityLag(self._config)
-        self._unchecked_step: int | None = None  # whose parity lag is still to be checked
+        self._note = note
+        self.snapshots = 0  # that were due
+        self.stalls: list[Stall] | None = None  # gets each wait for a snapshot
         self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
         try:
             self._client = SnapshotClient(
@@ -131,6 +132,10 @@ class SnapshotBackend:
         except StateError as error:  # this rank's time is over: no mistake of the script
             raise PeerLostError(str(error)) from None
         self._client.on_progress = self._show_progress
+        # Every rank sees the same parity lag.
+        self.pacer = Pacer(
+            context.config, self._client, lambda text: None if self._rank else note(text)
+        )
         self._engine = CaptureEngine(
             self._client,
             self._identity,
@@ -139,10 +144,10 @@ class SnapshotBackend:
             chunk_bytes=self._config.chunk_bytes,
             compare=self._config.rehash,
             on_note=note,
+            local_ranks=environment.local_world_size,
             open_block=self._client.open_block,
             needs_memory=context.config.checkpoint.enabled,
         )
-        self._note = note
 
     def restore(self, state: TrainingState) -> dict[str, Any] | None:
         """Put back what the formation's plan names; returns the small tree, None when fresh.
@@ -245,7 +250,7 @@ class SnapshotBackend:
 
     def _pin(self, slot: memoryview) -> PageLock:
         """Only for state on a GPU: offloaded state gains nothing from it."""
-        return PageLock(slot, gpus_of(one.tensor for one in self._newest))
+        return pin_or_warn(slot, gpus_of(one.tensor for one in self._newest), self._note)
 
     def _show_progress(self) -> None:
         """The snapshot manager works for this rank, which the watchdog must not take for idle."""
@@ -274,9 +279,9 @@ class SnapshotBackend:
         give it to who is lost; then only as many boundaries are captured as one has to go back to
         when all are lost at once.
         """
-        self._wait_for_parity()  # for a step that did not call the optimizer
-        self._unchecked_step = None if last or copied_step_s else step
-        if not (last or self._is_due(step, copied_step_s)):
+        if self._engine.busy and not self._config.fixed:
+            self._client.refresh()
+        if not self.pacer.at_boundary(step, last=last, copied_step_s=copied_step_s):
             if tensors is not self._newest:  # as after the first step of an optimizer
                 self._newest = tensors
                 self._engine.expect(tensors)
@@ -284,24 +289,30 @@ class SnapshotBackend:
         self._newest = tensors
         wait_s = _LAST_S_MAX if last else None
         version = VersionId(self.epoch, step)
+        self.snapshots += 1
         try:
-            self._engine.start(version, tensors, small, collectives, wait_s=wait_s)
+            with self._timed():
+                self._engine.start(
+                    version,
+                    tensors,
+                    small,
+                    collectives,
+                    wait_s=wait_s,
+                    next_is_due=self.pacer.next_is_due,
+                )
         except MemoryShortError as error:
             if self._context.config.checkpoint.enabled:  # they would stop with the snapshots
                 raise NoSnapshotsError(str(error)) from None
             raise
         return True
 
-    def _is_due(self, step: int, copied_step_s: float) -> bool:
-        every, config = self._config.fixed_steps, self._context.config.checkpoint
-        if copied_step_s:
-            # A power of two: ranks that measure differently still capture many versions together.
-            spared = int(self._config.replicated_every_s / copied_step_s)
-            every *= 1 << max(0, spared.bit_length() - 1)
-        elif self._client.lean:
-            every *= self._lag.lean_intervals
-        durable = config.durable_every_steps if config.enabled else 0
-        return not step % every or (durable > 0 and not step % durable)
+    def _timed(self) -> AbstractContextManager[None]:
+        return nullcontext() if self.stalls is None else timed(self.stalls)
+
+    @property
+    def capturing(self) -> bool:
+        """Whether a snapshot is under way in the background."""
+        return self._engine.busy
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
         """Have room made for versions of these tensors, meanwhile."""
@@ -317,21 +328,9 @@ class SnapshotBackend:
 
     def barrier(self) -> None:
         """To be called before any registered optimizer writes."""
-        self._wait_for_parity()
-        self._engine.barrier(self._config.barrier_s_max)
-
-    def _wait_for_parity(self) -> None:
-        """Once per step, wait if completing the step would leave parity too far behind."""
-        step, self._unchecked_step = self._unchecked_step, None
-        if step is None:
-            return
-        needs_slot = self._client.lean and self._is_due(step + 1, 0.0)
-        if (required := self._lag.required_step(step, needs_slot=needs_slot)) is None:
-            return
-        stuck_at = self._client.wait_for_parity(required, self._lag.timeout_s(time.monotonic()))
-        message = self._lag.record(time.monotonic(), step, stuck_at)
-        if message and self._rank == 0:  # every rank sees the same lag
-            self._note(message)
+        self.pacer.wait_for_parity()
+        with self._timed() if self._engine.busy else nullcontext():
+            self._engine.barrier(self._config.barrier_s_max)
 
     def drain(self) -> None:
         """Wait for the capture under way."""

@@ -47,6 +47,7 @@ class StepRecords:
         self.on_loss: Callable[[float], None] = lambda loss: None  # called in any thread
         self.on_step_loss: Callable[[int, float], None] = lambda step, loss: None  # likewise
         self.on_timed: Callable[[float], None] = lambda median_s: None  # likewise, for each step
+        self.on_duration: Callable[[tuple[int, float]], None] = lambda timed: None  # step, seconds
         self._path = directory / f"rank{rank}.jsonl"
         recover_pending(self._path)
         self._queue = FileQueue("ftrain-steps") if background else None
@@ -104,6 +105,7 @@ class StepRecords:
             self._take_loss(record["step"], plain(value))
         record = {name: plain(value) for name, value in record.items()}
         self._append("step", **record)
+        self.on_duration((record["step"], record["step_s"]))
         if record["batch"].get("skipped"):  # it says nothing about how long a step takes
             return
         self._durations_s = [*self._durations_s[-49:], record["step_s"]]

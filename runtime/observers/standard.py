@@ -15,6 +15,7 @@ from ftrain.comms.telemetry import WEIGHT_ONE, Word
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
+from ftrain.runtime.budget.observer import BudgetObserver
 from ftrain.runtime.check.observer import RestartCheckObserver
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.monitor.step_counter import stop_counting
@@ -56,6 +57,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         UnsavedObserver(lifecycle),
         _FaultObserver(lifecycle),
         *([NumericalFaultObserver(lifecycle, context)] if context is not None else []),
+        *([BudgetObserver(lifecycle)] if context is not None else []),
     ]
 
 

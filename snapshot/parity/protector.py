@@ -82,6 +82,7 @@ class Protector:
     Args:
         post: send a message to another node's manager soon.
         address_of: where another node's manager listens; "": unknown.
+        on_begun: a round has begun.
         on_made: all of this node's parity of a version is there.
         on_protected: every node's is.
         on_trouble: a sentence for the user.
@@ -101,6 +102,7 @@ class Protector:
         on_made: Callable[[Made], None],
         on_protected: Callable[[VersionId], None],
         on_trouble: Callable[[str], None],
+        on_begun: Callable[[], None] = lambda: None,
     ) -> None:
         self._store = store
         self._slots = slots
@@ -108,6 +110,7 @@ class Protector:
         self._secret = secret
         self._post = post
         self._address_of = address_of
+        self._on_begun = on_begun
         self._on_made = on_made
         self._on_protected = on_protected
         self._on_trouble = on_trouble
@@ -172,10 +175,10 @@ class Protector:
         if waiting is not None:
             self._start(waiting)
 
-    def held_by_all(self, version: VersionId) -> None:
-        """Every node of the group holds ``version``, which needs parity."""
+    def held_by_all(self, version: VersionId, every: int = 0) -> None:
+        """Every node holds ``version``, which needs parity if none is within ``every`` steps."""
         if not self._keeping.frozen:
-            self._machine.held_by_all(version)
+            self._machine.held_by_all(version, every)
             self._driver.pump()
 
     def withdrawn(self, version: VersionId) -> None:
@@ -226,6 +229,7 @@ class Protector:
             self._on_protected(effect.version)
 
     def _begin(self, begin: Begin) -> None:
+        self._on_begun()
         self._give_up_job()
         self._drop(self._keeping.begin(begin.round, begin.version, begin.first, begin.over))
         self._free_slots_if_stuck(begin)

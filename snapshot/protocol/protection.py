@@ -154,8 +154,14 @@ class Protection:
         self._newest, self._settled = base, None
         self._open()
 
-    def held_by_all(self, version: VersionId) -> None:
-        """Every node of the group holds ``version``."""
+    def held_by_all(self, version: VersionId, every: int = 0) -> None:
+        """Every node of the group holds ``version``.
+
+        It gets no round within ``every`` steps of the newest round's, unless that was given up.
+        """
+        given_up = self._stage is _Stage.OVER and self._over != self._round
+        if self._version and not given_up and version.step < self._version.step + every:
+            return
         if self._newest is None or version > self._newest:
             self._newest = version
             self._open()

@@ -101,28 +101,25 @@ def test_a_job_that_ends_early_is_said(benchmarks: dict[str, ModuleType], tmp_pa
 
 
 def test_overhead_arithmetic(benchmarks: dict[str, ModuleType]) -> None:
-    """Two ranks, blocks of ten steps, 100 MB copied per step; the second round is the busier."""
-    overhead = benchmarks["overhead"]
+    """Steps of 0.1 s, and at every tenth a snapshot that blocks and commits two steps later."""
 
-    def block(arm: str, number: int, wall_s: float, process_s: float) -> dict[str, object]:
-        counted = dict.fromkeys(("copy_ns", "hash_ns", "skipped"), 0.0)
-        copied = {"bytes_copied": 5e8, "capture_thread_s": 0.1, "manager_s": 0.02}
-        copied |= {"barrier_ns": 1e7, "boundary_s": 0.05}
-        spent = copied if arm == "on" else dict.fromkeys(copied, 0.0)
-        times = {"wall_s": wall_s, "process_s": process_s}
-        return {"arm": arm, "round": number, "steps": 10, **times, **counted, **spent}
+    def rank(blocking_s: float) -> dict[str, object]:
+        rows = [
+            {
+                "step": step,
+                "left_s": step * 0.1 + -(-step // 10) * 0.03,
+                "boundary_s": 0.001 + blocking_s * (step % 10 == 0),
+                "kept_step": step // 10 * 10,
+                "committed_step": (step - 2) // 10 * 10 + 1,
+                "parity_step": 1,
+                "protection_ns": -(-step // 10) * blocking_s * 1e9,
+            }
+            for step in range(10, 41)
+        ]
+        return {"rows": rows, "copy_s": 0.016, "every": 10, "parity_every": 50, "ppm": 25000}
 
-    blocks = [block("off", 0, 1.0, 0.9), block("on", 0, 1.1, 1.0)]
-    blocks += [block("on", 1, 1.4, 1.0), block("off", 1, 1.2, 0.9)]
-    references = [{"memcpy": 0.1, "hash": 0.1}, {"memcpy": 0.1, "hash": 0.1}]
-    rank = {"state_bytes": 1e8, "reference": references, "blocks": blocks}
-    found = overhead.summary([rank, rank])
-    assert found["lost_ms"] == pytest.approx(15)  # 10 and 20
-    assert found["lost_percent"] == pytest.approx(100 * 15 / 110)
-    assert found["lost_ms_quartiles"] == pytest.approx((12.5, 17.5))
-    assert found["copied_mb"] == pytest.approx(100)
-    assert found["barrier_ms"] == pytest.approx(1)
-    assert found["blocking_ms"] == pytest.approx(5)
-    assert found["capture"] == pytest.approx(0.2)
-    assert found["capture_to_reference"] == pytest.approx((0.2 + 0.02) / 0.2)
-    assert found["all_added"] == pytest.approx(0.22)
+    found = benchmarks["overhead"].summary([rank(0.01), rank(0.02)], plain_s=0.1)
+    assert found["slowdown_percent"] == pytest.approx(3)
+    assert found["reported_percent"] == pytest.approx(100 * 0.06 / 3.03)
+    assert found["blocking_ratio"] == pytest.approx(1.25)
+    assert (found["rank_risk_s"], found["node_risk_s"]) == pytest.approx((1.1, 4))

@@ -1,0 +1,176 @@
+"""Measures each update for the overhead budget, and tells the snapshot manager and the agent."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.backends.snapshots import SnapshotBackend
+from ftrain.runtime.budget.stalls import RunQueue, Stall
+from ftrain.runtime.observers.base import StepObserver
+from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
+from ftrain.snapshot.protocol.costs import CostMeter, Costs, Update
+from ftrain.snapshot.protocol.schedule import NEVER, Wish
+
+if TYPE_CHECKING:
+    from ftrain.runtime.lifecycle import StepLifecycle
+
+_REVIEW_EVERY_S = 0.2
+_REPEAT_WISH_S = 1.0
+_LEAD_S, _LEAD_UPDATES = 0.5, 3  # for a new schedule to reach every rank
+_SNAPSHOTS_MIN = 2  # measured before the first wish
+_WINDOW_S, _WINDOWS = 3.0, 20  # over which the cost of a fixed schedule is averaged
+
+
+@dataclass(slots=True)
+class _Open:
+    """An update whose step times may still be on the GPU."""
+
+    update: Update = field(default_factory=Update)
+    stalls: list[Stall] = field(default_factory=list)
+    end_step: int = 0
+
+
+class BudgetObserver(StepObserver):
+    """The last of the observers, so that it times the others' work at a boundary."""
+
+    def __init__(self, lifecycle: StepLifecycle) -> None:
+        super().__init__(lifecycle)
+        self._config = self._generation.environment.config
+        self._backend: SnapshotBackend | None = None
+        self._meter, self._budget = CostMeter(), Budget(self._config)
+        self._open = _Open()
+        self._ended: deque[_Open] = deque()
+        self._durations: deque[tuple[int, float]] = deque()  # another thread may append
+        self._cpu_s = self._background_s = self._parity_wait_s = 0.0
+        self._waited_s = math.inf
+        self._snapshots = self._rounds = self._stalls = 0
+        self._review_s = self._wished_s = 0.0
+        self._wish: Wish | None = None
+        self._changed_step = 0  # from which the newest wish may be in force
+        self._windows: deque[tuple[float, float, int]] = deque(maxlen=_WINDOWS)
+
+    def loop_started(self) -> None:
+        """Begin to measure, if there are snapshots."""
+        if isinstance(backend := self._generation.backend, SnapshotBackend):
+            self._backend, self._run_queue = backend, RunQueue()
+            backend.stalls = self._open.stalls
+            self._generation.records.on_duration = self._durations.append
+
+    def step_counted(self) -> None:
+        """End the update, if the optimizer has stepped."""
+        if (backend := self._backend) is None:
+            return
+        self._cpu_s = time.thread_time()
+        update = self._open.update
+        update.steps += 1
+        update.delay_s += max(0.0, self._run_queue.waited_s() - self._waited_s)
+        if self._lifecycle.stepped:
+            self._end_update(backend)
+        self._stalls = len(self._open.stalls)
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        """Take in the updates that are timed, and review the intervals now and then."""
+        if (backend := self._backend) is None:
+            return
+        update = self._open.update
+        if backend.snapshots > self._snapshots:
+            self._snapshots, update.snapshot, update.capturing = backend.snapshots, True, True
+        self._measure()
+        if now_ns / 1e9 >= self._review_s:
+            self._review_s = now_ns / 1e9 + _REVIEW_EVERY_S
+            self._review(backend, now_ns / 1e9)
+        self._waited_s = self._run_queue.waited_s()
+        stalled_s = sum(stall.cpu_s for stall in self._open.stalls[self._stalls :])
+        update.bookkeeping_s += time.thread_time() - self._cpu_s - stalled_s
+
+    def close(self) -> None:
+        """Stop measuring."""
+        if self._backend is not None:
+            self._backend.stalls = self._backend = None
+            self._run_queue.close()
+
+    def _end_update(self, backend: SnapshotBackend) -> None:
+        ended, statistics, status = (
+            self._open,
+            backend.statistics(),
+            backend.pacer.client.schedule_status,
+        )
+        update, ended.end_step = ended.update, self._run.step
+        background_s = (statistics.copy_ns + statistics.hash_ns) / 1e9
+        blocked_s = sum(stall.host_s for stall in ended.stalls)
+        update.background_s = max(0.0, background_s - self._background_s - blocked_s)
+        update.parity_wait_s = backend.pacer.parity_wait_s - self._parity_wait_s
+        update.parity_rounds = max(0, status.parity_rounds - self._rounds)
+        update.parity_cpu_s = status.parity_cpu_s
+        update.parity = update.parity or status.parity_open or update.parity_rounds > 0
+        self._background_s, self._rounds = background_s, status.parity_rounds
+        self._parity_wait_s = backend.pacer.parity_wait_s
+        self._ended.append(ended)
+        self._open = _Open(Update(capturing=backend.capturing, parity=status.parity_open))
+        backend.stalls = self._open.stalls
+
+    def _measure(self) -> None:
+        while self._durations:
+            step, seconds = self._durations.popleft()
+            first = self._ended[0] if self._ended else self._open
+            first.update.seconds += seconds
+            if self._ended and step + 1 >= first.end_step:
+                first.update.blocked_s = sum(stall.seconds() for stall in first.stalls)
+                self._meter.add(self._ended.popleft().update)
+        self._page[Word.PROTECTION_NS] = int(self._meter.lost_s * 1e9)
+
+    def _review(self, backend: SnapshotBackend, now_s: float) -> None:
+        page, pacer, strategy = self._page, backend.pacer, self._lifecycle.strategy
+        groups = len(strategy.groups) if strategy.has_live_copy else 1
+        needs = Needs(pacer.client.needs_parity, pacer.client.lean, groups)
+        never = pacer.every >= NEVER
+        parity_every = parity_steps(pacer.every, pacer.parity_every)
+        page[Word.SNAPSHOT_EVERY] = 0 if never else pacer.every
+        page[Word.PARITY_EVERY] = parity_every if needs.parity and not never else 0
+        if self._meter.snapshots < _SNAPSHOTS_MIN or (costs := self._meter.costs()) is None:
+            return
+        if self._config.snapshot.fixed:
+            share = self._measured_share()
+        elif pacer.exempt:
+            return
+        else:
+            self._ask(backend, costs, needs, now_s)
+            settled = self._budget.settled and self._is_granted(backend)
+            share = self._budget.share(costs, needs, pacer.every, parity_every) if settled else 0.0
+        if share and not pacer.exempt:
+            page[Word.STEP_OVERHEAD_PPM] = round(
+                1e6 * costs.bookkeeping_s / costs.step_s * (1 - share)
+            )
+            page[Word.OVERHEAD_PPM] = max(1, round(1e6 * share))
+
+    def _ask(self, backend: SnapshotBackend, costs: Costs, needs: Needs, now_s: float) -> None:
+        budget, before, client = self._budget, self._wish, backend.pacer.client
+        budget.choose(costs, needs, self._meter.snapshots)
+        lead = _LEAD_UPDATES * costs.update_steps + math.ceil(_LEAD_S / costs.step_s)
+        wish = Wish(backend.epoch, budget.every, budget.parity_every, self._run.step + lead)
+        changed = before is None or before.intervals != wish.intervals
+        if changed:
+            self._changed_step = wish.from_step
+        if (changed or now_s >= self._wished_s + _REPEAT_WISH_S) and client.wish(wish):
+            self._wish, self._wished_s = wish, now_s
+
+    def _is_granted(self, backend: SnapshotBackend) -> bool:
+        """Whether the schedule in force is the newest, and follows this rank's newest wish."""
+        step, timetable = self._run.step, backend.pacer.timetable
+        schedule = timetable.at(step)
+        return schedule is not None and schedule is timetable.newest and step >= self._changed_step
+
+    def _measured_share(self) -> float:
+        """Of recent whole snapshot intervals, without the first ones; 0 if there are none yet."""
+        meter, windows = self._meter, self._windows
+        seconds, _, snapshots = windows[-1] if windows else (0.0, 0.0, 0)
+        if meter.seconds < seconds + _WINDOW_S or meter.snapshots < snapshots + _SNAPSHOTS_MIN:
+            return 0.0
+        windows.append((meter.seconds, meter.lost_s, meter.snapshots))
+        seconds, lost_s, _ = windows[0]
+        return (meter.lost_s - lost_s) / (meter.seconds - seconds) if len(windows) > 1 else 0.0

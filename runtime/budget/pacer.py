@@ -1,0 +1,100 @@
+"""Decides at which boundaries a rank takes snapshots, and whether it waits for parity."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from ftrain.configs.schema import FtrainConfig, SnapshotConfig
+from ftrain.snapshot.client import SnapshotClient
+from ftrain.snapshot.protocol.lag import ParityLag
+from ftrain.snapshot.protocol.schedule import Timetable, serves_checkpoint
+
+SMALL_BYTES = 16 << 20
+SMALL_S = 60.0
+
+
+class Pacer:
+    """Follows the job's schedule.  Without one, the configured or default intervals apply."""
+
+    def __init__(
+        self, config: FtrainConfig, client: SnapshotClient, warn: Callable[[str], None]
+    ) -> None:
+        self.every = config.snapshot.fixed_steps  # the intervals in force, in steps
+        self.parity_every = 1
+        self.next_is_due = True  # every update gets a snapshot
+        self.timetable = Timetable()
+        self.parity_wait_s = 0.0  # in all
+        self._config, self._checkpoints = config.snapshot, config.checkpoint
+        self.client, self._warn = client, warn
+        self._lag = ParityLag(self._config)
+        self._previous: int | None = None  # the newest boundary that could have a snapshot
+        self._unchecked_step: int | None = None  # whose parity lag is still to be checked
+        self._began_s: float | None = None
+
+    @property
+    def exempt(self) -> bool:
+        """Whether the default budget does not apply yet.
+
+        With little state it saves seconds at most, so a short job rather loses the fewest steps.
+        """
+        if self._config.overhead_max != SnapshotConfig().overhead_max:
+            return False
+        young = self._began_s is None or time.monotonic() < self._began_s + SMALL_S
+        return young and self.client.slot_bytes <= SMALL_BYTES
+
+    def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
+        """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
+        self.wait_for_parity()  # for a step that did not call the optimizer
+        self._began_s = self._began_s or time.monotonic()
+        while self.client.schedules:
+            self.timetable.add(self.client.schedules.popleft())
+        self._unchecked_step = None if last or copied_step_s else step
+        due = self._is_due(step, copied_step_s)
+        if self._previous is not None and step > self._previous:
+            self.next_is_due = self.every <= step - self._previous
+        self._previous = step
+        return due or last
+
+    def _is_due(self, step: int, copied_step_s: float) -> bool:
+        previous = step - 1 if self._previous is None else self._previous
+        schedule = self.timetable.at(step)
+        self.parity_every = schedule.parity_every if schedule else 1
+        if schedule is not None and schedule.every > 1:
+            self.every = schedule.every
+            waiting = self.client.schedule_status.checkpoint_step
+            due = self.timetable.is_due(previous, step) or serves_checkpoint(
+                waiting, previous, step
+            )
+        else:
+            self.every = self._fixed_interval(copied_step_s)
+            due = not step % self.every
+        durable = self._checkpoints.every_steps if self._checkpoints.enabled else 0
+        return due or (durable > 0 and not step % durable)
+
+    def _fixed_interval(self, copied_step_s: float) -> int:
+        every = self._config.fixed_steps
+        if copied_step_s:
+            # A power of two: ranks that measure differently still capture many versions together.
+            spared = int(self._config.replicated_every_s / copied_step_s)
+            return every << max(0, spared.bit_length() - 1)
+        return every * self._lag.lean_intervals if self.client.lean else every
+
+    def wait_for_parity(self) -> None:
+        """Once per step, wait if completing the step would leave parity too far behind.
+
+        Under the budget there is no such bound, and only lean mode waits, for a free slot.
+        """
+        step, self._unchecked_step = self._unchecked_step, None
+        if step is None:
+            return
+        needs_slot = self.client.lean and self._is_due(step + 1, 0.0)
+        required = self._lag.required_step(step, needs_slot=needs_slot)
+        bounded = self._config.fixed or (self.exempt and self.timetable.at(step) is None)
+        if required is None or not (bounded or needs_slot):
+            return
+        began_s = time.monotonic()
+        stuck_at = self.client.wait_for_parity(required, self._lag.timeout_s(began_s))
+        self.parity_wait_s += (now_s := time.monotonic()) - began_s
+        if message := self._lag.record(now_s, step, stuck_at):
+            self._warn(message)

@@ -1,0 +1,105 @@
+"""Turns one rank's measured costs into the intervals that ``snapshot.overhead_max`` allows."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from ftrain.configs.schema import FtrainConfig
+from ftrain.snapshot.protocol.costs import Cost, Costs
+from ftrain.snapshot.protocol.schedule import NEVER
+
+_AIM = 0.9  # of the budget: the rest is for errors, and saves changing the intervals all the time
+_SHORTEN_BELOW = 0.85
+_PARITY_SHARE = 1 / 3  # ranks fail more often than nodes, so snapshots get more
+_SHARE_MIN = 1 / 3  # of the budget is for snapshots, even if the steps' bookkeeping takes it all
+_TRIAL_UPDATES, _TRIAL_SNAPSHOTS = 8, 16
+_LEAN_ROUNDS = 1.5  # a lean interval, in durations of a parity round
+
+
+@dataclass(frozen=True, slots=True)
+class Needs:
+    """What the job's protection consists of at present."""
+
+    parity: bool = False
+    lean: bool = False  # a snapshot needs the previous one's parity first
+    groups: int = 1  # replica groups that hold the same state, and wait for each other
+
+
+class Budget:
+    """One rank's intervals.  They change only when the costs have changed by more than noise."""
+
+    def __init__(self, config: FtrainConfig) -> None:
+        self.every = self.parity_every = 1
+        self.settled = False  # they are no trial
+        self._config = config
+
+    def choose(self, costs: Costs, needs: Needs, snapshots: int) -> None:
+        """Update the intervals; ``snapshots`` have been measured so far."""
+        every, parity_every = self._affordable(costs, needs)
+        update = costs.update_steps
+        spared = self._config.snapshot.replicated_every_s / costs.step_s if needs.groups > 1 else 0
+        # A long interval should not rest on the first snapshots, which cost more than later ones.
+        trial = max(_TRIAL_UPDATES * update, 3 * costs.snapshot.steps)
+        self.settled = every <= trial or costs.snapshot.compared or snapshots > _TRIAL_SNAPSHOTS
+        if needs.lean or (self.settled and parity_every <= every):
+            parity_every = 1  # for each snapshot
+        if every <= max(update, spared):  # other groups' copies space the snapshots anyway
+            every = 1
+        self.every = _steady(self.every, every if self.settled else min(every, trial), update)
+        self.parity_every = _steady(self.parity_every, parity_every, update)
+
+    def share(self, costs: Costs, needs: Needs, every: int, parity_every: int) -> float:
+        """The share of the time that protection takes with these intervals."""
+        every = max(every, costs.update_steps)
+        rate = min(1 / costs.update_steps, 1 / every + 1 / self._checkpoint_steps(costs))
+        lost_s = costs.bookkeeping_s + costs.snapshot.seconds * rate
+        if needs.parity:
+            lost_s += _round(costs).seconds * min(rate, 1 / parity_steps(every, parity_every))
+        return lost_s / (costs.step_s + lost_s)
+
+    def _affordable(self, costs: Costs, needs: Needs) -> tuple[float, float]:
+        share = self._config.snapshot.overhead_max
+        if share >= 1:
+            return 1, 1
+        total_s = _AIM * share / (1 - share) * costs.step_s  # per step, like all below
+        left_s = max(total_s - costs.bookkeeping_s, _SHARE_MIN * total_s) / needs.groups
+        snapshot_s, update = costs.snapshot.seconds, costs.update_steps
+        parity_s = _round(costs).seconds if needs.parity else 0.0
+        if snapshot_s + parity_s > left_s * update:  # then checkpoints take snapshots of their own
+            left_s -= snapshot_s / self._checkpoint_steps(costs)
+        if left_s <= 0:
+            return NEVER, NEVER
+        every = parity_every = (snapshot_s + parity_s) / left_s
+        if needs.lean:
+            every = max(every, _LEAN_ROUNDS * _round(costs).steps)
+        elif parity_s * (1 - _PARITY_SHARE) > snapshot_s * _PARITY_SHARE:
+            every = max(update, snapshot_s / (left_s * (1 - _PARITY_SHARE)))
+            parity_every = parity_s / (left_s - snapshot_s / every)
+        every = max(every, costs.snapshot.steps - update)  # else it waits for the one before
+        if every > update and every >= self._checkpoint_steps(costs):
+            return NEVER, NEVER
+        return every, parity_every
+
+    def _checkpoint_steps(self, costs: Costs) -> float:
+        config = self._config.checkpoint
+        if not config.enabled:
+            return math.inf
+        return config.every_steps or config.every_s / costs.step_s
+
+
+def parity_steps(every: int, parity_every: int) -> int:
+    """The steps between parity rounds, each of which is for a snapshot."""
+    return -(-parity_every // every) * every
+
+
+def _round(costs: Costs) -> Cost:
+    """Until a parity round has ended, it is taken to cost as much as a snapshot."""
+    return costs.parity or costs.snapshot
+
+
+def _steady(current: int, wanted: float, update: int) -> int:
+    if wanted <= 1:
+        return 1
+    rounded = min(NEVER, math.ceil(wanted / update) * update)
+    return current if _AIM * wanted <= current and rounded >= _SHORTEN_BELOW * current else rounded

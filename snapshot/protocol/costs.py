@@ -1,0 +1,204 @@
+"""Estimates what snapshots and parity take from one rank's training, from its step times.
+
+Waits and blocking copies are timed directly.  Contention for cores and memory is not visible as
+such, so there are two estimates of it:
+
+* how much longer the steps took than recent steps without that background work;
+* how much longer the training thread waited for a core, but at most the background work's time.
+
+The first covers every cause, but needs steps to compare with and is as noisy as they are.  The
+second is used as far as that noise allows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass
+from statistics import median, median_low
+
+_BASELINE_UPDATES = 32
+_BASELINE_UPDATES_MIN = 3
+_BASELINE_SNAPSHOTS = 8  # a baseline without a new entry for so many snapshots is outdated
+_SAMPLES = 5
+_DEVIATION_PER_MAD = 1.48
+
+
+@dataclass(slots=True)
+class Update:
+    """The steps from one boundary that can have a snapshot to the next.  Times are in seconds."""
+
+    steps: int = 0
+    seconds: float = 0.0  # including all that follows
+    bookkeeping_s: float = 0.0  # what a step costs even without a snapshot
+    blocked_s: float = 0.0  # by a snapshot
+    parity_wait_s: float = 0.0
+    delay_s: float = 0.0  # the training thread was waiting for a core
+    background_s: float = 0.0  # copying and hashing beside the training thread
+    snapshot: bool = False  # one was taken at the first boundary
+    capturing: bool = False  # one was taken or still under way there
+    parity: bool = False  # a round was under way at some time
+    parity_rounds: int = 0  # that ended
+    parity_cpu_s: float = 0.0  # of each of them
+
+
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """The training time that one snapshot or parity round takes."""
+
+    seconds: float
+    steps: int  # during which it is under way
+    compared: bool  # with steps that had no such work
+
+
+@dataclass(frozen=True, slots=True)
+class Costs:
+    """A rank's current estimates."""
+
+    step_s: float  # without any protection
+    update_steps: int
+    bookkeeping_s: float  # per step
+    snapshot: Cost
+    parity: Cost | None  # None: no round has ended yet
+
+
+class _Baseline:
+    """Recent updates of one kind, per step."""
+
+    def __init__(self) -> None:
+        self.age = 0  # in snapshots
+        self._seconds: deque[float] = deque(maxlen=_BASELINE_UPDATES)
+        self._delays: deque[float] = deque(maxlen=_BASELINE_UPDATES)
+
+    def add(self, seconds: float, delay_s: float) -> None:
+        if self.age > _BASELINE_SNAPSHOTS:
+            self._seconds.clear()
+            self._delays.clear()
+        self._seconds.append(seconds)
+        self._delays.append(delay_s)
+        self.age = 0
+
+    def __bool__(self) -> bool:
+        return len(self._seconds) >= _BASELINE_UPDATES_MIN and self.age <= _BASELINE_SNAPSHOTS
+
+    def typical(self) -> tuple[float, float, float]:
+        """A step's time, the standard deviation of that, and its wait for a core."""
+        seconds = median(self._seconds)
+        deviation = _DEVIATION_PER_MAD * median(abs(one - seconds) for one in self._seconds)
+        return seconds, deviation, median(self._delays)
+
+
+@dataclass(slots=True)
+class _Episode:
+    """The updates during one snapshot or parity round."""
+
+    steps: int = 0
+    blocked_s: float = 0.0
+    delay_s: float = 0.0
+    background_s: float = 0.0
+    excess_s: float = 0.0
+    variance: float = 0.0  # of the excess; infinite if an update had no baseline
+
+    def add(self, steps: int, seconds: float, delay_s: float, baseline: _Baseline | None) -> None:
+        self.steps += steps
+        usual_s, deviation, usual_delay_s = baseline.typical() if baseline else (0.0, math.inf, 0.0)
+        self.excess_s += seconds - steps * usual_s
+        self.delay_s += delay_s - steps * usual_delay_s
+        self.variance += (steps * deviation) ** 2
+
+    def cost(self) -> Cost:
+        noise_s = math.sqrt(self.variance)
+        contention_s = min(self.delay_s, self.background_s)
+        contention_s = min(max(contention_s, self.excess_s - noise_s), self.excess_s + noise_s)
+        return Cost(self.blocked_s + max(0.0, contention_s), self.steps, noise_s < math.inf)
+
+
+class CostMeter:
+    """Takes each :class:`Update` of one generation."""
+
+    def __init__(self) -> None:
+        self.lost_s = 0.0  # in all
+        self.seconds = 0.0  # of all updates
+        self.snapshots = 0  # whose cost is known
+        self._quiet, self._capturing = _Baseline(), _Baseline()  # both without parity
+        self._recent: deque[Update] = deque(maxlen=_BASELINE_UPDATES)
+        self._snapshot: _Episode | None = None
+        self._round = _Episode()
+        self._snapshot_costs: deque[Cost] = deque(maxlen=_SAMPLES)
+        self._round_costs: deque[Cost] = deque(maxlen=_SAMPLES)
+
+    def add(self, update: Update) -> None:
+        """The next update has ended."""
+        first = not self.seconds
+        self.seconds += update.seconds
+        self.lost_s += update.bookkeeping_s + update.blocked_s + update.parity_wait_s
+        if first:  # the script warms up, and the optimizer has no state yet
+            return
+        self._recent.append(update)
+        if update.snapshot or not update.capturing:
+            self._end_snapshot()
+        if update.snapshot:
+            self._snapshot = _Episode()
+            self._quiet.age += 1
+            self._capturing.age += 1
+        rest_s, delay_s = _rest_s(update), update.delay_s
+        if (episode := self._snapshot) is not None:
+            episode.blocked_s += update.blocked_s
+            episode.background_s += update.background_s
+            if update.parity:  # the round is charged with what this step's comparison shows
+                episode.steps += update.steps
+            else:
+                episode.add(update.steps, rest_s, delay_s, self._quiet)
+        same = self._capturing if update.capturing else self._quiet
+        if update.parity:
+            self._round.blocked_s += update.parity_wait_s
+            self._round.add(update.steps, rest_s, delay_s, same or self._quiet)
+            if update.parity_rounds:
+                self._end_rounds(update)
+        else:
+            same.add(rest_s / update.steps, delay_s / update.steps)
+
+    def costs(self) -> Costs | None:
+        """None until a snapshot has been measured."""
+        if (snapshot := _typical(self._snapshot_costs)) is None:
+            return None
+        recent = self._recent
+        bookkeeping_s = median(one.bookkeeping_s / one.steps for one in recent)
+        if self._quiet:
+            step_s = self._quiet.typical()[0]
+        else:
+            step_s = median(_rest_s(one) / one.steps for one in recent)
+        step_s = max(step_s - bookkeeping_s, step_s / 10, 1e-6)
+        steps = median_low(one.steps for one in recent)
+        return Costs(step_s, steps, bookkeeping_s, snapshot, _typical(self._round_costs))
+
+    def _end_snapshot(self) -> None:
+        episode, self._snapshot = self._snapshot, None
+        if episode is not None:
+            cost = episode.cost()
+            self.lost_s += cost.seconds - episode.blocked_s
+            self._snapshot_costs.append(Cost(cost.seconds, cost.steps, bool(self._quiet)))
+            self.snapshots += 1
+
+    def _end_rounds(self, update: Update) -> None:
+        episode, self._round = self._round, _Episode()
+        episode.background_s = update.parity_rounds * update.parity_cpu_s
+        cost = episode.cost()
+        self.lost_s += cost.seconds - episode.blocked_s
+        self._round_costs.append(
+            Cost(cost.seconds / update.parity_rounds, cost.steps, cost.compared)
+        )
+
+
+def _rest_s(update: Update) -> float:
+    return max(0.0, update.seconds - update.blocked_s - update.parity_wait_s)
+
+
+def _typical(costs: deque[Cost]) -> Cost | None:
+    """The median, of those that could be compared if there are any: the first ones of a generation
+    include page faults, and waits for the snapshot before."""
+    if not costs:
+        return None
+    chosen = [cost for cost in costs if cost.compared] or costs
+    seconds = median(cost.seconds for cost in chosen)
+    return Cost(seconds, median_low(cost.steps for cost in chosen), chosen[0].compared)
