@@ -215,7 +215,8 @@ class RankServer:
                 raise _no_block(rank, nbytes, error) from None
             try:
                 name, advance = f"ftrain-rank{rank}-frozen", self.store.progress.advance
-                block = await asyncio.to_thread(Region.create, name, nbytes, advance)
+                numa_node = self.store.numa_nodes.get(rank, -1)
+                block = await asyncio.to_thread(Region.create, name, nbytes, advance, numa_node)
             except (MemoryShortError, OSError) as error:
                 self.store.growth_failed(nbytes)
                 raise _no_block(rank, nbytes, error) from None
@@ -369,6 +370,7 @@ class _RankSession:
     def _welcome(self, hello: ClientHello) -> None:
         self._welcomed = True
         self._server.admit(self, hello.rank)
+        self._store.numa_nodes[hello.rank] = hello.numa_node
         slot = hello.slot if 0 <= hello.slot < self._store.custody.slots_per_rank else -1
         if slot < 0 or not self._store.claim(hello.rank, slot, hello.version):
             slot = -1
