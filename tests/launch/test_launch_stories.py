@@ -32,6 +32,7 @@ for step, batch in session.steps():
     session.log(loss=loss)
     time.sleep(0.02)
     while total == 1000 and step > 10 and not os.path.exists("go-on"):
+        open("holds", "w").close()
         time.sleep(0.02)
 print("trained to step", session.step)
 """
@@ -74,11 +75,11 @@ def test_status_and_inject_on_a_running_job(
     with launched(tmp_path, TRAINING) as launch:
         run = str(launch.run_dir)
 
-        def step() -> int:
+        def has_snapshot() -> bool:
             ranks = [r for node in read_status(run).nodes for r in node.ranks]
-            return max((rank.step for rank in ranks), default=0)
+            return any(rank.snapshot_step >= rank.step - 1 for rank in ranks)
 
-        wait_for(lambda: launch.run_dir.joinpath("run.json").exists() and step() > 10)
+        wait_for(lambda: (tmp_path / "holds").exists() and has_snapshot())
         assert main(["status", run]) == 0
         shown = capsys.readouterr().out
         assert "/1000" in shown

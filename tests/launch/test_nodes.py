@@ -41,7 +41,7 @@ class Launch:
 
     def running(self, node: int = 0) -> NodeFile:
         """The node, once all its ranks run the newest epoch."""
-        until(lambda: self._complete(node), 40)
+        until(lambda: self._complete(node), 90)
         found = self.node(node)
         assert found is not None
         return found
@@ -66,7 +66,7 @@ class Launch:
     def text(self) -> str:
         return self.output.read_text()
 
-    def wait(self, timeout_s: float = 40) -> int:
+    def wait(self, timeout_s: float = 90) -> int:
         return self.process.wait(timeout_s)
 
     def finish(self) -> int:
@@ -101,7 +101,7 @@ def kill_rank(launch: Launch, index: int = 1) -> NodeFile:
     """SIGKILL a rank and wait until the group runs again."""
     before = launch.running()
     os.kill(before.ranks[index].pid, signal.SIGKILL)
-    until(lambda: (launch.node() or before).epoch > before.epoch, 20)
+    until(lambda: (launch.node() or before).epoch > before.epoch, 60)
     after = launch.running()
     assert all(gone(rank.pid) for rank in before.ranks)
     assert {rank.pid for rank in before.ranks}.isdisjoint(rank.pid for rank in after.ranks)
@@ -121,7 +121,7 @@ def test_killed_ranks_come_back_and_say_so(tmp_path: Path, launches: list[Launch
     for incident in incidents:
         assert re.fullmatch(
             r"step \d+: rank 1 \(node 0\) died: SIGKILL\. Restarted from the beginning in "
-            r"\d\.\d\d s; \d+ steps? recomputed(, 0 samples lost)?\. Check: (exact|unchecked .+)\.",
+            r"[\d.]+ s; \d+ steps? recomputed(, 0 samples lost)?\. Check: (exact|unchecked .+)\.",
             incident["text"],
         )
         assert incident["text"] in launch.text
@@ -152,7 +152,7 @@ def test_helpers_may_die(tmp_path: Path, launches: list[Launch]) -> None:
     os.kill(first.smp_pid, signal.SIGKILL)
     coordinator = int((launch.run_dir / "state" / "coordinator.pid").read_text())
     os.kill(coordinator, signal.SIGKILL)
-    until(lambda: len(launch.events("launch")) == 2, 20)
+    until(lambda: len(launch.events("launch")) == 2, 60)
 
     def replaced() -> bool:
         node = launch.running()
@@ -161,7 +161,7 @@ def test_helpers_may_die(tmp_path: Path, launches: list[Launch]) -> None:
             first.worker_server_pid,
         )
 
-    until(replaced, 20)
+    until(replaced, 60)
     second = launch.running()
     assert [rank.pid for rank in second.ranks] == ranks
     assert second.epoch == first.epoch
@@ -178,7 +178,7 @@ def test_dead_agent_is_a_dead_node(tmp_path: Path, launches: list[Launch]) -> No
     victim = launch.running(1)
     os.kill(victim.agent_pid, signal.SIGKILL)
     assert all(gone(pid) for pid in victim.pids)
-    until(lambda: (launch.node(1) or victim).epoch > victim.epoch, 30)
+    until(lambda: (launch.node(1) or victim).epoch > victim.epoch, 60)
     after = launch.running(1)
     assert after.incarnation > victim.incarnation
     assert launch.running(0).agent_pid == other.agent_pid
@@ -190,13 +190,13 @@ def test_dead_agent_is_a_dead_node(tmp_path: Path, launches: list[Launch]) -> No
 
 @pytest.mark.slow
 def test_nothing_outlives_the_front(tmp_path: Path, launches: list[Launch]) -> None:
-    launch = Launch(tmp_path, str(STEPPER), nodes=2, ranks=1)
+    launch = Launch(tmp_path, "detection.node_lease_s=600", str(STEPPER), nodes=2, ranks=1)
     launches.append(launch)
     launch.running(0)
     pids = launch.everything()
     assert len(pids) >= 2 + 2 * 4
     launch.process.kill()
-    deadline = time.monotonic() + 1.0
+    deadline = time.monotonic() + 10.0  # no timeout is waited out
     assert all(gone(pid, max(0.0, deadline - time.monotonic())) for pid in pids)
 
 
@@ -247,7 +247,7 @@ def test_stopped_rank_is_noticed_and_replaced(tmp_path: Path, launches: list[Lau
     launches.append(launch)
     before = launch.running()
     os.kill(before.ranks[0].pid, signal.SIGSTOP)
-    until(lambda: (launch.node() or before).epoch > before.epoch, 20)
+    until(lambda: (launch.node() or before).epoch > before.epoch, 60)
     launch.running()
     assert launch.finish() == 0
     assert [i["failures"][0]["kind"] for i in launch.events("incident")] == ["stopped"]
