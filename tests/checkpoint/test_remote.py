@@ -362,6 +362,7 @@ def test_sweeping_keeps_what_is_to_be_kept(local: DurableStore, tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_sweeping_a_bucket(s3: S3Server, local: DurableStore) -> None:
     store = RemoteStore(Place(s3.uri("bucket/runs/1"), QUICK))
     for fence, step in ((1, 5), (3, 1), (3, 2)):

@@ -211,6 +211,7 @@ def test_a_store_that_hangs_costs_a_deadline_and_no_more(s3: S3Server) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_no_progress_ends_a_request_before_its_deadline(s3: S3Server, local: DurableStore) -> None:
     save(local, 3, 7, numbers=700_000, world_size=1)
     limits = Limits(connect_timeout_s=60, request_timeout_s=60, bytes_per_s=2_000_000)

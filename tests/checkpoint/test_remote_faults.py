@@ -119,6 +119,7 @@ def test_a_server_that_does_not_answer_is_given_up(s3_credentials: None) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_server_that_hangs_for_a_while_is_waited_for(s3: S3Server, local: DurableStore) -> None:
     told: list[str] = []
 
@@ -138,6 +139,7 @@ def test_a_server_that_hangs_for_a_while_is_waited_for(s3: S3Server, local: Dura
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_server_killed_during_an_upload_and_started_again(
     s3: S3Server, local: DurableStore, tmp_path: Path
 ) -> None:

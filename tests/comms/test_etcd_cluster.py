@@ -73,6 +73,7 @@ def test_saves_go_on_when_the_leading_node_is_killed(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_without_most_nodes_nothing_is_stored_and_all_is_found_later(
     cluster: EtcdCluster, backend: Backend
 ) -> None:
@@ -101,6 +102,7 @@ def test_without_most_nodes_nothing_is_stored_and_all_is_found_later(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_watch_through_a_node_that_hangs_learns_who_leads(
     cluster: EtcdCluster, backend: Backend
 ) -> None:

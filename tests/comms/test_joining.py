@@ -38,6 +38,7 @@ def test_the_first_group_waits_for_others_as_long_as_it_takes(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_without_a_coordinator_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "_QUIET_S", 0.2)
     coordinator = Coordinator()

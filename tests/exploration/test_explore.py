@@ -94,6 +94,7 @@ def test_ctrl_c_keeps_what_was_found_and_the_real_run_is_untouched(tmp_path):
     ],
     ids=["one fault", "four faults"],
 )
+@pytest.mark.waits
 def test_a_restore_slower_than_its_timeout_is_found_and_replayed(tmp_path, options, cycle):
     job = ["detection.user_stall_s=1", JOB, "--restore-s", "20"]
     code, result = explore(tmp_path, *options.split(), "--", *job)

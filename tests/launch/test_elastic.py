@@ -61,6 +61,7 @@ def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_path):  # noqa: F811
     (tmp_path / "train.py").write_text(SOURCE)
     line = [f"--rdzv-endpoint={free_endpoint()}", "--rdzv-conf=last_call_timeout=1"]
@@ -84,6 +85,7 @@ def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "fsdp")
     faults = f"faults.schedule=[{kill(0, 3)},{{kind:coordinator,at_step:6}},{kill(1, 9)}]"

@@ -120,6 +120,7 @@ def test_a_coordinator_that_dies_is_replaced_at_once(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["killed", pytest.param("stopped", marks=pytest.mark.soak)])
+@pytest.mark.waits
 def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
@@ -164,6 +165,7 @@ def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_launch_takes_the_place_of_one_whose_host_is_gone(
     tmp_path: Path, started: Callable[..., EtcdCluster]
 ) -> None:

@@ -174,6 +174,7 @@ def test_a_node_whose_rank_does_not_end_is_replaced(tmp_path, undisturbed):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_an_unhealthy_node_without_a_spare_is_waited_for_but_not_for_ever(tmp_path):
     command = "detection.health_command='test -e healthy'"
     options = ("--nproc-per-node=1", "detection.node_lease_s=3", command)

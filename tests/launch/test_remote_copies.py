@@ -204,6 +204,7 @@ def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
     assert sorted(losses(launch.run_dir)) == list(range(120))
 
 
+@pytest.mark.waits
 def test_a_store_that_hangs_and_goes_away_stops_nobody(s3: S3Server, tmp_path: Path) -> None:
     tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.remote_end_s=1"]
     tokens += ["checkpoint.durable_every_s=0.3", "checkpoint.remote_every_s=0.3"]

@@ -36,6 +36,7 @@ def resume(job, step):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [pytest.param("ddp", marks=pytest.mark.soak), "fsdp"])
+@pytest.mark.waits
 def test_the_next_launch_resumes_from_the_survivors_snapshot(hosts, tmp_path, kind):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, kind=kind, step_s=0.5) as job:
         start(job, "launch.rejoin_timeout_s=1")

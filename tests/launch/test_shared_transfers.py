@@ -177,6 +177,7 @@ def uploader_of(launch: Launch, agent: int) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
     s3: S3Server, tmp_path: Path
 ) -> None:

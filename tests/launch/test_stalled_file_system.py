@@ -60,6 +60,7 @@ def stop(launch: Launch) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_training_continues_and_nothing_is_lost(tmp_path: Path) -> None:
     with (
         freezable_disk(tmp_path / "run") as frozen,

@@ -55,6 +55,7 @@ def test_each_node_writes_half_and_the_run_resumes_exactly(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_write_may_take_longer_than_the_stall_timeout(tmp_path):
     """1.5 MB a node at 0.2 MB/s. A retry would warn, and the third would fail the job."""
     slow = ("checkpoint.bytes_per_s_max=2e5", "snapshot.chunk_bytes=65536")
