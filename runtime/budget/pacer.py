@@ -10,7 +10,7 @@ from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.lag import ParityLag
 from ftrain.snapshot.protocol.schedule import Timetable, serves_checkpoint
 
-SMALL_BYTES = 16 << 20
+SMALL_BYTES = 32 << 20
 SMALL_S = 60.0
 
 

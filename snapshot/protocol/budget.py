@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.protocol.costs import Cost, Costs
@@ -13,7 +13,8 @@ _AIM = 0.9  # of the budget: the rest is for errors, and saves changing the inte
 _SHORTEN_BELOW = 0.85
 _PARITY_SHARE = 1 / 3  # ranks fail more often than nodes, so snapshots get more
 _SHARE_MIN = 1 / 3  # of the budget is for snapshots, even if the steps' bookkeeping takes it all
-_TRIAL_UPDATES, _TRIAL_SNAPSHOTS = 8, 16
+_TRIAL_UPDATES, _TRIAL_DURATIONS = 8, 3  # a trial interval, and in durations of the work
+_TRIAL_SNAPSHOTS = 16  # after which a trial is given up
 _LEAN_ROUNDS = 1.5  # a lean interval, in durations of a parity round
 
 
@@ -39,14 +40,15 @@ class Budget:
         every, parity_every = self._affordable(costs, needs)
         update = costs.update_steps
         spared = self._config.snapshot.replicated_every_s / costs.step_s if needs.groups > 1 else 0
-        # A long interval should not rest on the first snapshots, which cost more than later ones.
-        trial = max(_TRIAL_UPDATES * update, 3 * costs.snapshot.steps)
-        self.settled = every <= trial or costs.snapshot.compared or snapshots > _TRIAL_SNAPSHOTS
-        if needs.lean or (self.settled and parity_every <= every):
-            parity_every = 1  # for each snapshot
-        if every <= max(update, spared):  # other groups' copies space the snapshots anyway
+        self.settled = not self._needs_trial(costs, needs, snapshots, max(update, spared))
+        if not self.settled:
+            every = max(_TRIAL_UPDATES * update, _TRIAL_DURATIONS * costs.snapshot.steps)
+            parity_every = max(parity_every, _TRIAL_DURATIONS * _round(costs).steps)
+        elif every <= max(update, spared):  # other groups' copies space the snapshots anyway
             every = 1
-        self.every = _steady(self.every, every if self.settled else min(every, trial), update)
+        if needs.lean or parity_every <= every:
+            parity_every = 1  # for each snapshot
+        self.every = _steady(self.every, every, update)
         self.parity_every = _steady(self.parity_every, parity_every, update)
 
     def share(self, costs: Costs, needs: Needs, every: int, parity_every: int) -> float:
@@ -57,6 +59,14 @@ class Budget:
         if needs.parity:
             lost_s += _round(costs).seconds * min(rate, 1 / parity_steps(every, parity_every))
         return lost_s / (costs.step_s + lost_s)
+
+    def _needs_trial(self, costs: Costs, needs: Needs, snapshots: int, shortest: float) -> bool:
+        """Whether to leave some steps without background work first, to compare the others with."""
+        snapshot = costs.snapshot
+        if snapshot.compared or snapshots > _TRIAL_SNAPSHOTS:
+            return False
+        at_most = replace(snapshot, seconds=snapshot.seconds + snapshot.background_s)
+        return self._affordable(replace(costs, snapshot=at_most), needs)[0] > shortest
 
     def _affordable(self, costs: Costs, needs: Needs) -> tuple[float, float]:
         share = self._config.snapshot.overhead_max
@@ -102,4 +112,5 @@ def _steady(current: int, wanted: float, update: int) -> int:
     if wanted <= 1:
         return 1
     rounded = min(NEVER, math.ceil(wanted / update) * update)
-    return current if _AIM * wanted <= current and rounded >= _SHORTEN_BELOW * current else rounded
+    too_long = wanted < _SHORTEN_BELOW * (current - update)
+    return rounded if too_long or current < _AIM * wanted else current

@@ -7,7 +7,8 @@ such, so there are two estimates of it:
 * how much longer the training thread waited for a core, but at most the background work's time.
 
 The first covers every cause, but needs steps to compare with and is as noisy as they are.  The
-second is used as far as that noise allows.
+second is used as far as that noise allows.  With a snapshot at every step there is nothing to
+compare with, so what the first had found beyond the second is assumed to remain.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from statistics import median, median_low
 _BASELINE_UPDATES = 32
 _BASELINE_UPDATES_MIN = 3
 _BASELINE_SNAPSHOTS = 8  # a baseline without a new entry for so many snapshots is outdated
-_SAMPLES = 5
+_SAMPLES = 9
+_CONTENTION_MAX = 2.0  # times the duration of a snapshot's own work; more is the script's
 _DEVIATION_PER_MAD = 1.48
 
 
@@ -49,6 +51,7 @@ class Cost:
     seconds: float
     steps: int  # during which it is under way
     compared: bool  # with steps that had no such work
+    background_s: float = 0.0  # of a snapshot: the most that a comparison is likely to add
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,11 +109,15 @@ class _Episode:
         self.delay_s += delay_s - steps * usual_delay_s
         self.variance += (steps * deviation) ** 2
 
-    def cost(self) -> Cost:
+    @property
+    def for_cores_s(self) -> float:
+        return max(0.0, min(self.delay_s, self.background_s))
+
+    @property
+    def contention_s(self) -> float:
         noise_s = math.sqrt(self.variance)
-        contention_s = min(self.delay_s, self.background_s)
-        contention_s = min(max(contention_s, self.excess_s - noise_s), self.excess_s + noise_s)
-        return Cost(self.blocked_s + max(0.0, contention_s), self.steps, noise_s < math.inf)
+        least_s, most_s = self.excess_s - noise_s, self.excess_s + noise_s
+        return max(0.0, min(max(self.for_cores_s, least_s), most_s))
 
 
 class CostMeter:
@@ -124,6 +131,7 @@ class CostMeter:
         self._recent: deque[Update] = deque(maxlen=_BASELINE_UPDATES)
         self._snapshot: _Episode | None = None
         self._round = _Episode()
+        self._unseen: deque[float] = deque(maxlen=_SAMPLES)  # contention that was not for cores
         self._snapshot_costs: deque[Cost] = deque(maxlen=_SAMPLES)
         self._round_costs: deque[Cost] = deque(maxlen=_SAMPLES)
 
@@ -174,20 +182,25 @@ class CostMeter:
 
     def _end_snapshot(self) -> None:
         episode, self._snapshot = self._snapshot, None
-        if episode is not None:
-            cost = episode.cost()
-            self.lost_s += cost.seconds - episode.blocked_s
-            self._snapshot_costs.append(Cost(cost.seconds, cost.steps, bool(self._quiet)))
-            self.snapshots += 1
+        if episode is None:
+            return
+        work_s = episode.blocked_s + episode.background_s
+        contention_s = min(episode.contention_s, _CONTENTION_MAX * work_s)
+        if self._quiet and episode.variance < math.inf:
+            self._unseen.append(max(0.0, contention_s - episode.for_cores_s))
+        elif self._unseen:
+            contention_s += median_low(self._unseen)
+        self.lost_s += contention_s
+        self.snapshots += 1
+        seconds, compared = episode.blocked_s + contention_s, bool(self._unseen)
+        self._snapshot_costs.append(Cost(seconds, episode.steps, compared, episode.background_s))
 
     def _end_rounds(self, update: Update) -> None:
         episode, self._round = self._round, _Episode()
         episode.background_s = update.parity_rounds * update.parity_cpu_s
-        cost = episode.cost()
-        self.lost_s += cost.seconds - episode.blocked_s
-        self._round_costs.append(
-            Cost(cost.seconds / update.parity_rounds, cost.steps, cost.compared)
-        )
+        self.lost_s += episode.contention_s
+        seconds = (episode.blocked_s + episode.contention_s) / update.parity_rounds
+        self._round_costs.append(Cost(seconds, episode.steps, episode.variance < math.inf))
 
 
 def _rest_s(update: Update) -> float:
@@ -200,5 +213,9 @@ def _typical(costs: deque[Cost]) -> Cost | None:
     if not costs:
         return None
     chosen = [cost for cost in costs if cost.compared] or costs
-    seconds = median(cost.seconds for cost in chosen)
-    return Cost(seconds, median_low(cost.steps for cost in chosen), chosen[0].compared)
+    return Cost(
+        median(cost.seconds for cost in chosen),
+        median_low(cost.steps for cost in chosen),
+        chosen[0].compared,
+        median(cost.background_s for cost in chosen),
+    )

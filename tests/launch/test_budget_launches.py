@@ -1,0 +1,59 @@
+"""``snapshot.overhead_max`` through ``ftrain launch``."""
+
+import pytest
+from budget_runs import events, require_undisturbed_weights
+from launching import launched, rows, wait_for
+
+from ftrain.comms.errors import ConfigError
+from ftrain.runtime.config.resolve import resolve
+
+SCRIPT = """
+import os, time, torch, torch.distributed as dist, ftrain
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6)
+for step, _ in session.steps():
+    model(torch.ones(4)).sum().backward()
+    time.sleep(0.02)
+    if step % 3 == 2:
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+
+
+@pytest.mark.slow
+def test_a_rank_and_a_node_are_lost_while_the_interval_changes(tmp_path):
+    require_undisturbed_weights(tmp_path)
+
+
+def test_without_a_budget_for_snapshots_checkpoints_go_on_and_a_stop_saves_the_newest_step(
+    tmp_path,
+):
+    tokens = "--nproc-per-node=2", "snapshot.overhead_max=1e-6", "checkpoint.every_s=0.5"
+    with launched(tmp_path, SCRIPT, *tokens) as launch:
+        (announced,) = wait_for(lambda: events(launch, "schedule"))
+        assert "too small for regular snapshots" in announced["text"]
+        before = len(events(launch, "published"))
+        wait_for(lambda: len(events(launch, "published")) >= before + 2)
+        launch.popen.terminate()
+        assert launch.wait() == 75
+        done = rows(launch.run_dir / "steps" / "rank0.jsonl")[-1]["step"] + 1
+        assert f"with step {done // 3 * 3} saved" in launch.shown
+
+
+@pytest.mark.slow
+@pytest.mark.waits
+def test_a_fixed_interval_is_kept_with_a_warning(tmp_path):
+    tokens = "snapshot.overhead_max=1e-4", "snapshot.every_steps=6"
+    with launched(tmp_path, SCRIPT, *tokens) as launch:
+        (announced,) = wait_for(lambda: events(launch, "schedule"))
+        assert "more than snapshot.overhead_max=0.0001" in announced["text"]
+        assert announced["data"]["snapshot_steps"] == 6
+
+
+@pytest.mark.parametrize("budget", ["0", "-0.1", "1.01", "3"])
+def test_a_budget_out_of_range_is_refused(budget):
+    with pytest.raises(ConfigError, match=r"overhead_max must be more than 0 and at most 1"):
+        resolve([f"snapshot.overhead_max={budget}"])

@@ -1,0 +1,123 @@
+"""The cost estimates and the intervals, against a model of a job whose true costs are known."""
+
+import random
+from dataclasses import dataclass, replace
+
+import pytest
+
+from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
+from ftrain.snapshot.protocol.budget import Budget, Needs
+from ftrain.snapshot.protocol.costs import CostMeter, Update
+from ftrain.snapshot.protocol.schedule import NEVER
+
+
+@dataclass(frozen=True)
+class Job:
+    step_s: float = 0.1
+    noise: float = 0.02
+    blocked_s: float = 0.1  # by a snapshot
+    capture_steps: int = 2
+    cores_s: float = 0.0  # that each of those loses by waiting for a core
+    memory_s: float = 0.0  # likewise by contention that no counter shows
+    parity_steps: int = 0
+    parity_s: float = 0.0  # that each of those loses
+    lean: bool = False
+
+
+class Run:
+    def __init__(self, **config):
+        self.meter, self.budget = CostMeter(), Budget(FtrainConfig(**config))
+        self.draw = random.Random(0)
+        self.since_snapshot = self.since_parity = NEVER
+        self.changes = 0
+
+    def step(self, job):
+        """Returns the step's time, and the part of it that protection took."""
+        budget = self.budget
+        if snapshot := self.since_snapshot >= budget.every:
+            self.since_snapshot = 0
+            if self.since_parity >= max(budget.parity_every, job.parity_steps):
+                self.since_parity = 0
+        update = Update(1, bookkeeping_s=0.0003, snapshot=snapshot, parity_cpu_s=1.0)
+        update.blocked_s = job.blocked_s * snapshot * (4 if self.meter.snapshots < 3 else 1)
+        update.capturing = self.since_snapshot < job.capture_steps
+        update.parity = self.since_parity < job.parity_steps
+        update.parity_rounds = int(self.since_parity == job.parity_steps - 1)
+        update.delay_s = job.cores_s * update.capturing + job.parity_s * update.parity
+        update.background_s = job.step_s * update.capturing
+        lost_s = 0.0003 + update.blocked_s + update.delay_s + job.memory_s * update.capturing
+        update.seconds = job.step_s * self.draw.lognormvariate(0, job.noise) + lost_s
+        self.meter.add(update)
+        self.since_snapshot += 1
+        self.since_parity += 1
+        if self.meter.snapshots >= 2 and self.since_snapshot % 4 == 1:
+            before, needs = budget.every, Needs(job.parity_steps > 0, job.lean)
+            budget.choose(self.meter.costs(), needs, self.meter.snapshots)
+            self.changes += budget.every != before
+        return update.seconds, lost_s
+
+    def shares(self, job, steps=3000):
+        """The true and the reported share of protection, after time to adapt."""
+        for _ in range(steps // 3):
+            self.step(job)
+        before_s, self.changes = self.meter.lost_s, 0
+        seconds, lost_s = map(sum, zip(*(self.step(job) for _ in range(steps)), strict=True))
+        return lost_s / seconds, (self.meter.lost_s - before_s) / seconds
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        Job(),
+        Job(blocked_s=0.005, capture_steps=1),
+        Job(cores_s=0.05),
+        Job(blocked_s=0.001, capture_steps=3, memory_s=0.03),
+        Job(noise=0.3, cores_s=0.05),
+        Job(parity_steps=15, parity_s=0.03),
+        Job(parity_steps=4, parity_s=0.002),
+        Job(parity_steps=15, parity_s=0.01, lean=True),
+    ],
+)
+def test_the_budget_is_kept_and_used_and_the_cost_is_reported(job):
+    run = Run()
+    true, reported = run.shares(job)
+    assert 0.018 < true <= 0.03
+    assert reported == pytest.approx(true, abs=0.005)
+    assert run.changes <= 5 or job.noise > 0.1
+
+
+@pytest.mark.parametrize("noise", [0.02, 0.5])
+def test_cheap_snapshots_stay_at_every_step_however_much_the_steps_vary(noise):
+    run = Run()
+    run.shares(Job(step_s=1.0, noise=noise, blocked_s=0.005, capture_steps=1), steps=300)
+    assert (run.budget.every, run.changes) == (1, 0)
+
+
+def test_the_interval_follows_the_job():
+    run, job = Run(), Job()
+    run.shares(job, steps=600)
+    assert 38 <= run.budget.every <= 48
+    run.shares(replace(job, step_s=10.0, capture_steps=1), steps=150)
+    assert run.budget.every == 1
+    assert run.shares(replace(job, blocked_s=0.3), steps=2400)[0] <= 0.03
+
+
+def test_a_snapshot_that_takes_long_is_not_waited_for_although_it_costs_little():
+    run = Run()
+    run.budget.every = 30
+    run.shares(Job(blocked_s=0.0001, capture_steps=10), steps=300)
+    assert run.budget.every >= 9
+
+
+@pytest.mark.parametrize(
+    ("config", "every"),
+    [
+        ({"snapshot": SnapshotConfig(overhead_max=1)}, 1),
+        ({"snapshot": SnapshotConfig(overhead_max=0.0001)}, NEVER),
+        ({"checkpoint": CheckpointConfig(durable_every_steps=20)}, NEVER),
+    ],
+)
+def test_the_ends_of_the_range(config, every):
+    run = Run(**config)
+    run.shares(Job(), steps=90)
+    assert run.budget.every == every
