@@ -40,7 +40,15 @@ def launch(arm: str, steps: int, length: int, kills: int) -> tuple[list[float], 
         if arm == "torch":
             command = [*TORCHRUN, "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=4"]
         else:
-            command = [*FTRAIN, "launch", "--run-dir", folder, "--local-nodes=4", "checkpoint=off"]
+            command = [
+                *FTRAIN,
+                "launch",
+                "snapshot.every_steps=1",
+                "--run-dir",
+                folder,
+                "--local-nodes=4",
+                "checkpoint=off",
+            ]
             command += [f"recovery={RECOVERY[arm]}", f"--spares={min(kills, 1)}"]
             command += [f"faults.schedule=[{','.join(faults)}]"]
         script = [JOB, "torch" if arm == "torch" else "ftrain", str(total), str(length)]

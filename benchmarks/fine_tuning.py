@@ -67,6 +67,7 @@ def main() -> None:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="ftrain-fine-tuning-") as folder:
         own = ("launch", "--nproc-per-node", str(args.ranks), "--run-dir", folder, "checkpoint=off")
+        own += ("snapshot.every_steps=1",)
         settings = json.dumps({**vars(args), "out": folder})
         threads = {"OMP_NUM_THREADS": str(max(1, (os.cpu_count() or 1) // args.ranks))}
         with launched((*FTRAIN, *own, JOB, settings), Path(folder), threads) as launch:

@@ -65,7 +65,16 @@ def command(arm: str, ranks: int, job: Sequence[str]) -> list[str | Path]:
     if arm == "ftrain":
         if importlib.util.find_spec("deepspeed") and not shutil.which("nvidia-smi"):
             shared.append("launch.preload=[deepspeed]")  # Accelerate imports it in a function
-        return [*FTRAIN, "launch", *shared, "--run-dir=ftrain", JOB, *job, "--attach"]
+        return [
+            *FTRAIN,
+            "launch",
+            "snapshot.every_steps=1",
+            *shared,
+            "--run-dir=ftrain",
+            JOB,
+            *job,
+            "--attach",
+        ]
     with socket.create_server(("127.0.0.1", 0)) as free:
         endpoint = f"127.0.0.1:{free.getsockname()[1]}"
     shared += ["--rdzv-backend=c10d", f"--rdzv-endpoint={endpoint}", "--local-addr=127.0.0.1"]

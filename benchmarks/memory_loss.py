@@ -168,7 +168,15 @@ def ours(mode: str, args: argparse.Namespace) -> Record:
     with tempfile.TemporaryDirectory(prefix="ftrain-loss-", dir=args.dir) as name:
         folder = Path(name)
         place = (f"--local-nodes={NODES}", "--nproc-per-node=1", "--spares=1")
-        command = [*FTRAIN, "launch", "--run-dir", folder, *place, "snapshot.parity=1"]
+        command = [
+            *FTRAIN,
+            "launch",
+            "snapshot.every_steps=1",
+            "--run-dir",
+            folder,
+            *place,
+            "snapshot.parity=1",
+        ]
         command += [JOB, *training(folder, args)]
         with launched(command, folder, {"OMP_NUM_THREADS": "1"}) as launch, telling("ftrain"):
 

@@ -35,7 +35,14 @@ _LINE = re.compile(r"^step (\d+)/\d+ .*\(parity (\d+)\)")
 def run(folder: Path, steps: int, width: int, options: list[str]) -> str:
     """One launch to its end; what it showed."""
     folder.mkdir()
-    command = [*FTRAIN, "launch", "--run-dir", "run", f"--local-nodes={NODES}"]
+    command = [
+        *FTRAIN,
+        "launch",
+        "snapshot.every_steps=1",
+        "--run-dir",
+        "run",
+        f"--local-nodes={NODES}",
+    ]
     place = ["--nproc-per-node=1", "events.progress_piped_every_s=1"]
     script = [str(JOB), str(steps), str(width), str(folder / "steps")]
     done = subprocess.run(

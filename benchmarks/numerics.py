@@ -37,7 +37,15 @@ def run_job(folder: Path, start: Sequence[str], part: str, steps: int) -> tuple[
 
 def launcher(*settings: str) -> list[str]:
     """The command that launches one rank."""
-    return [*FTRAIN, "launch", "--run-dir", "run", "--nproc-per-node=1", *settings]
+    return [
+        *FTRAIN,
+        "launch",
+        "snapshot.every_steps=1",
+        "--run-dir",
+        "run",
+        "--nproc-per-node=1",
+        *settings,
+    ]
 
 
 def clean(folder: Path, steps: int) -> Record:

@@ -85,7 +85,7 @@ def ftrain_arm(cache: Path) -> Arm:
     def command(run_dir: Path, preset: str, ranks: int) -> list[str | Path]:
         own = ("launch", "--nproc-per-node", str(ranks), "--run-dir", run_dir)
         never = ("--eval-every", "1000000")
-        return [*FTRAIN, *own, EXAMPLE, *training(preset, cache), *never]
+        return [*FTRAIN, *own, "snapshot.every_steps=1", EXAMPLE, *training(preset, cache), *never]
 
     def pid_of(launch: Launch, rank: int) -> int | None:
         nodes = read_node_files(launch.run_dir)

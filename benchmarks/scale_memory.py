@@ -30,7 +30,16 @@ def run(options: Sequence[str], *arguments: object) -> tuple[list[Record], list[
     """One job to its end: the last line of each rank, and the events."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        command = [*FTRAIN, "launch", "--run-dir", "run", *options, *_PATIENT, JOB]
+        command = [
+            *FTRAIN,
+            "launch",
+            "snapshot.every_steps=1",
+            "--run-dir",
+            "run",
+            *options,
+            *_PATIENT,
+            JOB,
+        ]
         with launched([*command, *map(str, arguments), folder / "out"], folder) as launch:
             launch.finish(_TIMEOUT_S)
         files = sorted((folder / "out").iterdir())
