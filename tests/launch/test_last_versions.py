@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -74,7 +75,8 @@ def test_a_stop_signal_to_every_process_saves(tmp_path: Path, number: signal.Sig
         wait_for(lambda: saved(launch))
         launch.pid_of("ftrain.checkpoint.remote.worker")
         for pid in (*launch.processes(), launch.popen.pid):
-            os.kill(pid, number)
+            with suppress(ProcessLookupError):  # short-lived, or the stop has ended it already
+                os.kill(pid, number)
         assert launch.wait() == 75, launch.shown
         assert f"with step {saved(launch)[-1]} saved" in launch.shown
         events = (launch.run_dir / "events.jsonl").read_text()

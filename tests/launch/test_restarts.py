@@ -116,7 +116,9 @@ def test_a_stop_while_the_worker_server_hangs_ends_the_job(tmp_path: Path) -> No
     with launched(tmp_path, WAITING, *never) as launch:
         wait_for(lambda: began(launch) and node(launch).ranks)
         server, (rank,) = node(launch).worker_server_pid, node(launch).ranks
-        for pid in (server, *wait_for(lambda: children_of(server))):
+        wait_for(lambda: children_of(server))
+        os.kill(server, signal.SIGSTOP)  # first, or it might replace its child meanwhile
+        for pid in children_of(server):
             os.kill(pid, signal.SIGSTOP)
         os.kill(rank.pid, signal.SIGKILL)
         phases = launch.run_dir / "events.jsonl"
