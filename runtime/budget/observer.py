@@ -91,7 +91,8 @@ class BudgetObserver(StepObserver):
     def close(self) -> None:
         """Stop measuring."""
         if self._backend is not None:
-            self._backend.stalls = self._backend = None
+            self._backend.stalls = None
+            self._backend = None
             self._run_queue.close()
 
     def _end_update(self, backend: SnapshotBackend) -> None:
