@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -110,8 +111,9 @@ def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp
         until(lambda: query(f"abs({total} / {by_its_clock} - 1) < 0.01"))
 
         # The rank's own records give an independent figure for goodput.
-        before_s, (goodput_s,), after_s = time.time(), scraped(port, "goodput_seconds"), time.time()
-        goodput_s += scraped(port, "lost_seconds", cause="protection")[0]  # part of the steps
+        before_s, text, after_s = time.time(), get(port), time.time()
+        in_steps = r'^ftrain_(?:goodput_seconds|lost_seconds{cause="protection"}) (\S+)'
+        goodput_s = sum(map(float, re.findall(in_steps, text, re.MULTILINE)))
         records = [r for r in rows(run_dir / "steps/rank0.jsonl") if r["kind"] == "step"]
         first = [r["wall_s"] for r in records if r["epoch"] == records[0]["epoch"]]
         offset_s = first[-1] - first[0] - records[len(first)]["wall_s"]
@@ -180,6 +182,54 @@ def test_a_hang_is_lost_time_and_a_failing_exporter_does_not_disturb_training(tm
         assert ": running, 2 ranks" in headline
         assert "phase: finished; incidents: 1" in shown
         assert "stopped and saved" in shown
+
+
+REPLICATED = """
+import time, torch, ftrain
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6)
+for step, _ in session.steps():
+    model(torch.ones(2, 64)).square().mean().backward()
+    time.sleep(0.05)
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.slow
+def test_the_schedule_and_its_cost_reach_the_user_once_across_a_coordinator_kill(tmp_path, capsys):
+    port = free_port()
+    options = ("--local-nodes=2", f"metrics.port={port}", "snapshot.overhead_max=0.5")
+    with launched(tmp_path, REPLICATED, *options) as launch:
+        run_dir = launch.run_dir
+
+        def logged(kind):
+            return [row for row in rows(run_dir / "events.jsonl") if row["kind"] == kind]
+
+        until(lambda: "snapshots every" in launch.shown and "snapshots take" in launch.shown)
+        until(lambda: logged("schedule") and scraped(port, "protection_overhead_ratio") > [0])
+        until(lambda: scraped(port, "copy_interval_steps", level="memory") >= [1])
+        until(lambda: re.search("losing a node .* back to the snapshot", view(run_dir)))
+        main(["status", str(run_dir), "--json"])
+        status = json.loads(capsys.readouterr().out)["protection"]
+        assert status["rank_loss"]["source"] == "memory"
+        before = len(until(lambda: logged("overhead")))
+        launch.kill("ftrain.launch.coordinator")
+        until(lambda: len(logged("launch")) == 2 and len(logged("overhead")) > before + 1)
+        launch.popen.terminate()
+        assert launch.wait() == 75
+    first, *later = logged("schedule")
+    assert all(event["wall_s"] >= first["wall_s"] + 59 for event in later)
+    assert first["data"]["snapshot_s"] >= 0.05 * first["data"]["snapshot_steps"] > 0
+    assert launch.shown.count("snapshots take") == 1
+    assert {event["data"]["node"] for event in logged("memory")} == {0, 1}
+    assert main(["report", str(run_dir), "--json"]) == 0
+    (time_s,) = (
+        one["time_s"] for one in json.loads(capsys.readouterr().out)["jobs"][0]["launches"]
+    )
+    assert time_s["protection"] == max(event["lost_s"] for event in logged("overhead")) > 0
 
 
 @pytest.mark.parametrize("options", [(), ("--replica-groups=2",)])
