@@ -141,7 +141,9 @@ class BudgetObserver(StepObserver):
             return
         else:
             self._ask(backend, costs, needs, now_s)
-            settled = self._budget.settled and self._is_granted(backend)
+            settled = page[Word.OVERHEAD_PPM] or (
+                self._budget.settled and self._is_granted(backend)
+            )
             share = self._budget.share(costs, needs, pacer.every, parity_every) if settled else 0.0
         if share and not pacer.exempt:
             page[Word.STEP_OVERHEAD_PPM] = round(
