@@ -54,7 +54,7 @@ from ftrain.checkpoint.capture.chunk_copier import (
 from ftrain.checkpoint.capture.copying import CopyProgram
 from ftrain.checkpoint.capture.finite import FiniteCheck, NonFiniteError
 from ftrain.checkpoint.capture.frozen_tensors import FrozenTensors, OpenBlock
-from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
+from ftrain.checkpoint.capture.late_tree import LateTree, SmallState, packed
 from ftrain.checkpoint.capture.slots import FinishRequest, SlotPreparer, Slots
 from ftrain.checkpoint.device import StreamEvents, in_cuda_graph, use_in_thread
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX, ImageIdentity
@@ -217,6 +217,7 @@ class CaptureEngine:
 
         Raises MemoryShortError when there is no memory for the first version.
         """
+        small = packed(small)
         with self._lock:
             while self._job is not None:  # no step was made since, or it is being hashed
                 self._lock.wait()

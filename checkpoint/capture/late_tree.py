@@ -1,4 +1,4 @@
-"""An encoded tree (codec.py) whose GPU tensors are still on their way to the host."""
+"""An encoded tree (codec.py) that is not packed yet, or whose GPU tensors are on their way."""
 
 from __future__ import annotations
 
@@ -20,20 +20,32 @@ class LateTree:
         self._copies: list[torch.Tensor] = []  # in pinned memory, which the structure points into
         self._gpus: set[torch.device] = set()
         self._structure: object = None
+        self._tree: object = None  # until its size is checked
         self._nbytes = 0
         self._arrived = StreamEvents(())
 
     @classmethod
     def encode(cls, tree: object) -> bytes | LateTree:
         """``encode_tree`` that never waits for a GPU; plain bytes if the tree has nothing there."""
+        return cls.take(tree).packed()
+
+    @classmethod
+    def take(cls, tree: object) -> LateTree:
+        """Only copy the values.  Packing them copies them twice more, and may never be needed."""
         late = cls()
-        late._structure = codec.structure_of(tree, "state", late)
-        encoded = codec.pack(late._structure, lambda tensor: _LONGEST_NUMBER)
-        codec.check_size(tree, "state", len(encoded))
-        if not late._copies:
-            return encoded
-        late._nbytes, late._arrived = len(encoded), StreamEvents(late._gpus)
+        late._tree, late._structure = tree, codec.structure_of(tree, "state", late)
+        if late._gpus:
+            late._arrived = StreamEvents(late._gpus)
         return late
+
+    def packed(self) -> bytes | LateTree:
+        """Plain bytes, or itself if it has tensors of a GPU.  StateError if it is too large."""
+        if self._nbytes and self._copies:
+            return self
+        encoded = codec.pack(self._structure, lambda tensor: _LONGEST_NUMBER)
+        codec.check_size(self._tree, "state", len(encoded))
+        self._tree, self._nbytes = None, len(encoded)
+        return self if self._copies else encoded
 
     @property
     def gpus(self) -> tuple[torch.device, ...]:
@@ -48,7 +60,7 @@ class LateTree:
         return copy
 
     def __len__(self) -> int:
-        return self._nbytes
+        return self._nbytes or len(self.packed())
 
     def __bytes__(self) -> bytes:
         self._arrived.synchronize()
@@ -57,3 +69,8 @@ class LateTree:
 
 SmallState = bytes | LateTree
 """A boundary's encoded small state."""
+
+
+def packed(small: SmallState) -> SmallState:
+    """See :meth:`LateTree.packed`; for a boundary that is saved."""
+    return small.packed() if isinstance(small, LateTree) else small

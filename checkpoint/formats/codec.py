@@ -306,7 +306,7 @@ def _int_bytes(value: int) -> bytes:
 
 
 def _encode_sequence(tag: _Tag, items: Collection[Any], depth: int, check: _Check) -> list[object]:
-    encoded: list[object] = [tag.value]
+    encoded: list[object] = [int(tag)]
     kinds = set(map(type, items))
     if kinds <= _VERBATIM or (  # long lists of plain values, at C speed
         kinds == {int} and min(items) >= -(2**63) and max(items) < 2**64
@@ -323,7 +323,7 @@ def _encode_sequence(tag: _Tag, items: Collection[Any], depth: int, check: _Chec
 
 
 def _encode_dict(tag: _Tag, items: dict[Any, Any], depth: int, check: _Check) -> list[object]:
-    encoded: list[object] = [tag.value]
+    encoded: list[object] = [int(tag)]
     for key, value in items.items():
         try:
             encoded += (  # the usual keys and values need no call

@@ -20,7 +20,7 @@ import torch
 
 from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
 from ftrain.checkpoint.capture.finite import FiniteCheck
-from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.capture.late_tree import SmallState, packed
 from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.capture.slots import FinishRequest
 from ftrain.checkpoint.device import gpus_of, pin_or_warn
@@ -469,7 +469,7 @@ class StandaloneBackend:
         if step == self._saved_step:
             return
         self._verify()
-        version = VersionId(self.epoch, step)
+        version, small = VersionId(self.epoch, step), packed(small)
         try:
             well = self._write_file(version, tensors, small, collectives)
         except (FtrainError, OSError, RuntimeError) as error:  # the others wait for this rank

@@ -25,10 +25,10 @@ class BufferWatch:
         by_device: dict[torch.device, dict[str, torch.Tensor]] = {}
         for model_name, model in self._models.items():
             for name, buffer in buffers_of(model.named_modules()):
-                dense = buffer.layout is torch.strided and not buffer.is_meta
+                dense = buffer.layout is torch.strided and not buffer.is_meta and buffer.numel()
                 if dense and buffer.is_floating_point() and buffer.element_size() > 1:
                     flags = by_device.setdefault(buffer.device, {})
-                    flags[f"{model_name}/{name}"] = buffer.isnan().any()
+                    flags[f"{model_name}/{name}"] = buffer.aminmax().max.isnan()  # needs no mask
         stacked = [(list(flags), torch.stack(list(flags.values()))) for flags in by_device.values()]
         self._pending = [(names, copy_to_host(flags)) for names, flags in stacked]
         self._arrived, self._step = StreamEvents(gpus_of(flags for _, flags in stacked)), step

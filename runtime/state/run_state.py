@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any
 
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
@@ -19,6 +20,8 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user_state import ValueCheck
+
+_PACKED_BYTES_MAX = 256 * 1024  # a larger small state is packed only when it is saved
 
 
 class RunState:
@@ -42,6 +45,7 @@ class RunState:
         self.ddp = Layouts(training.models.values())
         self.hooks = HookStates(self.ddp.modules)
         self._check = ValueCheck()
+        self._has_large_tree = False
         self.step = 0
         self.user: dict[str, Any] = {}  # session.state
         # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
@@ -75,7 +79,13 @@ class RunState:
         }
         if kept := KEPT.state():
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
-        self.described = tensors, LateTree.encode(small)
+        encoded: SmallState
+        if self._has_large_tree:
+            encoded = LateTree.take(small)
+        else:
+            encoded = LateTree.encode(small)
+            self._has_large_tree = len(encoded) > _PACKED_BYTES_MAX
+        self.described = tensors, encoded
         return self.described
 
     def discard_step(self) -> None:
@@ -203,8 +213,11 @@ class Boundary:
 
 
 def _writes(tensors: tuple[StateTensor, ...]) -> tuple[int, ...]:
-    return _versions(one for one in tensors if one.changes is not Changes.IN_STEP)
+    return _versions([one for one in tensors if one.changes is not Changes.IN_STEP])
 
 
-def _versions(tensors: Iterable[StateTensor]) -> tuple[int, ...]:
-    return tuple(0 if one.tensor.is_inference() else one.tensor._version for one in tensors)
+def _versions(tensors: Sequence[StateTensor]) -> tuple[int, ...]:
+    try:
+        return tuple(map(attrgetter("tensor._version"), tensors))
+    except RuntimeError:  # an inference tensor has no version counter
+        return tuple(0 if one.tensor.is_inference() else one.tensor._version for one in tensors)
