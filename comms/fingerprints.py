@@ -20,10 +20,10 @@ from ftrain.comms.telemetry import FILE_BYTES, PAGE_BYTES
 
 STEPS_KEPT = 1 << 16
 SAMPLE_SMALL_BYTES_MAX = 2 * 1024 * 1024
-_STATES_KEPT = 8  # more than parity lags behind
+_STATES_KEPT = 8  # samples; an older step has only its digests
 _RESULT_BYTES = 4096
 _TAG = struct.Struct("<q")  # a length, or a step plus one; 0: no record
-_STEP = struct.Struct("<5q?Qd2Q")  # after the tag: writer, skipped, batch, loss, layout, tensors
+_STEP = struct.Struct("<5q?Qd3Q")  # after the tag: the writer, and a StepFingerprint's fields
 _STATE = struct.Struct("<5qQ3q")  # after the tag: writer, layout, serial number, two lengths
 _STEP_BYTES = _TAG.size + -(-_STEP.size // _TAG.size) * _TAG.size
 _STATES_AT = _RESULT_BYTES + STEPS_KEPT * _STEP_BYTES
@@ -38,13 +38,14 @@ class StepFingerprint:
     skipped: bool = False
     batch: int = 0
     loss: float = math.nan  # NaN: none was logged
-    layout: int = 0  # of the snapshot after the step; `tensors` is comparable only if it is equal
-    tensors: int = 0
+    layout: int = 0  # of the state after the step; the digests below need equal layouts
+    tensors: int = 0  # of its snapshot
+    sampled: int = 0  # of a sample of its live tensors
 
 
 @dataclass(frozen=True, slots=True)
 class StateSample:
-    """Enough of the snapshot at boundary ``step`` to say where and by how much another differs."""
+    """Enough of the state at boundary ``step`` to say where and by how much another differs."""
 
     step: int
     layout: int
@@ -90,7 +91,7 @@ class FingerprintLog:
     def put_step(self, one: StepFingerprint) -> None:
         """Write a step's record, or write it again with more fields."""
         at = _RESULT_BYTES + one.step % STEPS_KEPT * _STEP_BYTES
-        values = one.skipped, one.batch, one.loss, one.layout, one.tensors
+        values = one.skipped, one.batch, one.loss, one.layout, one.tensors, one.sampled
         self._put(at, one.step + 1, _STEP.pack(*self._signature, *values))
 
     def step(self, step: int) -> StepFingerprint | None:

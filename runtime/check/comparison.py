@@ -15,9 +15,9 @@ from ftrain.runtime.check.differences import (
     small_differences,
     tensor_difference,
 )
-from ftrain.runtime.check.digests import SnapshotSampler
+from ftrain.runtime.check.digests import WORD_BYTES, SnapshotSampler
 
-_UPDATES_MAX = 8  # that it waits for a snapshot whose fingerprint is known
+_UPDATES_MAX = 8  # that it waits for a state whose fingerprint is known
 _TEXT_MAX = 300  # characters of a name from the script
 
 
@@ -61,7 +61,7 @@ class Comparison:
         self._first: tuple[int, Difference] | None = None  # of batches and losses; its step
         self._same_losses = True
         self._later_loss = False  # one was compared that depends on a repeated update
-        self._rounded = False  # a snapshot's digest differs, and no sample says by how much
+        self._rounded = False  # a digest of the state differs, and no sample says by how much
 
     def step_began(self, now: StepFingerprint) -> RestartCheck | None:
         """The step has its batch."""
@@ -86,30 +86,37 @@ class Comparison:
                 subject = f"the loss ({now.loss:.6g}, before {first.loss:.6g})"
                 self._first = self._first or (now.step, Difference(subject, LOSS.remedy))
         self._updates += updated
-        if self._awaits_snapshot(now.step, first):
+        if self._awaits_state(now.step, first):
             return None
         if self._later_loss or self._updates > 1 or self._log.step(now.step + 1) is None:
             return self.conclude("no repeated step has a fingerprint of its result")
         return None
 
-    def _awaits_snapshot(self, step: int, first: StepFingerprint | None) -> bool:
+    def _awaits_state(self, step: int, first: StepFingerprint | None) -> bool:
         if self._updates > _UPDATES_MAX:
             return False
         if any(boundary > step for boundary in self._states):
             return True
-        return first is not None and bool(first.tensors) and not self._rounded
+        return first is not None and bool(first.tensors or first.sampled) and not self._rounded
 
-    def snapshot_complete(
+    def needs_live_sample(self, boundary: int, *, has_snapshot: bool) -> bool:
+        """Whether the first run's state at ``boundary`` can be compared only with a live sample."""
+        if boundary in self._states:
+            return not has_snapshot
+        first = self._log.step(boundary - 1)
+        return first is not None and bool(first.sampled)
+
+    def state_recorded(
         self, now: StepFingerprint, sampler: SnapshotSampler, sample: StateSample
     ) -> RestartCheck | None:
-        """The snapshot after the step is complete, and ``now`` has its digest."""
+        """The state after the step has a snapshot or a live sample, and ``now`` has its digest."""
         first, state = self._log.step(now.step), self._states.get(sample.step)
-        if first is None or not first.tensors or first.layout != now.layout:
+        if first is None or first.layout != now.layout:
             return None
-        same, before = first.tensors == now.tensors, self._states.get(self._start)
+        whole, before = bool(first.tensors and now.tensors), self._states.get(self._start)
         if state is None:  # as after a restore from an old checkpoint
-            self._rounded = not same
-            return self._equal(now.step, CheckOutcome.EXACT, of_state=True) if same else None
+            return self._digests_compared(first, now, whole=whole)
+        same = first.tensors == now.tensors if whole else not sampler.changed(state, sample)
         tolerance = self._tolerance.state * max(1, self._updates)
         small = small_differences(before, state, sample, tolerance, self._ignored)
         found = [one for one in small if one.certain]
@@ -122,8 +129,20 @@ class Comparison:
                 found = [*causes, *([self._first[1]] if self._first else []), tensor]
         if found:
             return self._differs(now.step, found[0], of_state=True)
+        if same and not whole and not _shows_update(sampler, before, state):
+            return None
         outcome = CheckOutcome.EXACT if same else CheckOutcome.CLOSE
-        return self._equal(now.step, outcome, of_state=True)
+        return self._equal(now.step, outcome, of_state=True, sampled=not whole)
+
+    def _digests_compared(
+        self, first: StepFingerprint, now: StepFingerprint, *, whole: bool
+    ) -> RestartCheck | None:
+        if not (whole or (first.sampled and now.sampled)):
+            return None
+        self._rounded = first.tensors != now.tensors if whole else first.sampled != now.sampled
+        if self._rounded or (not whole and self._same_data is False):
+            return None
+        return self._equal(now.step, CheckOutcome.EXACT, of_state=True, sampled=not whole)
 
     def conclude(self, why: str) -> RestartCheck:
         """The result from the batches and losses so far; ``why`` there may be none."""
@@ -140,8 +159,11 @@ class Comparison:
             why = "the state has other bits, and no logged loss says whether that is rounding"
         return RestartCheck(self._epoch, CheckOutcome.UNCHECKED, why, same_data=self._same_data)
 
-    def _equal(self, step: int, outcome: CheckOutcome, *, of_state: bool) -> RestartCheck:
+    def _equal(
+        self, step: int, outcome: CheckOutcome, *, of_state: bool, sampled: bool = False
+    ) -> RestartCheck:
         subject = f"the state after step {step}" if of_state else f"the loss from step {step} on"
+        subject = f"a sample of {subject}" if sampled else subject
         how = "is the same" if outcome is CheckOutcome.EXACT else "differs by rounding"
         names = _shown(", ".join(self._unsaved()))
         caveat = f"Later steps may differ, because no snapshot holds {names}" if names else ""
@@ -155,6 +177,13 @@ class Comparison:
         return RestartCheck(
             self._epoch, CheckOutcome.DIFFERS, reason, remedy, self._same_data, of_state
         )
+
+
+def _shows_update(sampler: SnapshotSampler, before: StateSample | None, after: StateSample) -> bool:
+    """A sparse or skipped update may change no sampled element but the step counters."""
+    if before is None or before.layout != after.layout:
+        return True
+    return any(segment.nbytes > WORD_BYTES for segment in sampler.changed(before, after))
 
 
 def _shown(text: str) -> str:

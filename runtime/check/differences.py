@@ -84,7 +84,7 @@ def tensor_difference(
     starts = {s.name: one for s, one in sampler.tensors(before)} if before and known else {}
     kinds: dict[tuple[str, ...], list[tuple[str, torch.Tensor]]] = defaultdict(list)
     found = []
-    for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=True):
+    for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=False):
         with suppress(RuntimeError):  # a packed type, which can't be converted
             error, change = _error_and_change(starts.get(segment.name), old, new)
             enough = len(error) >= _ONE_TENSOR_ELEMENTS_MIN and change.max() > 0

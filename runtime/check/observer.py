@@ -5,29 +5,45 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import torch
 
+from ftrain.checkpoint.device import in_cuda_graph, use_in_thread
 from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan
+from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.environment import RankContext
-from ftrain.comms.errors import RestartDiffersError
+from ftrain.comms.errors import RestartDiffersError, StateError
 from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint, Writer
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.check.comparison import DETERMINISTIC, NONDETERMINISTIC, Comparison
-from ftrain.runtime.check.digests import SnapshotSampler, batch_digest, tensors_digest
+from ftrain.runtime.check.digests import (
+    SnapshotSampler,
+    batch_digest,
+    sample_digest,
+    tensors_digest,
+)
+from ftrain.runtime.check.live_sample import LiveSampler, PendingSample
 from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.state.sharding import GroupView
 
 if TYPE_CHECKING:
     from ftrain.runtime.lifecycle import StepLifecycle
 
-_OPEN_STEPS = 4  # whose loss or snapshot may still arrive
+_OPEN_STEPS = 8  # whose loss or snapshot may still arrive
+
+_SAMPLE_TIMEOUT_S = 1.0  # the GPU may hang
 
 
 class RestartCheckObserver(StepObserver):
     """Snapshots arrive in the capture thread, and a GPU's losses in the thread of the records.
+
+    If the first update after a snapshot gets none of its own, its live state is sampled.  A restart
+    from that snapshot repeats this update first.
 
     Until the check has its result, new fingerprints stay in this process.  If it dies meanwhile,
     its successor therefore still compares with the first run.
@@ -40,6 +56,9 @@ class RestartCheckObserver(StepObserver):
         self._log: FingerprintLog | None = None
         self._comparison: Comparison | None = None
         self._sampler: SnapshotSampler | None = None
+        self._live: LiveSampler | None = None
+        self._waiter: threading.Thread | None = None  # for the newest sample from a GPU
+        self._sampled_after = -1  # the newest snapshot whose next update was sampled
         self._steps: dict[int, StepFingerprint] = {}
         self._sample: StateSample | None = None  # the newest, during the comparison
         self._error: RestartDiffersError | None = None
@@ -91,6 +110,24 @@ class RestartCheckObserver(StepObserver):
                 self._take(now, lambda comparison: comparison.step_ended(now, updated=updated))
         self._raise_if_stopped()
 
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        """Sample the live state, if this run or an earlier one has no snapshot of it."""
+        step, kept, backend = self._run.step, self._page[Word.KEPT_STEP], self._generation.backend
+        if not self._lifecycle.stepped or (described := self._run.described) is None:
+            return
+        with self._lock:
+            one = self._comparison
+            needed = one is not None and one.needs_live_sample(step, has_snapshot=kept == step)
+        due = needed or kept not in (step, self._sampled_after)
+        if not due or not isinstance(backend, SnapshotBackend) or in_cuda_graph():
+            return
+        self._sampled_after = self._sampled_after if kept == step else kept
+        tensors, small = described
+        with suppress(RuntimeError, StateError):  # an unusual tensor: the loss is still compared
+            if self._live is None or self._live.tensors is not tensors:
+                self._live = LiveSampler(self._plan(tensors), tensors)
+            self._collect(self._live.start(step, small), wait=needed)
+
     def before_finish(self) -> None:
         """No further step will be compared."""
         self._finish_snapshot()
@@ -101,10 +138,12 @@ class RestartCheckObserver(StepObserver):
 
     def close(self) -> None:
         """Unmap the records."""
+        if self._waiter is not None:
+            self._waiter.join(_SAMPLE_TIMEOUT_S)
         with self._lock:
             if self._log is not None:
                 self._log.close()
-            self._log = self._comparison = None
+            self._log = self._comparison = self._live = None
 
     def _finish_snapshot(self) -> None:
         """Once per restart, so that the comparison sees snapshots and steps in their order."""
@@ -117,23 +156,57 @@ class RestartCheckObserver(StepObserver):
                 now.loss = loss
                 self._take(now, lambda comparison: None)
 
+    def _plan(self, tensors: tuple[StateTensor, ...]) -> ImagePlan:
+        """Which bytes this rank's snapshots hold.  A restarted rank may not have taken one yet."""
+        environment, context = self._generation.environment, self._context
+        first = environment.rank - environment.local_rank
+        local_ranks = tuple(range(first, first + environment.local_world_size))
+        group = GroupView(environment.rank, environment.world_size, context.node, local_ranks)
+        return plan_image(tensors, group.share, 0, context.config.snapshot.chunk_bytes)
+
+    def _collect(self, pending: PendingSample, *, wait: bool) -> None:
+        if wait or not pending.gpus:
+            self._record_live(pending)
+            return
+        self._waiter = threading.Thread(
+            target=self._await_sample, args=(pending,), name="ftrain-sample", daemon=True
+        )
+        self._waiter.start()
+
+    def _await_sample(self, pending: PendingSample) -> None:
+        with suppress(RuntimeError):  # the GPU has failed, which the training thread reports
+            use_in_thread(pending.gpus[0])
+            self._record_live(pending)
+
+    def _record_live(self, pending: PendingSample) -> None:
+        sample = pending.result()
+        self._record_state(pending.sampler, sample, sampled=sample_digest(sample))
+
     def _snapshot_complete(self, step: int, writer: ImageWriter) -> None:
         """Raises RestartDiffersError, so that the snapshot is not kept, if the job has to stop."""
-        if self._sampler is None or not self._sampler.fits(writer):
-            self._sampler = SnapshotSampler(writer)
+        if self._sampler is None or self._sampler.plan is not writer.plan:
+            self._sampler = SnapshotSampler(writer.plan)
         sampler = self._sampler
-        with self._lock:
-            self._sample = sample = sampler.sample(step, writer)
-            if self._log is not None and self._comparison is None:
-                self._log.put_state(sample)
-            if (now := self._steps.get(step - 1)) is not None:
-                now.layout, now.tensors = sampler.layout, tensors_digest(writer)
-                self._take(now, lambda one: one.snapshot_complete(now, sampler, sample))
-            for first, boundary in self._updates:
-                if first < boundary == step:
-                    self._page[Word.RECORDED_UPDATE] = first + 1
+        self._record_state(sampler, sampler.sample(step, writer), tensors=tensors_digest(writer))
         if self._error is not None:
             raise RestartDiffersError("it differs from the first run of its step")
+
+    def _record_state(
+        self, sampler: SnapshotSampler, sample: StateSample, *, tensors: int = 0, sampled: int = 0
+    ) -> None:
+        with self._lock:
+            if self._log is None:
+                return
+            self._sample = sample
+            if self._comparison is None:
+                self._log.put_state(sample)
+            if (now := self._steps.get(sample.step - 1)) is not None:
+                now.layout = sampler.layout
+                now.tensors, now.sampled = tensors or now.tensors, sampled or now.sampled
+                self._take(now, lambda one: one.state_recorded(now, sampler, sample))
+            for first, boundary in self._updates:
+                if self._page[Word.RECORDED_UPDATE] <= first < boundary == sample.step:
+                    self._page[Word.RECORDED_UPDATE] = first + 1
 
     def _take(
         self, now: StepFingerprint, compare: Callable[[Comparison], RestartCheck | None]

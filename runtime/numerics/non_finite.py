@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.capture.finite import BadTensor, FiniteCheck
+from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.checkpoint.non_finite_scan import Worst
 from ftrain.comms.errors import FtrainError, NumericsError
 from ftrain.comms.protocol.messages import FailureKind
@@ -19,11 +20,13 @@ from ftrain.comms.telemetry import Word
 from ftrain.runtime.generation import note
 from ftrain.runtime.numerics.buffers import BufferWatch
 from ftrain.runtime.numerics.origin import LocalValues, any_not_finite
+from ftrain.runtime.numerics.suspects import SuspectUpdates
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.state.sharding import key_of
 
 _UPDATES_KEPT = 8  # an alarm is at most two updates late
+_FALSE_ALARMS_MAX = 3  # between two snapshots: each costs a pass over the state
 _BUFFERS_EVERY_STEPS = 100
 _unreported: NumericsError | None = None  # outlives the Session
 _updating: weakref.ref[NonFiniteObserver] | None = None  # from an update to the end of its step
@@ -41,7 +44,10 @@ class _Update:
 
 
 class NonFiniteObserver(StepObserver):
-    """Has every snapshot and checkpoint checked, and checks the live state where none follows."""
+    """Has every snapshot and checkpoint checked, and checks the live state where none follows.
+
+    Between snapshots, it checks the live state after a loss or gradient that was not finite.
+    """
 
     _check: FiniteCheck | None = None  # once the loop has started
 
@@ -53,6 +59,7 @@ class NonFiniteObserver(StepObserver):
         self._replay_until = plan.replay_until if plan is not None else -1
         self._updates: deque[_Update] = deque(maxlen=_UPDATES_KEPT)
         self._updated = self._verified = self._sound = run.step  # boundaries
+        self._suspects, self._false_alarms, self._left = SuspectUpdates(), 0, False
         with self._lifecycle.in_phase(Phase.UNTRACKED):
             self._check = FiniteCheck(run.training.layout().tensors)
         self._generation.backend.require_finite(self._check, self._before_checkpoint)
@@ -75,6 +82,7 @@ class NonFiniteObserver(StepObserver):
         """Check the buffers now and then."""
         global _updating
         step, _updating = self._run.step, None
+        self._loss: Any = self._lifecycle.logged.get("loss")
         if not step % _BUFFERS_EVERY_STEPS:
             self._buffers.start(step)
         self._buffers.poll()
@@ -123,14 +131,47 @@ class NonFiniteObserver(StepObserver):
         if last or self._run.step <= self._replay_until + 1:
             together = self._lifecycle.in_lockstep and not stopping and self._is_sharded()
             return self._verify(together=together)
+        return self._known_error() or self._check_suspects()
+
+    def _check_suspects(self) -> NumericsError | None:
+        """Don't leave an update that may be bad to a snapshot that is many steps away."""
+        step, loss, self._loss = self._run.step, self._loss, None
+        if not self._generation.backend.scans_snapshots or not self._lifecycle.in_lockstep:
+            return None
+        if (kept := self._page[Word.KEPT_STEP]) == step:
+            self._false_alarms = 0
+        elif self._lifecycle.stepped and not in_cuda_graph():
+            self._suspects.add(step, [*self._updates[-1].values, loss])
+        suspect = self._suspects.first_after(max(kept, self._verified))
+        if suspect is None or self._false_alarms >= _FALSE_ALARMS_MAX:
+            return None
+        if (found := self._find(step, together=False)) is None:
+            self._verified, self._false_alarms = step, self._false_alarms + 1
+        elif self._check is not None and isinstance(found[1], BadTensor):
+            self._check.alarm = min(found[0], suspect), found[1]
         return self._known_error()
 
     def phase_changed(self, phase: Phase) -> None:
         """Keep an alarm that no boundary will report."""
         global _unreported
-        if phase is Phase.FINISHED:  # also by a break or an exception, after the snapshot
-            with suppress(RuntimeError):  # the GPU has failed
-                _unreported = self._known_error()
+        if phase is not Phase.FINISHED or self._check is None:
+            return  # else also by a break or an exception, after the snapshot
+        first, self._left = not self._left, True  # a check of the live state returns to the phase
+        with suppress(RuntimeError, FtrainError):  # the GPU has failed
+            _unreported = self._known_error() or _unreported
+            if first and _unreported is None:
+                _unreported = self._error_since_snapshot()
+
+    def _error_since_snapshot(self) -> NumericsError | None:
+        """The script may have left its loop because of an update that nothing has checked."""
+        sound = max(self._page[Word.KEPT_STEP], self._verified)
+        if not self._generation.backend.scans_snapshots or self._updated <= sound:
+            return None
+        if _updating is not None:
+            return self.error_of_open_step()
+        if (found := self._find(self._updated, together=False)) is None:
+            return None
+        return self._error(self._suspects.first_after(sound) or found[0], found[1])
 
     def _known_error(self) -> NumericsError | None:
         """The error for a snapshot that was refused."""

@@ -219,6 +219,16 @@ def test_a_trace_names_each_fault_with_its_role_and_phase():
     ]
 
 
+def test_the_interval_that_the_budget_has_chosen_is_no_stall():
+    trace = Trace(usual_step_s=0.1)
+    trace.event(0, phase("running"))
+    trace.event(0, {"kind": "schedule", "data": {"snapshot_steps": 50}})
+    for step in range(400):
+        trace.step(step / 10, step, 1)
+        trace.snapshot(step / 10, step, min(100, step // 50 * 50))
+        assert bool(trace.occurrences) == (step > 305)
+
+
 def test_a_job_has_not_settled_while_its_snapshots_stand_still():
     trace = Trace(usual_step_s=0.1)
     trace.event(0, phase("running"))

@@ -2,6 +2,7 @@
 
 import pytest
 from launching import rows
+from live_samples import assert_equal_samples
 from resume_runs import TIMEOUT_S, events, launching
 
 SCRIPT = """
@@ -38,3 +39,8 @@ def test_detection_adds_no_synchronisation_and_finds_the_step(tmp_path, request)
     assert (failure["kind"], failure["step"], failure["origin"]) == ("non_finite", 103, True)
     counts = [row["count"] for row in rows(tmp_path / "counts.jsonl")]
     assert len(set(counts[5:104])) == 1  # across the check of the buffers at step 100
+
+
+def test_a_sample_of_live_tensors_equals_that_of_their_snapshot():
+    for rank in (0, 1):
+        assert_equal_samples("cuda", rank)

@@ -20,10 +20,12 @@ ROOT = Path(__file__).resolve().parents[2]
 # These use events to measure or to check, and no saved or restored value depends on them.
 NOT_CAPTURE = (
     "checkpoint/capture/spot_checks.py",
+    "runtime/check/",
     "runtime/diagnosis/",
     "runtime/monitor/step_counter.py",
     "runtime/numerics/buffers.py",
     "runtime/numerics/spikes.py",
+    "runtime/numerics/suspects.py",
     "runtime/pipeline/batch_check.py",
     "runtime/rollback.py",  # that its collectives have ended; the restore has a wait of its own
     "runtime/state/replica_comparison.py",

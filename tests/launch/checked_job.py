@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import ftrain
+from ftrain.runtime.generation import Generation
 
 STEPS_PER_ATTEMPT = 4
 RESTORE = {
@@ -58,8 +59,19 @@ def drop(flaw, session, initial, model, optimizer, objects):
         session.state["tokens"] = 0
 
 
-def run(attempts, *, noise=0.0, device="cpu"):
-    """``noise``: the relative error of each gradient, as from nondeterministic kernels."""
+def snapshot_next_update(step):
+    """As a generation that has not measured the cost of a snapshot yet."""
+    scheduled = Generation.snapshot
+
+    def snapshot(self, boundary, *, last, **options):
+        return scheduled(self, boundary, last=last or boundary.step == step + 1, **options)
+
+    Generation.snapshot = snapshot
+
+
+def run(attempts, *, noise=0.0, device="cpu", logs=True, steps=STEPS_PER_ATTEMPT, eager=()):
+    """``noise``: the relative error of each gradient, as from nondeterministic kernels.
+    ``steps``: between two kills.  ``eager``: attempts whose first update gets a snapshot."""
     attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
     flaw = attempts[attempt] if attempt < len(attempts) else ""
     dist.init_process_group("gloo")
@@ -82,11 +94,13 @@ def run(attempts, *, noise=0.0, device="cpu"):
     )
     if flaw in RESTORE:
         mock.patch(RESTORE[flaw]).start()
-    total = STEPS_PER_ATTEMPT * (len(attempts) + 1)
+    total = steps * (len(attempts) + 1)
     session = ftrain.Session(
         model=trained, optimizer=optimizer, data=loader, total_steps=total, **objects
     )
     drop(flaw, session, initial, model, optimizer, objects)
+    if attempt in eager:
+        snapshot_next_update(session.step)
     state, scaler, kernels = session.state, objects["scaler"], torch.Generator()
     kernels.seed()
     state["starts"], state["pid"] = state.get("starts", 0) + 1, os.getpid()
@@ -102,7 +116,7 @@ def run(attempts, *, noise=0.0, device="cpu"):
         scaler.update()
         optimizer.zero_grad()
         is_last = attempt >= len(attempts) - 1
-        if step == STEPS_PER_ATTEMPT * (attempt + 1) and not is_last:
+        if step == steps * (attempt + 1) and not is_last:
             dist.barrier()  # every rank has its snapshot
             if dist.get_rank() == attempt % dist.get_world_size():
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -113,5 +127,6 @@ def run(attempts, *, noise=0.0, device="cpu"):
         state["tokens"] = state.get("tokens", 0) + x.numel()
         state["spent"], state["step_ms"] = time.monotonic(), time.monotonic_ns() % 1000
         shown = 0.9 * shown + loss.detach()  # a running mean that is not saved
-        session.log(loss=shown if "mean" in attempts else loss)
+        if logs:
+            session.log(loss=shown if "mean" in attempts else loss)
     dist.destroy_process_group()

@@ -37,12 +37,12 @@ def schedule(*faults):
     return f"faults.schedule=[{','.join(f'{{kind:{fault}}}' for fault in faults)}]"
 
 
-def plain(spike_at=None, flip_at=None):
+def plain(spike_at=None, flip_at=None, skipped=None):
     """The weights of two ranks' training, computed with PyTorch in one process."""
     model = job.make_model()
     parameters = list(model.parameters())
     optimizer = torch.optim.SGD(parameters, job.LR, momentum=0.5)
-    for step in range(job.STEPS):
+    for step in (step for step in range(job.STEPS) if step != skipped):
         first, second = (
             torch.autograd.grad(job.loss_of(model, step, r), parameters) for r in (0, 1)
         )
@@ -80,6 +80,21 @@ def test_a_nan_gradient_is_traced_to_its_step_and_rank_and_leaves_no_trace(tmp_p
             )
             assert f"batch {step} of epoch 0" in failure["cause"]
         assert seen_after_the_loop(tmp_path) == [plain()] * 2
+
+
+@slow
+def test_between_snapshots_a_nan_is_found_at_once_and_its_step_is_replayed_or_skipped(tmp_path):
+    faults = schedule("nan_once,at_step:2,rank:0", f"nan_batch,at_step:{BAD_BATCH_AT},rank:1")
+    options = "--nproc-per-node=2", "snapshot.every_steps=7", "numerics=skip", faults
+    with launched(tmp_path, source("ddp"), *options) as launch:
+        assert launch.wait() == 0, launch.shown
+        events = read_events(launch.run_dir / "events.jsonl")
+        decisions = [e["data"] for e in events if e["kind"] == "numerics"]
+        assert [(one["action"], one["step"]) for one in decisions] == [
+            *[("replay", 2), ("transient", 2)],
+            *[("replay", BAD_BATCH_AT), ("skip", BAD_BATCH_AT)],
+        ]
+        assert seen_after_the_loop(tmp_path) == [plain(skipped=BAD_BATCH_AT)] * 2
 
 
 @pytest.fixture(scope="module")

@@ -87,6 +87,22 @@ def test_without_the_check_no_step_is_repeated_and_nothing_is_claimed(tmp_path):
 
 
 @pytest.mark.slow
+def test_long_intervals_are_checked_by_a_sample_of_the_state_without_a_loss(tmp_path):
+    """The kills come in steps 12, 24, …; the one in step 60 follows its snapshot directly."""
+    attempts = ["", "", "exp_avg", "random", "scheduler", "", "exp_avg_sq", ""]
+    script = source(attempts, logs=False, steps=12, eager=(1, 3, 6))
+    with launched(tmp_path, script, "--nproc-per-node=2", "snapshot.every_steps=10") as launch:
+        assert launch.wait() == 0
+        found = incidents(launch)
+    assert [one["restore"]["version"]["step"] for one in found] == [10, 20, 30, 40, 60, 70, 80]
+    checks = ["exact", "differs", "differs", "differs", "unchecked", "differs", "exact"]
+    assert [one["check"] for one in found] == checks
+    assert found[0]["check_reason"] == "a sample of the state after step 10 is the same"
+    for flaw, one in zip(attempts[1:], found, strict=True):
+        assert DROPPED.get(flaw, "") in one["check_reason"]
+
+
+@pytest.mark.slow
 def test_snapshots_every_few_steps_and_checkpoints_are_checked_too(tmp_path):
     for number, option in enumerate(["snapshot.every_steps=5", "snapshot=off"]):
         (folder := tmp_path / str(number)).mkdir()

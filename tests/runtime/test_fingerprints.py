@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
+from live_samples import assert_equal_samples
 
 from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint, Writer
 from ftrain.comms.protocol.messages import VersionId
@@ -77,3 +78,8 @@ def test_only_records_of_the_same_rank_and_history_count(reader, found):
     assert second.step(6) is None
     second.close()
     os.close(fd)
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_sample_of_live_tensors_equals_that_of_their_snapshot(rank):
+    assert_equal_samples("cpu", rank)

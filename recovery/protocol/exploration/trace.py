@@ -128,6 +128,9 @@ class Trace:
             self.add(at_s, "quarantine", text)
         elif kind == "written":
             self._written(at_s, data.get("seconds", 0.0), text)
+        elif kind == "schedule" and self._snapshot_steps:
+            # The interval may double before that is announced.  0: only for checkpoints.
+            self._snapshot_steps = 2 * data["snapshot_steps"]
         elif kind == "total_steps":
             self._total_steps = data["total_steps"]
         elif kind == "error":

@@ -1,0 +1,87 @@
+"""Samples the live state at a step boundary that gets no snapshot.
+
+The sample equals the one that a snapshot of that boundary would give.  It takes one ``cat`` of a
+few words of each tensor, and starting it waits for no GPU.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
+from ftrain.checkpoint.formats.image_plan import ImagePlan
+from ftrain.checkpoint.tensors import StateTensor
+from ftrain.comms.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
+from ftrain.runtime.check.digests import WORD_BYTES, SampledWords, SnapshotSampler
+
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+@dataclass(frozen=True, slots=True)
+class PendingSample:
+    """A sample whose ``result`` waits for ``gpus``."""
+
+    sampler: SnapshotSampler
+    gpus: tuple[torch.device, ...]
+    result: Callable[[], StateSample]
+
+
+class LiveSampler:
+    """Reads ``tensors``, whose snapshots have ``plan``, for as long as their memory stays."""
+
+    def __init__(self, plan: ImagePlan, tensors: tuple[StateTensor, ...]) -> None:
+        self.tensors = tensors
+        self._sampler = SnapshotSampler(plan)
+        by_name = {one.name: one.tensor for one in tensors}
+        # By device and bytes per word, which are fewer in a scalar: the words and their places.
+        self._views: dict[tuple[torch.device, int], list[_View]] = defaultdict(list)
+        self._rows: dict[tuple[torch.device, int], list[int]] = defaultdict(list)
+        self._words = 0
+        for words in self._sampler.words:
+            tensor = by_name[words.segment.name].detach()
+            key = tensor.device, words.width
+            self._views[key].append(_view(tensor, words))
+            self._rows[key] += range(self._words, self._words + words.count)
+            self._words += words.count
+
+    def start(self, step: int, small: SmallState) -> PendingSample:
+        """Enqueue the copies in the current stream; ``small`` is that of the same boundary."""
+        parts = [torch.cat([_read(one) for one in views]) for views in self._views.values()]
+        copies = [copy_to_host(part) for part in parts]
+        arrived = StreamEvents({*gpus_of(parts), *getattr(small, "gpus", ())})
+
+        def result() -> StateSample:
+            arrived.synchronize()
+            words = np.zeros((self._words, WORD_BYTES), np.uint8)
+            for rows, copy in zip(self._rows.values(), copies, strict=True):
+                words[rows, : copy.shape[1]] = copy.numpy()
+            encoded = bytes(small) if len(small) <= SAMPLE_SMALL_BYTES_MAX else b""
+            return StateSample(step, self._sampler.layout, words.tobytes(), encoded)
+
+        return PendingSample(self._sampler, arrived.gpus, result)
+
+
+# The words' bytes, in place; or a tensor that is not contiguous, and the words' elements in it.
+_View = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
+
+
+def _view(tensor: torch.Tensor, words: SampledWords) -> _View:
+    first, stride = words.segment.start + words.first * WORD_BYTES, words.stride * WORD_BYTES
+    if tensor.is_contiguous():
+        data = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)[first:]
+        return data.as_strided((words.count, words.width), (stride, 1))
+    tensor = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    item = tensor.element_size()
+    starts = torch.arange(words.count, device=tensor.device) * (stride // item) + first // item
+    within = torch.arange(words.width // item, device=tensor.device)
+    return tensor.view(_INTEGERS[item]), starts[:, None] + within
+
+
+def _read(view: _View) -> torch.Tensor:
+    return view if isinstance(view, torch.Tensor) else torch.take(*view).view(torch.uint8)
