@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.capture.late_tree import SmallState, packed
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import StateTensor
@@ -52,6 +52,7 @@ class LiveSampler:
 
     def start(self, step: int, small: SmallState) -> PendingSample:
         """Enqueue the copies in the current stream; ``small`` is that of the same boundary."""
+        small = packed(small)  # here: the result may be taken in another thread
         parts = [torch.cat([_read(one) for one in views]) for views in self._views.values()]
         copies = [copy_to_host(part) for part in parts]
         arrived = StreamEvents({*gpus_of(parts), *getattr(small, "gpus", ())})
