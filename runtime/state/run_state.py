@@ -197,10 +197,11 @@ class Boundary:
         return cls(step, tensors, small, collectives, writes, _versions(tensors))
 
     def written(self) -> str:
-        """The name of an optimizer's tensor that torch has seen written since, or ""."""
+        """The name of a tensor that torch has seen written since, or ""."""
         counts = zip(self.tensors, self.versions, _versions(self.tensors), strict=False)
         changed = (one for one, then, now in counts if then != now)
-        return next((one.name for one in changed if one.changes is Changes.IN_STEP), "")
+        others = self.writes is None  # else :meth:`stands` decides about those of no optimizer
+        return next((one.name for one in changed if others or one.changes is Changes.IN_STEP), "")
 
     def stands(self, step: int, inside: bool) -> bool:
         """Whether a rank that has completed ``step`` steps, and may be ``inside`` the next, can
