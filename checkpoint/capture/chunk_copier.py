@@ -76,6 +76,9 @@ class ChunkCopier:
         self._workers = Workers(cores_of_rank(local_ranks))
         self.copy_ns = 0
         self.hash_ns = 0
+        self.gpu_progress = (
+            0  # changes whenever a chunk's copy from a GPU is launched or has landed
+        )
         self.finite: FiniteCheck | None = None
         self._streams: GpuStreams | None = None
 
@@ -127,8 +130,13 @@ class ChunkCopier:
         It raises TensorWrittenError for a chunk that does not match its ``checksums``.
         """
         streams, began = self.streams_on(program.gpus), time.monotonic_ns()
+
+        def launch(chunk: int) -> None:
+            self._copy(writer, chunk, program)  # waits, unless the memory is pinned
+            self.gpu_progress += 1
+
         try:
-            landed = streams.launch(ready, writer, lambda chunk: self._copy(writer, chunk, program))
+            landed = streams.launch(ready, writer, launch)
             copied = landed[-1] if landed else ready
             yield copied, partial(self._hash_landed, streams, landed, writer, began, checksums)
         finally:
@@ -208,6 +216,7 @@ class ChunkCopier:
 
         def finish(chunk: int) -> None:
             nonlocal landed_ns
+            self.gpu_progress += 1
             if chunk == writer.chunks - 1:
                 landed_ns = time.monotonic_ns()
             self._hash(writer, chunk, checksums)

@@ -191,6 +191,10 @@ class CaptureEngine:
         reserving = self._expected is not None or self._changing.locked()
         return self._job is not None or self._filling or reserving or self._preparer.busy
 
+    def gpu_progress(self) -> int:
+        """A number that changes while a copy from a GPU advances."""
+        return self._copier.gpu_progress
+
     def require_finite(self, check: FiniteCheck) -> None:
         """Seal no snapshot that fails ``check``: set its alarm, and take no later one."""
         self._copier.finite = check

@@ -309,6 +309,10 @@ class SnapshotBackend:
     def _timed(self) -> AbstractContextManager[None]:
         return nullcontext() if self.stalls is None else timed(self.stalls)
 
+    def gpu_progress(self) -> int:
+        """See :meth:`CaptureEngine.gpu_progress`."""
+        return self._engine.gpu_progress()
+
     @property
     def capturing(self) -> bool:
         """Whether a snapshot is under way in the background."""

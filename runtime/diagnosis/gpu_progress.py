@@ -11,6 +11,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -45,6 +46,8 @@ class GpuProgress:
         self._page = page
         self.stream: device.Stream | None = None  # the one in which the steps run
         self.has_graphs = False  # with collectives, whose replays can't be seen
+        self.copy_progress: Callable[[], int] = lambda: 0  # changes while a snapshot is copied
+        self._copied = 0
         self._lock = threading.Lock()
         self._ahead: dict[device.Stream, list[Mark]] = {}  # of the GPU, oldest first
         self._phases: deque[tuple[Mark, Phase]] = deque()  # the mark ends the phase
@@ -97,6 +100,10 @@ class GpuProgress:
         with self._lock:
             while self._phases and self._phases[0][0].passed:
                 self._phases.popleft()
+            if (
+                copied := self.copy_progress()
+            ) != self._copied:  # the steps' stream may wait for it
+                self._copied, self._since_ns = copied, now_ns
             stalled_ns = now_ns - self._since_ns if self._has_work() else 0
             stale = 0 < self._query_began_ns < now_ns - _STALE_NS
             page[Word.GPU_OPAQUE] = self.has_graphs or stale or bool(self._opaque_streams)

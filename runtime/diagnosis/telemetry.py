@@ -104,6 +104,10 @@ class RankTelemetry:
             f"{_WITHOUT_EVIDENCE}"
         )
 
+    def watch_copies(self, progress: Callable[[], int]) -> None:
+        """A GPU is not stalled while ``progress()``, of a snapshot's copy, keeps changing."""
+        self._progress.copy_progress = progress
+
     def set_phase(self, phase: Phase) -> None:
         """The lifecycle has entered ``phase``."""
         self._timer.set_phase(phase)

@@ -15,6 +15,7 @@ from ftrain.comms.telemetry import WEIGHT_ONE, Word
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
+from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.budget.observer import BudgetObserver
 from ftrain.runtime.check.observer import RestartCheckObserver
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
@@ -135,6 +136,8 @@ class _DiagnosisObserver(StepObserver):
         if self._telemetry is not None:
             self._generation.on_heartbeat = self._telemetry.poll
             self._telemetry.optimizer_state = lambda ranks: self._run.training.shared_with(ranks)[1]
+            if isinstance(backend := self._generation.backend, SnapshotBackend):
+                self._telemetry.watch_copies(backend.gpu_progress)
 
     def step_began(self, now_ns: int) -> None:
         if self._telemetry is not None:

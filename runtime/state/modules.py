@@ -60,7 +60,7 @@ class Modules:
         self._children: list[Mapping[str, Any]] = []  # of each module, by name
         self._kept: list[Mapping[str, Any]] = []  # the buffers of each
         self._parameters: list[Mapping[str, Any]] = []  # of each; none of a model that is sharded
-        self._known: list[object] = []  # nothing: not looked at yet, or there is nothing to know
+        self._known: list[object] | None = None  # None: not looked at yet
         self._holders: list[tuple[str, torch.nn.Module]] = []  # modules with buffers, their paths
         self._special: list[tuple[str, torch.nn.Module]] = []  # with a state of their own
         self._overriding: list[tuple[str, torch.nn.Module]] = []  # with a state_dict of their own
@@ -77,7 +77,7 @@ class Modules:
         Raises:
             SessionError: two buffers have the same plain name.
         """
-        if self._known and same(self._tree(), self._known):
+        if self._known is not None and same(self._tree(), self._known):
             return False
         named = list(self._model.named_modules())
         self._children = [module._modules for _, module in named]

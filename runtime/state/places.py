@@ -12,7 +12,7 @@ from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.runtime.state.modules import same, values_in
 from ftrain.runtime.state.optimizer_state import kept_by
 from ftrain.runtime.state.sharding import is_dtensor
-from ftrain.runtime.state.tensor_parts import is_wrapper, parts_of
+from ftrain.runtime.state.tensor_parts import is_wrapper, parts_of, shard_of
 
 
 class Places:
@@ -30,7 +30,8 @@ class Places:
         self._counts, self._objects = self._found(parameters)
         tensors = [*parameters, *_moments(_values(map(kept_by, optimizers)))]
         self._plain = [t for t in tensors if not (is_dtensor(t) or is_wrapper(t)) and is_plain(t)]
-        self._wrapped = [t for t in parameters if is_dtensor(t) or is_wrapper(t)]
+        self._wrapped = [t for t in parameters if is_wrapper(t)]
+        self._sharded = [t for t in parameters if is_dtensor(t) and not is_wrapper(t)]
         self._pointers = self._addresses()
 
     def unmoved(self, parameters: Sequence[torch.Tensor]) -> bool:
@@ -55,7 +56,8 @@ class Places:
         inner = [
             part.data_ptr() for one in self._wrapped for _, part in parts_of("a parameter", one)
         ]
-        return [*map(torch.Tensor.data_ptr, self._plain), *inner]
+        plain = chain(self._plain, map(shard_of, self._sharded))
+        return [*map(torch.Tensor.data_ptr, plain), *inner]
 
 
 def _moments(values: Iterable[Mapping[Any, Any]]) -> list[torch.Tensor]:

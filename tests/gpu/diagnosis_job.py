@@ -24,7 +24,13 @@ if options.get("fsdp"):
     model = fully_shard(net)
 else:
     model = torch.nn.parallel.DistributedDataParallel(net)
-optimizer = torch.optim.SGD(model.parameters(), 1e-2, momentum=0.9)
+parameters = list(model.parameters())
+if "slow_copy_at" in options:  # 32 chunks of 128 KiB, each with an event behind it
+    from ftrain.checkpoint.capture import gpu_streams
+
+    gpu_streams._MARKED_BYTES = 1
+    parameters.append(torch.zeros(1 << 20, device=device, requires_grad=True))
+optimizer = torch.optim.SGD(parameters, 1e-2, momentum=0.9)
 session, steps, faulty = None, range(options["steps"]), False
 if not options.get("plain"):
     import ftrain
@@ -52,6 +58,11 @@ def capture_a_graph():
 
 synchronizations = []
 for step in steps:
+    if rank == 1 and step == options.get("slow_copy_at"):
+        os.environ["EMULATED_GPU_COPY_BYTES_PER_S"] = "1e6"
+    if "slow_copy_at" in options and step == options["steps"] - 1:
+        torch.cuda.synchronize()
+        os.environ["EMULATED_GPU_COPY_BYTES_PER_S"] = "1e9"
     if step == options.get("graph_at"):
         capture_a_graph()
     if step == options.get("evaluation_at") and rank == 0:

@@ -67,6 +67,14 @@ def test_steps_longer_than_hang_s_are_no_hang_and_are_timed(tmp_path, tokens, op
     assert min(medians) > CLOCK * 2.2
 
 
+@pytest.mark.emulated_only
+def test_a_gpu_that_waits_for_a_slow_snapshot_is_not_stuck(tmp_path):
+    tokens = "--nproc-per-node=2", "detection.hang_s=2", "snapshot.chunk_bytes=128KiB"
+    launch = run(tmp_path, *tokens, "snapshot.every_steps=12", steps=16, slow_copy_at=11)
+    assert events(launch, "incident") == []
+    assert max(record["step_s"] for record in step_records(launch)[12:]) > 2
+
+
 @pytest.fixture(scope="module")
 def plain_weights(tmp_path_factory):
     folder = tmp_path_factory.mktemp("plain")
