@@ -101,6 +101,7 @@ class Word(IntEnum):
     STEP_OVERHEAD_PPM = 63  # the part of that which no longer interval would save
     SNAPSHOT_EVERY = 64  # steps between snapshots; 0 = only for checkpoints, or no snapshots
     PARITY_EVERY = 65  # steps between snapshots with parity; 0 = none is needed
+    EVERY_UPDATE = 69  # agent -> rank: 1 = take a snapshot after every update from now on
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
     REPLICATED = 79  # 1 = the committed snapshot survives the loss of a node without parity

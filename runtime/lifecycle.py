@@ -482,7 +482,9 @@ class StepLifecycle:
         pending, self._pending = None if self.rollback.requested else self._pending, None
         if pending is None:
             return
-        if not pending.stands(self.run.step, self.stage is Stage.IN_STEP):
+        in_memory = isinstance(self.generation.backend, SnapshotBackend)
+        frozen = in_memory and pending.writes is None
+        if not pending.stands(self.run.step, self.stage is Stage.IN_STEP, frozen=frozen):
             if self._lacks_snapshot:
                 self.warn(
                     f"step {pending.step} gets no snapshot, because later steps may have changed "
@@ -490,7 +492,7 @@ class StepLifecycle:
                 )
             return
         # Without a snapshot manager saving is a collective, which no rank may leave out alone.
-        if isinstance(self.generation.backend, SnapshotBackend) and (name := pending.written()):
+        if in_memory and (name := pending.written()):
             note(
                 f"step {pending.step} gets no snapshot, because {name} was written to after it: "
                 "the run continues from an earlier one. snapshot.every_steps=1 avoids that"

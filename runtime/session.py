@@ -59,7 +59,7 @@ class Session:
     A loop of your own calls :meth:`begin_step`, :meth:`end_step` and :meth:`close` instead, and
     :meth:`epochs` goes around either kind.
 
-    Under ``ftrain launch`` a snapshot of every step is kept in memory outside this process; under
+    Under ``ftrain launch`` snapshots of the state are kept in memory outside this process; under
     plain python or torchrun only checkpoints are written.  The constructor restores the state, so
     call it after creating the model, the optimizer and the process group.
 

@@ -402,6 +402,7 @@ class Directive:
     full_copies: bool = False  # FLUSH: write all replicated state, not only this node's stripe
     term: int = 0  # of the elected coordinator that sends it; 0 without an election
     park: bool = False  # PAUSE, STOP_AT: the ranks park at that boundary instead of ending
+    every_update: bool = False  # RUN, FLUSH: a node is about to leave, so snapshot every update
 
 
 @dataclass(frozen=True, slots=True)

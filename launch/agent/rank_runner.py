@@ -409,6 +409,8 @@ class RankRunner:
         """Pass on what the telemetry pages say about steps, loss and save requests."""
         self._machine.warming(not self.fork_server.ready)
         if self.group is not None and not self._killing:
+            if self._machine.every_update:
+                self.group.snapshot_every_update()
             self._machine.counted(self.group.counted_step)
             self._machine.traffic(*self.group.fleet_bytes())
             self._machine.cost(self.group.protection_cost())

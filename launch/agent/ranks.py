@@ -313,6 +313,11 @@ class RankGroup:
             rank.page[Word.PARK] = int(park)  # first: the rank reads PAUSE, and then this
             rank.page[Word.PAUSE] = 1
 
+    def snapshot_every_update(self) -> None:
+        """Tell every rank to leave its schedule, because the generation is about to end."""
+        for rank in self.ranks:
+            rank.page[Word.EVERY_UPDATE] = 1
+
     def boundaries(self) -> tuple[int, ...]:
         """For each rank: the boundary at which it holds, or the last one it can still hold at."""
         return tuple(_boundary(rank.page) for rank in self.ranks)

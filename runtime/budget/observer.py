@@ -66,6 +66,7 @@ class BudgetObserver(StepObserver):
         if (backend := self._backend) is None:
             return
         self._cpu_s = time.thread_time()
+        backend.pacer.every_update = bool(self._page[Word.EVERY_UPDATE])
         update = self._open.update
         update.steps += 1
         update.delay_s += max(0.0, self._run_queue.waited_s() - self._waited_s)

@@ -23,6 +23,7 @@ class Pacer:
         self.every = config.snapshot.fixed_steps  # the intervals in force, in steps
         self.parity_every = 1
         self.next_is_due = True  # every update gets a snapshot
+        self.every_update = False  # whatever the schedule says
         self.timetable = Timetable()
         self.parity_wait_s = 0.0  # in all
         self._config, self._checkpoints = config.snapshot, config.checkpoint
@@ -52,9 +53,9 @@ class Pacer:
         self._unchecked_step = None if last or copied_step_s else step
         due = self._is_due(step, copied_step_s)
         if self._previous is not None and step > self._previous:
-            self.next_is_due = self.every <= step - self._previous
+            self.next_is_due = self.every_update or self.every <= step - self._previous
         self._previous = step
-        return due or last
+        return due or last or self.every_update
 
     def _is_due(self, step: int, copied_step_s: float) -> bool:
         previous = step - 1 if self._previous is None else self._previous

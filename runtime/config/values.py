@@ -46,6 +46,8 @@ def unit_hint(key: str) -> str:
         return "; sizes are bytes, or written like 200MB or 16MiB"
     if _is_duration(key):
         return "; durations are seconds, or written like 500ms, 5m or 1h30m"
+    if key.endswith(("share_max", "overhead_max")):
+        return "; a share is written like 0.03, for 3 %"
     return ""
 
 

@@ -33,7 +33,7 @@ def attach(
         ftrain.attach(trainer)
         trainer.train()  # or trainer.fit(model)
 
-    Training then takes a snapshot after every optimizer step, and continues from the run's newest
+    Training then takes snapshots after optimizer steps, and continues from the run's newest
     one if there is any.  On a stop request it saves and raises SystemExit.
 
     Args:

@@ -203,12 +203,16 @@ class Boundary:
         others = self.writes is None  # else :meth:`stands` decides about those of no optimizer
         return next((one.name for one in changed if others or one.changes is Changes.IN_STEP), "")
 
-    def stands(self, step: int, inside: bool) -> bool:
+    def stands(self, step: int, inside: bool, *, frozen: bool = False) -> bool:
         """Whether a rank that has completed ``step`` steps, and may be ``inside`` the next, can
-        still snapshot it: the script may have changed tensors that no optimizer owns."""
+        still snapshot it: the script may have changed tensors that no optimizer owns.
+
+        ``frozen``: frozen parameters count as unchanged, since the caller asks :meth:`written`.
+        """
         if self.step == step and not inside:
             return True
-        if all(tensor.changes is Changes.IN_STEP for tensor in self.tensors):
+        steady = (Changes.IN_STEP, Changes.NEVER) if frozen else (Changes.IN_STEP,)
+        if all(tensor.changes in steady for tensor in self.tensors):
             return True
         return self.writes is not None and self.writes == _writes(self.tensors)
 

@@ -428,6 +428,24 @@ def test_a_drained_node_stays_until_there_is_a_newer_snapshot():
     assert (job.directives[1].order, job.directives[1].exit_code) == (Order.LEAVE, 75)
 
 
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_drain_waits_for_a_snapshot_of_its_step_but_not_for_long(commits):
+    job = Steered(drain_ticks=3)
+    job.train()
+    job.say(step_max=50)
+    job.say(1, signals=("SIGTERM",))
+    job.wait(60)
+    assert job.machine.phase is Phase.RUNNING
+    assert all(job.directives[node].every_update for node in (0, 1))
+    if commits:
+        job.say(step_max=53, committed=VersionId(job.machine.hard.epoch, 52))
+    job.wait(1 if commits else 7)
+    assert job.machine.phase is Phase.STOPPING
+    job.rest()
+    job.go()
+    assert not job.directives[0].every_update
+
+
 def test_a_drained_spare_leaves_at_once():
     job = Steered(drain_ticks=3)
     job.say(2, signals=("SIGTERM",))

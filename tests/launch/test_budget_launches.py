@@ -1,18 +1,24 @@
 """``snapshot.overhead_max`` through ``ftrain launch``."""
 
+import os
+import signal
+
 import pytest
 from budget_runs import events, require_undisturbed_weights
 from launching import launched, rows, wait_for
 
 from ftrain.comms.errors import ConfigError
+from ftrain.recovery.node_file import node_file_path, read_node_file
 from ftrain.runtime.config.resolve import resolve
 
 SCRIPT = """
 import os, time, torch, torch.distributed as dist, ftrain
 
 dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
-optimizer = torch.optim.SGD(model.parameters(), 0.01)
+layer = torch.nn.Linear(4, 4)
+layer.bias.requires_grad = False
+model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.SGD([layer.weight], 0.01)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6)
 for step, _ in session.steps():
     model(torch.ones(4)).sum().backward()
@@ -44,6 +50,18 @@ def test_without_a_budget_for_snapshots_checkpoints_go_on_and_a_stop_saves_the_n
 
 
 @pytest.mark.slow
+def test_a_drain_takes_a_snapshot_of_its_own(tmp_path):
+    tokens = "--local-nodes=2", "--spares=1", "launch.drain=true", "launch.stop_grace_s=300"
+    with launched(tmp_path, SCRIPT, *tokens, "snapshot.every_steps=1000000") as launch:
+        records = launch.run_dir / "steps" / "rank0.jsonl"
+        wait_for(lambda: len(rows(records)) > 30)
+        os.kill(read_node_file(node_file_path(launch.run_dir, 1)).agent_pid, signal.SIGTERM)
+        (incident,) = wait_for(lambda: events(launch, "incident"))
+        assert incident["cause"] == "node 1 was drained (SIGTERM)"
+        assert incident["restore"]["version"]["step"] > 20
+
+
+@pytest.mark.slow
 @pytest.mark.waits
 def test_a_fixed_interval_is_kept_with_a_warning(tmp_path):
     tokens = "snapshot.overhead_max=1e-4", "snapshot.every_steps=6"
@@ -53,7 +71,9 @@ def test_a_fixed_interval_is_kept_with_a_warning(tmp_path):
         assert announced["data"]["snapshot_steps"] == 6
 
 
-@pytest.mark.parametrize("budget", ["0", "-0.1", "1.01", "3"])
+@pytest.mark.parametrize("budget", ["0", "-0.1", "1.01", "3", "3%"])
 def test_a_budget_out_of_range_is_refused(budget):
-    with pytest.raises(ConfigError, match=r"overhead_max must be more than 0 and at most 1"):
+    with pytest.raises(
+        ConfigError, match=r"overhead_max must be (more than 0 and at most 1|a num).*0\.03"
+    ):
         resolve([f"snapshot.overhead_max={budget}"])

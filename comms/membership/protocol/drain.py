@@ -19,6 +19,7 @@ class Drains:
     """For how long each present node has been draining."""
 
     enabled: bool
+    snapshot: VersionId | None = None  # of the step at which a member of that generation asked
     _ticks: dict[int, int] = field(default_factory=dict)
 
     def asked(self, report: NodeReport) -> bool:
@@ -32,6 +33,13 @@ class Drains:
     def tick(self, present: Iterable[NodeReport]) -> None:
         """One unit of logical time has passed."""
         self._ticks = {r.node: self._ticks.get(r.node, 0) + 1 for r in present if self.asked(r)}
+
+    def awaits_snapshot(self, members: Iterable[NodeReport], committed: VersionId | None) -> bool:
+        """Whether the ranks should go on until a newer snapshot than their schedule's commits."""
+        scheduled = all(report.protection.snapshot_steps == 1 for report in members)
+        if scheduled or self.snapshot is None:
+            return False
+        return (0 if committed is None else committed.step) < self.snapshot.step
 
     def longer_than(self, ticks: int) -> list[int]:
         """The nodes that asked more than ``ticks`` ago."""

@@ -850,6 +850,11 @@ class Membership:
             return False
         return report.state in AT_REST and is_dispensable(report, self._committed.newest)
 
+    @property
+    def _hurries(self) -> bool:
+        """Whether a member has asked to leave in this generation."""
+        return self._drains.snapshot is not None and self._drains.snapshot.epoch == self._hard.epoch
+
     def _watch_drains(self) -> None:
         """Once per tick: move the ranks of draining nodes to spares, or else stop the job."""
         self._drains.tick(r for r in self._roster.present() if r.signals)
@@ -867,6 +872,8 @@ class Membership:
         if late := [n for n in self._drains.longer_than(self._save_reserve_ticks) if n in needed]:
             self._ask_stop(f"{DRAIN_SIGNAL} at node {late[0]}, and no spare took over in time")
             return
+        if members.intersection(self._drains.longer_than(0)) and not self._hurries:
+            self._drains.snapshot = VersionId(hard.epoch, self._reached)
         leaving = [n for n in self._drains.longer_than(self._drain_ticks) if n in members]
         if not leaving:
             return
@@ -874,10 +881,15 @@ class Membership:
         reserves = [e for e in self._quarantine.reserves(staying, 0) if e.node not in members]
         spares = len(self._quarantine.spares(staying, members)) + len(reserves)
         finishing = any(report.state is NodeState.DONE for report in self.member_reports())
+        awaited = (
+            self._phase is Phase.RUNNING
+            and self._drains.awaits_snapshot(self.member_reports(), self._committed.newest)
+            and members.isdisjoint(self._drains.longer_than(self._save_reserve_ticks // 3))
+        )
         if spares < wanted or self.counted_step >= 0 or not hard.snapshots:  # nothing to hand over
             if not self._roster.unheard():
                 self._ask_stop(f"{DRAIN_SIGNAL} at node {leaving[0]}")
-        elif self._phase in (Phase.STARTING, Phase.RUNNING) and not finishing:
+        elif self._phase in (Phase.STARTING, Phase.RUNNING) and not (finishing or awaited):
             why = f"was drained ({DRAIN_SIGNAL})"
             self._begin_swap(Trouble(nodes=tuple((node, why) for node in leaving)))
 
@@ -1033,6 +1045,8 @@ class Membership:
         aside = for_spares(directive, self._hard, reports)
         if self._parking is not None and directive.order is Order.STOP:
             directive = self._parking.directive(self._reason)
+        if self._hurries and directive.order in (Order.RUN, Order.FLUSH):
+            directive = replace(directive, every_update=True)
         answered = flush.answered if flush is not None else set()
         obeying = set(self._writers) if directive.order is Order.FLUSH else members
         told = [

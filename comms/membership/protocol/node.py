@@ -205,6 +205,7 @@ class NodeMember:
         self._wanted = Directive(0, Order.RUN)
         self._formation: Formation | None = None
         self._holding = False  # HoldRanks was asked for in this epoch
+        self._hurried_epoch = -1  # in which every update is to have a snapshot
         self._stop_step = -1  # ReleaseRanks was asked for, with this boundary
         self._waiting: set[int] = set()  # ranks that have reported a failure and are alive
         self._lost: RankFailure | None = None  # of a parked rank
@@ -240,6 +241,11 @@ class NodeMember:
         return self._report
 
     @property
+    def every_update(self) -> bool:
+        """Whether the ranks are to take a snapshot after every update, whatever their schedule."""
+        return self._hurried_epoch == self._epoch
+
+    @property
     def leaving(self) -> bool:
         """Whether it is known that this agent will start no more ranks."""
         return self._abandoned or self._wanted.order is Order.FINISH or bool(self._report.signals)
@@ -264,6 +270,8 @@ class NodeMember:
             return
         if message.formation is not None and message.epoch == self._epoch:
             self._update_peers(message.formation)
+        if message.every_update:
+            self._hurried_epoch = message.epoch
         if message.order is Order.FLUSH:
             self._ask_flush(message)
         elif message.order is Order.LEAVE:
