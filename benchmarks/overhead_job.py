@@ -11,6 +11,7 @@ import json
 import os
 import time
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -84,22 +85,21 @@ def unprotected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
     """With ``--dcp-every``, torch's ``async_save`` runs at that interval, one at a time."""
     every, group = args.dcp_every, dist.new_group(backend="gloo")
     saving: Future[Any] | None = None
-    warmup, step, began_s = every or WARMUP_STEPS, 0, 0.0
-    while True:
-        if step == warmup:
-            began_s = time.monotonic()
+    save = partial(dcp.async_save, checkpoint_id=args.out / "dcp", process_group=group)
+    if every:  # the first one is slower
+        save(training.state()).result()
+    for _ in range(WARMUP_STEPS):
+        training.step(done=False)
+    step, began_s, done = 0, time.monotonic(), False
+    while not done:
         if every and step % every == 0:
-            if saving is not None:
-                saving.result()
-            place = args.out / "dcp"
-            saving = dcp.async_save(training.state(), checkpoint_id=place, process_group=group)
+            saving = save(training.state())
         step += 1
-        whole = step > warmup and step % (every or 1) == 0
-        if training.step(whole and time.monotonic() > began_s + args.seconds):
-            break
-    if saving is not None:
-        saving.result()
-    return {"step_s": (time.monotonic() - began_s) / (step - warmup)}
+        whole = step % (every or 1) == 0
+        done = training.step(whole and time.monotonic() > began_s + args.seconds)
+        if whole and saving is not None:
+            saving.result()
+    return {"step_s": (time.monotonic() - began_s) / step}
 
 
 def protected(training: Training, args: argparse.Namespace) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend
+from ftrain.runtime.budget.stalls import Stall, timed
 from ftrain.runtime.data.skips import Skips
 from ftrain.runtime.entry import launcher
 from ftrain.runtime.failures import recorded
@@ -87,6 +88,7 @@ class StepLifecycle:
         self.flush_records = False  # each step waits until its record is written
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
         self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
+        self.bookkeeping: list[Stall] | None = None  # gets the durations of ftrain's own work
         self._warned: set[str] = set()
         self._batch_settings, self._replicas = batch, replicas
         self.rollback: Rollback = Rollback(self)
@@ -374,19 +376,28 @@ class StepLifecycle:
         run.step += 1
         self._steps_done += not self._skipping
         self.skips.counted(run.step, stepped=self.stepped, skipped=self._skipping)
-        for call in on.step_counted:
-            call()
-        if self.stepped and self.in_lockstep:
-            run.ddp.settle()
-        self.rollback.step_ended()
-        self._record(now)
+        with timed(self.bookkeeping):
+            for call in on.step_counted:
+                call()
+            if self.stepped and self.in_lockstep:
+                run.ddp.settle()
+            self.rollback.step_ended()
+            self._record(now)
         before_snapshot()
         self.strategy.at_boundary()
         if self._groups != self.strategy.groups:
             self._groups = self.strategy.groups
             for callback in self.on_membership_change:
                 callback()
-        for call in on.before_snapshot:
+        with timed(self.bookkeeping):
+            goes_on = self._at_boundary(now)
+        if goes_on:
+            self._clock.charge(now)
+
+    def _at_boundary(self, now_ns: int) -> bool:
+        """Start the snapshot, if one is due; False if the state is rolled back."""
+        run = self.run
+        for call in self._on.before_snapshot:
             call()
         collectives = collectives_enqueued() if self.in_lockstep else -1
         if self.stepped and self.in_lockstep:
@@ -396,12 +407,12 @@ class StepLifecycle:
             # No snapshot yet: the skip is taken back if the next batches fail too.
             self._skipped_to = self._describe(collectives).step
         if self._rolled_back(last=run.finished):
-            return
+            return False
         if self._steps_done == _UNSTEPPED_WARNING:
             self._warn_if_never_stepped()
-        for call in on.step_ended:
-            call(now, collectives)
-        self._clock.charge(now)
+        for call in self._on.step_ended:
+            call(now_ns, collectives)
+        return True
 
     def abandon_step(self) -> None:
         """Leave the current step uncounted."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -291,7 +291,7 @@ class SnapshotBackend:
         version = VersionId(self.epoch, step)
         self.snapshots += 1
         try:
-            with self._timed():
+            with timed(self.stalls):
                 self._engine.start(
                     version,
                     tensors,
@@ -305,9 +305,6 @@ class SnapshotBackend:
                 raise NoSnapshotsError(str(error)) from None
             raise
         return True
-
-    def _timed(self) -> AbstractContextManager[None]:
-        return nullcontext() if self.stalls is None else timed(self.stalls)
 
     def gpu_progress(self) -> int:
         """See :meth:`CaptureEngine.gpu_progress`."""
@@ -333,7 +330,7 @@ class SnapshotBackend:
     def barrier(self) -> None:
         """To be called before any registered optimizer writes."""
         self.pacer.wait_for_parity()
-        with self._timed() if self._engine.busy else nullcontext():
+        with timed(self.stalls if self._engine.busy else None):
             self._engine.barrier(self._config.barrier_s_max)
 
     def drain(self) -> None:

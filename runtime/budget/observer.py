@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -31,12 +30,14 @@ class _Open:
     """An update whose step times may still be on the GPU."""
 
     update: Update = field(default_factory=Update)
-    stalls: list[Stall] = field(default_factory=list)
+    stalls: list[Stall] = field(default_factory=list)  # by snapshots
+    bookkeeping: list[Stall] = field(default_factory=list)
+    nested: list[Stall] = field(default_factory=list)  # the stalls inside of that
     end_step: int = 0
 
 
 class BudgetObserver(StepObserver):
-    """The last of the observers, so that it times the others' work at a boundary."""
+    """The last of the observers, so that it sees the snapshots that the others take."""
 
     def __init__(self, lifecycle: StepLifecycle) -> None:
         super().__init__(lifecycle)
@@ -46,7 +47,7 @@ class BudgetObserver(StepObserver):
         self._open = _Open()
         self._ended: deque[_Open] = deque()
         self._durations: deque[tuple[int, float]] = deque()  # another thread may append
-        self._cpu_s = self._background_s = self._parity_wait_s = 0.0
+        self._background_s = self._parity_wait_s = 0.0
         self._waited_s = math.inf
         self._snapshots = self._rounds = self._stalls = 0
         self._review_s = self._wished_s = 0.0
@@ -58,14 +59,13 @@ class BudgetObserver(StepObserver):
         """Begin to measure, if there are snapshots."""
         if isinstance(backend := self._generation.backend, SnapshotBackend):
             self._backend, self._run_queue = backend, RunQueue()
-            backend.stalls = self._open.stalls
+            self._begin_update(backend, Update())
             self._generation.records.on_duration = self._durations.append
 
     def step_counted(self) -> None:
         """End the update, if the optimizer has stepped."""
         if (backend := self._backend) is None:
             return
-        self._cpu_s = time.thread_time()
         backend.pacer.every_update = bool(self._page[Word.EVERY_UPDATE])
         update = self._open.update
         update.steps += 1
@@ -86,13 +86,12 @@ class BudgetObserver(StepObserver):
             self._review_s = now_ns / 1e9 + _REVIEW_EVERY_S
             self._review(backend, now_ns / 1e9)
         self._waited_s = self._run_queue.waited_s()
-        stalled_s = sum(stall.cpu_s for stall in self._open.stalls[self._stalls :])
-        update.bookkeeping_s += time.thread_time() - self._cpu_s - stalled_s
+        self._open.nested += self._open.stalls[self._stalls :]
 
     def close(self) -> None:
         """Stop measuring."""
         if self._backend is not None:
-            self._backend.stalls = None
+            self._backend.stalls = self._lifecycle.bookkeeping = None
             self._backend = None
             self._run_queue.close()
 
@@ -113,8 +112,11 @@ class BudgetObserver(StepObserver):
         self._background_s, self._rounds = background_s, status.parity_rounds
         self._parity_wait_s = backend.pacer.parity_wait_s
         self._ended.append(ended)
-        self._open = _Open(Update(capturing=backend.capturing, parity=status.parity_open))
-        backend.stalls = self._open.stalls
+        self._begin_update(backend, Update(capturing=backend.capturing, parity=status.parity_open))
+
+    def _begin_update(self, backend: SnapshotBackend, update: Update) -> None:
+        self._open = _Open(update)
+        backend.stalls, self._lifecycle.bookkeeping = self._open.stalls, self._open.bookkeeping
 
     def _measure(self) -> None:
         while self._durations:
@@ -122,7 +124,9 @@ class BudgetObserver(StepObserver):
             first = self._ended[0] if self._ended else self._open
             first.update.seconds += seconds
             if self._ended and step + 1 >= first.end_step:
-                first.update.blocked_s = sum(stall.seconds() for stall in first.stalls)
+                first.update.blocked_s = _seconds(first.stalls)
+                own_s = _seconds(first.bookkeeping) - _seconds(first.nested)
+                first.update.bookkeeping_s = max(0.0, own_s)
                 self._meter.add(self._ended.popleft().update)
         self._page[Word.PROTECTION_NS] = int(self._meter.lost_s * 1e9)
 
@@ -178,3 +182,7 @@ class BudgetObserver(StepObserver):
         windows.append((meter.seconds, meter.lost_s, meter.snapshots))
         seconds, lost_s, _ = windows[0]
         return (meter.lost_s - lost_s) / (meter.seconds - seconds) if len(windows) > 1 else 0.0
+
+
+def _seconds(stalls: list[Stall]) -> float:
+    return sum(stall.seconds() for stall in stalls)

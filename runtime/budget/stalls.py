@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+import torch
+
 from ftrain.checkpoint.device import Event, has_passed, seconds_between, timing_event, training_gpu
 
 
@@ -16,7 +18,6 @@ class Stall:
     """A piece of ftrain's work in the training thread."""
 
     host_s: float
-    cpu_s: float
     begin: Event | None  # in the training's stream
     end: Event | None
 
@@ -29,13 +30,22 @@ class Stall:
 
 
 @contextmanager
-def timed(stalls: list[Stall]) -> Iterator[None]:
-    """Append the block's duration to ``stalls``."""
-    gpu, began_s, cpu_s = training_gpu(), time.monotonic(), time.thread_time()
-    begin = timing_event(gpu) if gpu else None
+def timed(stalls: list[Stall] | None) -> Iterator[None]:
+    """Append the block's duration to ``stalls``, unless that is None."""
+    if stalls is None:
+        yield
+        return
+    gpu, began_s = training_gpu(), time.monotonic()
+    begin = _event(gpu)
     yield
-    end = timing_event(gpu) if gpu else None
-    stalls.append(Stall(time.monotonic() - began_s, time.thread_time() - cpu_s, begin, end))
+    stalls.append(Stall(time.monotonic() - began_s, begin, _event(gpu)))
+
+
+def _event(gpu: torch.device | None) -> Event | None:
+    try:
+        return timing_event(gpu) if gpu else None
+    except RuntimeError:  # the script's next CUDA call raises it too
+        return None
 
 
 class RunQueue:

@@ -16,13 +16,14 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass
-from statistics import median, median_low
+from statistics import fmean, median, median_low
 
 _BASELINE_UPDATES = 32
 _BASELINE_UPDATES_MIN = 3
 _BASELINE_SNAPSHOTS = 8  # a baseline without a new entry for so many snapshots is outdated
 _SAMPLES = 9
 _CONTENTION_MAX = 2.0  # times the duration of a snapshot's own work; more is the script's
+_OUTLIER = 4.0  # times the median; longer bookkeeping happens once, as in the first steps
 _DEVIATION_PER_MAD = 1.48
 
 
@@ -171,12 +172,14 @@ class CostMeter:
         if (snapshot := _typical(self._snapshot_costs)) is None:
             return None
         recent = self._recent
-        bookkeeping_s = median(one.bookkeeping_s / one.steps for one in recent)
+        each_s = [one.bookkeeping_s / one.steps for one in recent]
+        usual_s = median(each_s)
+        bookkeeping_s = fmean(min(one, _OUTLIER * usual_s) for one in each_s)
         if self._quiet:
             step_s = self._quiet.typical()[0]
         else:
             step_s = median(_rest_s(one) / one.steps for one in recent)
-        step_s = max(step_s - bookkeeping_s, step_s / 10, 1e-6)
+        step_s = max(step_s - usual_s, step_s / 10, 1e-6)
         steps = median_low(one.steps for one in recent)
         return Costs(step_s, steps, bookkeeping_s, snapshot, _typical(self._round_costs))
 
