@@ -121,7 +121,11 @@ class Manager:
             on_trouble=self._trouble,
         )
         self._scheduling: Scheduling = Scheduling(
-            setup.node, setup.generation, self._gossip.post, self._ranks.set_schedule
+            setup.node,
+            setup.generation,
+            self._gossip.post,
+            self._ranks.set_schedule,
+            self._offer_for_parity,
         )
         self._link = LocalLink(sock, self._from_agent, lambda _: self._over.set())
         self._counts = CountsNews(self._link.post)
@@ -467,13 +471,18 @@ class Manager:
         needed = self._parity > 0 and not self._gossip.replicated(version, self._parity)
         step = self._ranks.parity.step if needed else version.step
         self._ranks.set_parity(ParityStatus(needed, step))
-        if needed and self._protector.leads:
-            self._protector.held_by_all(version, self._scheduling.parity_every)
+        self._offer_for_parity()
         self._drop_surplus()
         self._ranks.committed()
         if self._news is None:
             asyncio.get_running_loop().call_soon(self._tell_committed)
         self._news = version
+
+    def _offer_for_parity(self) -> None:
+        """Also after a new schedule: in lean mode nothing more commits until this has parity."""
+        committed = self._store.custody.committed
+        if committed is not None and self._ranks.parity.needed and self._protector.leads:
+            self._protector.held_by_all(committed, self._scheduling.parity_every)
 
     def _drop_surplus(self) -> None:
         for rank, slot in self._store.drop_surplus():

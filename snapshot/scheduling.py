@@ -17,7 +17,10 @@ _SERIALS_PER_PROCESS = 1 << 32
 
 
 class Scheduling:
-    """``post`` sends to a neighbour in the tree, and ``tell`` to all ranks of this node."""
+    """``post`` sends to a neighbour in the tree, and ``tell`` to all ranks of this node.
+
+    ``on_schedule`` is called after each new schedule.
+    """
 
     def __init__(
         self,
@@ -25,8 +28,10 @@ class Scheduling:
         generation: int,
         post: Callable[[int, object], None],
         tell: Callable[[ScheduleStatus], None],
+        on_schedule: Callable[[], None],
     ) -> None:
         self._node, self._post, self._tell = node, post, tell
+        self._on_schedule = on_schedule
         self._machine = Scheduler(node, generation * _SERIALS_PER_PROCESS)
         self._driver: Driver[None] = Driver(
             self._machine, persist=lambda _: None, send=self._send, perform=self._perform
@@ -97,6 +102,7 @@ class Scheduling:
     def _perform(self, effect: object) -> None:
         assert isinstance(effect, Schedule)
         self._set(replace(self._status, schedule=effect))
+        self._on_schedule()
 
     def _set(self, status: ScheduleStatus) -> None:
         if status != self._status:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 _REVIEW_EVERY_S = 0.2
 _REPEAT_WISH_S = 1.0
 _LEAD_S, _LEAD_UPDATES = 0.5, 3  # for a new schedule to reach every rank
+_UPDATE_STEPS_MAX = 4096  # bounds the memory for a loop that calls no optimizer
 _SNAPSHOTS_MIN = 2  # measured before the first wish
 _WINDOW_S, _WINDOWS = 3.0, 20  # over which the cost of a fixed schedule is averaged
 
@@ -70,7 +71,7 @@ class BudgetObserver(StepObserver):
         update = self._open.update
         update.steps += 1
         update.delay_s += max(0.0, self._run_queue.waited_s() - self._waited_s)
-        if self._lifecycle.stepped:
+        if self._lifecycle.stepped or update.steps >= _UPDATE_STEPS_MAX:
             self._end_update(backend)
         self._stalls = len(self._open.stalls)
 

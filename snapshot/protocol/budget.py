@@ -46,10 +46,10 @@ class Budget:
             parity_every = max(parity_every, _TRIAL_DURATIONS * _round(costs).steps)
         elif every <= max(update, spared):  # other groups' copies space the snapshots anyway
             every = 1
-        if needs.lean or parity_every <= every:
+        if parity_every <= every:
             parity_every = 1  # for each snapshot
         self.every = _steady(self.every, every, update)
-        self.parity_every = _steady(self.parity_every, parity_every, update)
+        self.parity_every = 0 if needs.lean else _steady(self.parity_every, parity_every, update)
 
     def share(self, costs: Costs, needs: Needs, every: int, parity_every: int) -> float:
         """The share of the time that protection takes with these intervals."""
@@ -100,7 +100,7 @@ class Budget:
 
 def parity_steps(every: int, parity_every: int) -> int:
     """The steps between parity rounds, each of which is for a snapshot."""
-    return -(-parity_every // every) * every
+    return max(1, -(-parity_every // every)) * every
 
 
 def _round(costs: Costs) -> Cost:

@@ -28,7 +28,7 @@ class Wish:
 
     epoch: int
     every: int
-    parity_every: int
+    parity_every: int  # 0: every snapshot must have parity, because a rank is in lean mode
     from_step: int  # the earliest step at which a change may begin
     node: int = -1  # the sender, between managers
 
@@ -118,10 +118,11 @@ class Scheduler:
         return ready
 
     def _combined(self, wishes: Sequence[Wish]) -> Wish:
+        parity_every = [wish.parity_every for wish in wishes]
         return Wish(
             self._epoch,
             max(wish.every for wish in wishes),
-            max(wish.parity_every for wish in wishes),
+            max(parity_every) if all(parity_every) else 0,
             max(wish.from_step for wish in wishes),
             self._me,
         )

@@ -11,6 +11,7 @@ from parity_group import ParityNodes
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.snapshot.protocol.lag import ParityLag
 from ftrain.snapshot.protocol.messages import Flush, Flushed
+from ftrain.snapshot.protocol.schedule import Wish
 
 STEP_S, STEPS = 0.1, 2000
 
@@ -126,3 +127,17 @@ def test_parity_and_checkpoint_threads_keep_their_cpu_share(tmp_path):
         manager.expect(Flushed)
         threads = map(int, os.listdir(f"/proc/{manager.process.pid}/task"))
         assert {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads} == {os.nice(0)}
+
+
+def test_a_lean_rank_gets_parity_for_a_snapshot_that_the_schedule_had_left_out(tmp_path):
+    with ParityNodes(tmp_path, 2) as world:
+        world.join()
+        world.protect(1)
+        with polling(world.ranks[1].client) as client:
+            until(lambda: world.ranks[0].client.wish(Wish(1, 10, 100, from_step=5)))
+            until(lambda: client.schedule_status.schedule is not None)
+            world.capture(15)
+            world.managers[0].newest_committed(world.version(15))
+            until(lambda: client.wait_for_parity(15, 0.2) == 1)
+            until(lambda: client.wish(Wish(1, 10, 0, from_step=20)))
+            assert client.wait_for_parity(15, 60) is None
