@@ -2,7 +2,7 @@
 
 ::
 
-    python benchmarks/overhead.py [--rates 0.1 2 10 20] [--hosts sleeping computing] [--nodes 1 3]
+    python benchmarks/overhead.py [--rates 0.1 10 20] [--hosts sleeping computing] [--nodes 1 3]
 
 A rate is GB of state, on all ranks together, per second of step.  One node has two ranks; three
 nodes have one rank each, and parity.  The other two arms run under torchrun, DCP at the interval
@@ -133,11 +133,11 @@ def plot(records: list[Record], path: Path) -> None:
 def main() -> None:
     """Measure, and merge the figures with the stored ones."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rates", nargs="+", type=float, default=[0.1, 2, 10, 20])
+    parser.add_argument("--rates", nargs="+", type=float, default=[0.1, 10, 20])
     parser.add_argument("--hosts", nargs="+", default=["sleeping", "computing"])
     parser.add_argument("--nodes", nargs="+", type=int, default=[1, 3])
     parser.add_argument("--step-s", type=float, default=0.1)
-    parser.add_argument("--seconds", type=float, default=15, help="measured in a launch, at least")
+    parser.add_argument("--seconds", type=float, default=9, help="measured in a launch, at least")
     parser.add_argument("--overrides", nargs="+", default=[], help="for ftrain launch")
     parser.add_argument("--no-dcp", dest="dcp", action="store_false")
     parser.add_argument("--verbose", action="store_true", help="show the launches' output")

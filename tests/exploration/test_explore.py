@@ -124,7 +124,8 @@ def test_a_replacement_that_causes_overload_is_found(tmp_path, faults, cycle):
     folders = [str(Path(__file__).with_name("overload")), os.environ.get("PYTHONPATH")]
     variant = os.pathsep.join(filter(None, folders))
     paths = dict.fromkeys({"PYTHONPATH", *(os.environ.keys() & {"WARM_START_PATH"})}, variant)
-    words = ["--budget", "15m", "--faults", faults, "--", JOB]
+    fixed = "snapshot.every_steps=1", "snapshot.overhead_max=1"  # however long a trial lasts
+    words = ["--budget", "15m", "--faults", faults, "--", *fixed, JOB]
     _, result = explore(tmp_path, *words, until_confirmed=True, **paths)
     assert confirmed(result) == [cycle]
     assert ("snapshot_manager_restart", "slow_snapshot_manager") in edges(result)

@@ -90,6 +90,9 @@ class Answers:
         self.messages: list[Any] = []
         self.data = bytearray()
 
+    def post(self, message: object) -> None:
+        """Heartbeats, which come only on a very busy machine."""
+
     async def send(self, message: object) -> None:
         """See Channel."""
         self.messages.append(message)
