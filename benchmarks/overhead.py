@@ -12,6 +12,7 @@ that ftrain chose.  *At risk* is the most training that a failure would have rep
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import itertools
 import json
 import tempfile
@@ -150,7 +151,8 @@ def main() -> None:
     if args.dcp and not args.overrides:
         records = merged("overhead", records, "host", "nodes", "rate")
         write_results("overhead", {"records": records})
-        plot(records, RESULTS / "overhead.png")
+        if importlib.util.find_spec("matplotlib"):
+            plot(records, RESULTS / "overhead.png")
     print_records("overhead with the default settings", COLUMNS, records)
 
 
