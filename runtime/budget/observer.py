@@ -27,7 +27,7 @@ _WINDOW_S, _WINDOWS = 3.0, 20  # over which the cost of a fixed schedule is aver
 
 
 @dataclass(slots=True)
-class _Open:
+class _PendingUpdate:
     """An update whose step times may still be on the GPU."""
 
     update: Update = field(default_factory=Update)
@@ -45,8 +45,8 @@ class BudgetObserver(StepObserver):
         self._config = self._generation.environment.config
         self._backend: SnapshotBackend | None = None
         self._meter, self._budget = CostMeter(), Budget(self._config)
-        self._open = _Open()
-        self._ended: deque[_Open] = deque()
+        self._open = _PendingUpdate()
+        self._ended: deque[_PendingUpdate] = deque()
         self._durations: deque[tuple[int, float]] = deque()  # another thread may append
         self._background_s = self._parity_wait_s = 0.0
         self._waited_s = math.inf
@@ -116,7 +116,7 @@ class BudgetObserver(StepObserver):
         self._begin_update(backend, Update(capturing=backend.capturing, parity=status.parity_open))
 
     def _begin_update(self, backend: SnapshotBackend, update: Update) -> None:
-        self._open = _Open(update)
+        self._open = _PendingUpdate(update)
         backend.stalls, self._lifecycle.bookkeeping = self._open.stalls, self._open.bookkeeping
 
     def _measure(self) -> None:

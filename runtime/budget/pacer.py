@@ -12,6 +12,7 @@ from ftrain.snapshot.protocol.schedule import Timetable, serves_checkpoint
 
 SMALL_BYTES = 32 << 20
 SMALL_S = 60.0
+_DEFAULT_BUDGET = SnapshotConfig().overhead_max
 
 
 class Pacer:
@@ -37,9 +38,9 @@ class Pacer:
     def exempt(self) -> bool:
         """Whether the default budget does not apply yet.
 
-        With little state it saves seconds at most, so a short job rather loses the fewest steps.
+        In a small job's first minute, longer intervals would save only a few seconds.
         """
-        if self._config.overhead_max != SnapshotConfig().overhead_max:
+        if self._config.overhead_max != _DEFAULT_BUDGET:
             return False
         young = self._began_s is None or time.monotonic() < self._began_s + SMALL_S
         return young and self.client.slot_bytes <= SMALL_BYTES

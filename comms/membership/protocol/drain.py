@@ -35,9 +35,9 @@ class Drains:
         self._ticks = {r.node: self._ticks.get(r.node, 0) + 1 for r in present if self.asked(r)}
 
     def awaits_snapshot(self, members: Iterable[NodeReport], committed: VersionId | None) -> bool:
-        """Whether the ranks should go on until a newer snapshot than their schedule's commits."""
-        scheduled = all(report.protection.snapshot_steps == 1 for report in members)
-        if scheduled or self.snapshot is None:
+        """Whether the move has to wait for a snapshot of the step at which it was requested."""
+        every_step = all(report.protection.snapshot_steps == 1 for report in members)
+        if every_step or self.snapshot is None:
             return False
         return (0 if committed is None else committed.step) < self.snapshot.step
 

@@ -851,7 +851,7 @@ class Membership:
         return report.state in AT_REST and is_dispensable(report, self._committed.newest)
 
     @property
-    def _hurries(self) -> bool:
+    def _drain_requested(self) -> bool:
         """Whether a member has asked to leave in this generation."""
         return self._drains.snapshot is not None and self._drains.snapshot.epoch == self._hard.epoch
 
@@ -872,7 +872,7 @@ class Membership:
         if late := [n for n in self._drains.longer_than(self._save_reserve_ticks) if n in needed]:
             self._ask_stop(f"{DRAIN_SIGNAL} at node {late[0]}, and no spare took over in time")
             return
-        if members.intersection(self._drains.longer_than(0)) and not self._hurries:
+        if members.intersection(self._drains.longer_than(0)) and not self._drain_requested:
             self._drains.snapshot = VersionId(hard.epoch, self._reached)
         leaving = [n for n in self._drains.longer_than(self._drain_ticks) if n in members]
         if not leaving:
@@ -1045,7 +1045,7 @@ class Membership:
         aside = for_spares(directive, self._hard, reports)
         if self._parking is not None and directive.order is Order.STOP:
             directive = self._parking.directive(self._reason)
-        if self._hurries and directive.order in (Order.RUN, Order.FLUSH):
+        if self._drain_requested and directive.order in (Order.RUN, Order.FLUSH):
             directive = replace(directive, every_update=True)
         answered = flush.answered if flush is not None else set()
         obeying = set(self._writers) if directive.order is Order.FLUSH else members

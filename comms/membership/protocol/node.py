@@ -205,7 +205,7 @@ class NodeMember:
         self._wanted = Directive(0, Order.RUN)
         self._formation: Formation | None = None
         self._holding = False  # HoldRanks was asked for in this epoch
-        self._hurried_epoch = -1  # in which every update is to have a snapshot
+        self._every_update_epoch = -1  # in which every update is to have a snapshot
         self._stop_step = -1  # ReleaseRanks was asked for, with this boundary
         self._waiting: set[int] = set()  # ranks that have reported a failure and are alive
         self._lost: RankFailure | None = None  # of a parked rank
@@ -243,7 +243,7 @@ class NodeMember:
     @property
     def every_update(self) -> bool:
         """Whether the ranks are to take a snapshot after every update, whatever their schedule."""
-        return self._hurried_epoch == self._epoch
+        return self._every_update_epoch == self._epoch
 
     @property
     def leaving(self) -> bool:
@@ -271,7 +271,7 @@ class NodeMember:
         if message.formation is not None and message.epoch == self._epoch:
             self._update_peers(message.formation)
         if message.every_update:
-            self._hurried_epoch = message.epoch
+            self._every_update_epoch = message.epoch
         if message.order is Order.FLUSH:
             self._ask_flush(message)
         elif message.order is Order.LEAVE:
