@@ -141,7 +141,8 @@ class Scheduler:
 
     def _first_step(self, wish: Wish) -> int:
         """A change adds no snapshot that neither interval calls for, and leaves no longer gap."""
-        if (old := self.schedule) is None:
+        old = self.schedule
+        if old is None or old.every == wish.every == NEVER:  # there is no next snapshot to wait for
             return wish.from_step
         if wish.from_step <= old.from_step:  # that one has not begun
             return min(old.from_step, wish.from_step + wish.every)

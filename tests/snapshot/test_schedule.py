@@ -12,7 +12,7 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.protocol.budget import Budget, Needs
 from ftrain.snapshot.protocol.costs import Cost, Costs
 from ftrain.snapshot.protocol.protection import Begin, Protection, Unable
-from ftrain.snapshot.protocol.schedule import Scheduler, Timetable, Wish, serves_checkpoint
+from ftrain.snapshot.protocol.schedule import NEVER, Scheduler, Timetable, Wish, serves_checkpoint
 
 EPOCH, STEPS, CALM_AT, TICK_STEPS, LEAD = 2, 700, 400, 10, 16
 SETTLED_AT = CALM_AT + 150  # after the last replay, a few ticks and the longest interval
@@ -161,6 +161,14 @@ class SameSerials(Scheduler):
 def test_mutants_are_caught(options):
     with pytest.raises(AssertionError, match=r"disagree|needed"):
         any(World(seed, **options).run() is None for seed in range(25))
+
+
+def test_a_schedule_without_snapshots_can_be_followed_by_another_one():
+    root = Scheduler(0, 0)
+    root.new_group(EPOCH, [0])
+    root.wish(0, Wish(EPOCH, NEVER, NEVER, from_step=20))
+    root.wish(0, Wish(EPOCH, NEVER, 1, from_step=50))
+    assert [one.from_step for one in root.ready().effects] == [20, 50]
 
 
 def test_ranks_that_hear_of_a_checkpoint_at_different_steps_meet_soon():
