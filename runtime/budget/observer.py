@@ -172,7 +172,9 @@ class BudgetObserver(StepObserver):
         """Whether the schedule in force is the newest, and follows this rank's newest wish."""
         step, timetable = self._run.step, backend.pacer.timetable
         schedule = timetable.at(step)
-        return schedule is not None and schedule is timetable.newest and step >= self._changed_step
+        if schedule is None or schedule is not timetable.newest:
+            return False
+        return step >= self._changed_step and schedule.every >= self._budget.every
 
     def _measured_share(self) -> float:
         """Of recent whole snapshot intervals, without the first ones; 0 if there are none yet."""
