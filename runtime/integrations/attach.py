@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
-import sys
-import weakref
+import pkgutil
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.failures import recorded
-from ftrain.runtime.integrations.driver import StepDriver
-from ftrain.runtime.integrations.huggingface import HuggingFaceAdapter
-from ftrain.runtime.integrations.lightning import LightningAdapter
-from ftrain.runtime.integrations.versions import require_version
+from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
+from ftrain.runtime.integrations.patching import Patches
+from ftrain.runtime.integrations.registry import adapter_for, all_adapters
+from ftrain.runtime.integrations.versions import check_version
 
 _Trainer = TypeVar("_Trainer")
-_ADAPTERS = {  # by the module that defines Trainer
-    "transformers.trainer": HuggingFaceAdapter,
-    "lightning.pytorch.trainer.trainer": LightningAdapter,
-    "pytorch_lightning.trainer.trainer": LightningAdapter,
-}
-_attached: weakref.WeakSet[Any] = weakref.WeakSet()
+_Call = Callable[..., Any]
+_MARK = "_ftrain_attached"  # an attribute, because a trainer need not be hashable
 
 
 @recorded
 def attach(
     trainer: _Trainer, *, override_hyperparameters: bool = False, config: Any = None, **objects: Any
 ) -> _Trainer:
-    """Make a Hugging Face or Lightning trainer fault-tolerant, and return it.
+    """Make a trainer fault-tolerant, and return it.
 
     ::
 
@@ -34,7 +30,8 @@ def attach(
         trainer.train()  # or trainer.fit(model)
 
     Training then takes snapshots after optimizer steps, and continues from the run's newest
-    one if there is any.  On a stop request it saves and raises SystemExit.
+    one if there is any.  On a stop request it saves and raises SystemExit.  The trainer is Hugging
+    Face's, Lightning's, or another that has an adapter.
 
     Args:
         override_hyperparameters, config: as for :class:`ftrain.Session`.
@@ -43,18 +40,40 @@ def attach(
     Raises:
         SessionError: this kind of trainer, its version or its strategy is not supported.
     """
-    for name, adapter in _ADAPTERS.items():
-        module = sys.modules.get(name)
-        if module is not None and isinstance(trainer, module.Trainer):
-            require_version(name.partition(".")[0])
-            if trainer in _attached:
-                raise SessionError("ftrain.attach() was called twice for this trainer")
-            driver = StepDriver(config, override_hyperparameters, objects)
-            adapter(trainer, driver, name.removesuffix(".trainer").removesuffix(".trainer"))
-            _attached.add(trainer)
-            return trainer
-    kind = trainer if isinstance(trainer, type) else type(trainer)
-    raise SessionError(
-        f"ftrain.attach() got {'the class' if kind is trainer else 'a'} {kind.__name__}: pass an "
-        "instance of Hugging Face's or Lightning's Trainer, or use ftrain.Session in your own loop"
+    adapter = adapter_for(type(trainer), all_adapters())
+    if adapter is None:
+        kind = trainer if isinstance(trainer, type) else type(trainer)
+        raise SessionError(
+            f"ftrain.attach() got {'the class' if kind is trainer else 'a'} {kind.__name__}: pass "
+            "an instance of a trainer that has an adapter, such as Hugging Face's or Lightning's "
+            "Trainer, or use ftrain.Session in your own loop"
+        )
+    if _MARK in vars(trainer):
+        raise SessionError("ftrain.attach() was called twice for this trainer")
+    run = connect(trainer, adapter, Attachment(config, override_hyperparameters, objects))
+    Patches().wrap(trainer, adapter.method, run)
+    return trainer
+
+
+def connect(trainer: Any, adapter: TrainerAdapter, attachment: Attachment) -> _Call:
+    """The function ``run(train, ...)`` to call in place of the trainer's training method."""
+    for tested in adapter.versions:
+        check_version(tested)
+    factory = adapter.connect
+    around = (pkgutil.resolve_name(factory) if isinstance(factory, str) else factory)(
+        trainer, attachment
     )
+    if not callable(around):
+        raise SessionError(
+            f"the adapter for {adapter.trainer} returned {around!r} from connect(): it must return "
+            "a function run(train, *args, **kwargs)"
+        )
+    vars(trainer)[_MARK] = True
+
+    def run(train: _Call, /, *arguments: Any, **named: Any) -> Any:
+        try:
+            return around(train, *arguments, **named)
+        finally:
+            attachment.close()
+
+    return run

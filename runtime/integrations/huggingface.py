@@ -19,6 +19,7 @@ from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.driver import StepDriver
 from ftrain.runtime.integrations.huggingface_state import TrainerProgress, stateless_callbacks
+from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.patching import Patches
 
 _Call = Callable[..., Any]
@@ -37,20 +38,20 @@ _FROM_FTRAIN = "ftrain"  # in place of a checkpoint's path, which Trainer needs 
 class HuggingFaceAdapter:
     """Raises SessionError if the trainer's settings are not supported."""
 
-    def __init__(self, trainer: Any, driver: StepDriver, package: str) -> None:
-        self._trainer, self._driver = trainer, driver
-        self._module = sys.modules[f"{package}.trainer"]
+    def __init__(self, trainer: Any, attachment: Attachment) -> None:
+        self._trainer, self._driver = trainer, attachment.driver
+        self._module = sys.modules["transformers.trainer"]
         self._progress = TrainerProgress(trainer)
         self._epoch_offset = 0  # Trainer's loop counts from 0 in a resumed run too
         self._steps_in_epoch = 0
         self._patches = Patches()
         self._no_update = Patches()  # at the end of a skipped step
         _require_supported(trainer, self._module.Trainer)
-        Patches().wrap(trainer, "train", self._train)
 
-    def _train(
+    def __call__(
         self, train: _Call, resume_from_checkpoint: Any = None, *more: Any, **named: Any
     ) -> Any:
+        """Run ``trainer.train()``."""
         trainer, driver = self._trainer, self._driver
         driver.require_unused("train")
         _require_supported(trainer, self._module.Trainer)

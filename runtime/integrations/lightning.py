@@ -18,7 +18,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.data.wrapped import WrappedPosition
-from ftrain.runtime.integrations.driver import StepDriver
+from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.lightning_state import FitProgress, stateless_objects
 from ftrain.runtime.integrations.patching import Patches
 
@@ -40,13 +40,16 @@ class _SkippedBatch(Exception):
 class LightningAdapter:
     """Raises SessionError if the trainer's settings are not supported."""
 
-    def __init__(self, trainer: Any, driver: StepDriver, package: str) -> None:
-        self._trainer, self._driver, self._package = trainer, driver, package
+    def __init__(self, trainer: Any, attachment: Attachment) -> None:
+        modules = {kind.__module__ for kind in type(trainer).__mro__}
+        old_name = "pytorch_lightning.trainer.trainer" in modules
+        package = "pytorch_lightning" if old_name else "lightning.pytorch"
+        self._trainer, self._driver, self._package = trainer, attachment.driver, package
         self._progress = FitProgress(trainer, package)
         _require_supported(trainer, package)
-        Patches().wrap(trainer, "fit", self._fit)
 
-    def _fit(self, fit: _Call, *arguments: Any, **named: Any) -> Any:
+    def __call__(self, fit: _Call, *arguments: Any, **named: Any) -> Any:
+        """Run ``trainer.fit()``."""
         trainer, driver = self._trainer, self._driver
         loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         driver.require_unused("fit")

@@ -120,7 +120,7 @@ def test_another_object_is_refused():
         ftrain.attach({})
 
 
-@pytest.mark.parametrize("version", ["4.57.1", "5.2.0", "6.0.0.dev0", "unknown"])
+@pytest.mark.parametrize("version", ["4.57.1", "5.2.0", "unknown"])
 def test_an_unsupported_version_is_named(monkeypatch, version):
     monkeypatch.setitem(sys.modules, "transformers", SimpleNamespace(__version__=version))
     with pytest.raises(ftrain.SessionError, match=f"transformers {version} is not supported"):

@@ -133,8 +133,8 @@ def refusals():
         with pytest.raises(kind, match=words):
             session_of(run, engine, **options)
 
-    with mock.patch.object(deepspeed, "__version__", "0.21.0"):
-        refused("deepspeed 0.21.0 is not supported")
+    with mock.patch.object(deepspeed, "__version__", "0.18.9"):
+        refused("deepspeed 0.18.9 is not supported")
     refused("partitioned by ZeRO-3", model=engine.module, optimizer=engine.basic_optimizer)
     refused("no model is its DeepSpeed engine", model=Model())
     refused("optimizer 0 times", optimizer=torch.optim.SGD(Model().parameters()))

@@ -1,0 +1,116 @@
+"""What an adapter for a trainer declares, and what it is given.  Importing this loads no torch."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from ftrain.comms.errors import SessionError
+from ftrain.runtime.integrations.versions import parse_requirement
+
+if TYPE_CHECKING:
+    from ftrain.runtime.integrations.driver import StepDriver
+    from ftrain.runtime.session import Session
+
+_REFERENCE = re.compile(r"\w+(\.\w+)*:\w+")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainerAdapter:
+    """Declares an adapter.  Name it in the entry point group ``ftrain.adapters``.
+
+    Attributes:
+        trainer: ``"module:Class"``.  The adapter is also for subclasses, unless they have their
+            own.  ftrain does not import the module.
+        method: the method that trains.
+        connect: a function or class, or ``"module:name"`` to import it only when it is needed.
+            ``connect(trainer, attachment)`` is called once, before training, and returns a function
+            ``run(train, *args, **kwargs)`` that is called in place of the method.  ``train`` is the
+            trainer's own.  Either may raise SessionError to refuse the trainer's settings.
+        versions: the tested ranges of packages, each like ``"acme>=1.2,<2"``.  An older version is
+            refused, and a newer one gets a warning.
+    """
+
+    trainer: str
+    method: str
+    connect: str | Callable[[Any, Attachment], Callable[..., Any]]
+    versions: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        lazy = {} if callable(self.connect) else {"connect": self.connect}
+        for field, value in {"trainer": self.trainer, **lazy}.items():
+            if not isinstance(value, str) or not _REFERENCE.fullmatch(value):
+                raise SessionError(f"TrainerAdapter({field}={value!r}): write 'module:name'")
+        if not isinstance(self.method, str) or not self.method.isidentifier():
+            raise SessionError(f"TrainerAdapter(method={self.method!r}): give the method's name")
+        if isinstance(self.versions, str):
+            raise SessionError(f"TrainerAdapter(versions={self.versions!r}): give a list")
+        for requirement in self.versions:
+            parse_requirement(requirement)
+
+
+def trainer_classes(adapter: TrainerAdapter) -> list[type]:
+    """The adapter's class, if it is imported.  ``python -m`` may have defined it a second time."""
+    module, _, name = adapter.trainer.partition(":")
+    modules = [
+        sys.modules.get(module),
+        sys.modules["__main__"] if module == main_module() else None,
+    ]
+    found = (getattr(one, "__dict__", {}).get(name) for one in modules)  # no lazy import
+    return [kind for kind in found if isinstance(kind, type)]
+
+
+def main_module() -> str:
+    """The name by which the running program could be imported."""
+    main = sys.modules.get("__main__")
+    if (spec := getattr(main, "__spec__", None)) is not None:
+        return str(spec.name)
+    return str(getattr(main, "__file__", "")).rpartition("/")[2].removesuffix(".py")
+
+
+class Attachment:
+    """An adapter's access to ftrain, with the arguments of :func:`ftrain.attach`."""
+
+    def __init__(self, config: Any, override: bool, objects: Mapping[str, Any]) -> None:
+        from ftrain.runtime.integrations.driver import StepDriver  # imports torch
+
+        self._driver = StepDriver(config, override, objects)
+        self._arguments = {"config": config, "override_hyperparameters": override, **objects}
+        self._session: Session | None = None
+
+    def will_resume(self) -> bool:
+        """Whether ftrain has state to restore.  If so, don't load the trainer's own checkpoint."""
+        return self._driver.will_resume()
+
+    def session(self, **arguments: Any) -> Session:
+        """Create the :class:`ftrain.Session`, which restores the state.
+
+        The objects and settings that the user gave to :func:`ftrain.attach` are added to
+        ``arguments``.  On a stop request the Session saves and raises SystemExit.  It is closed
+        when the training method returns or raises, if the adapter has not closed it.
+        """
+        from ftrain.runtime.session import Session, driven
+
+        if shared := arguments.keys() & self._arguments.keys():
+            raise SessionError(
+                f"ftrain.attach() and the trainer's adapter both pass {min(shared)}=… to the "
+                "Session: give the object another name"
+            )
+        self._session = Session(**arguments, **self._arguments)
+        driven(self._session)
+        return self._session
+
+    @property
+    def driver(self) -> StepDriver:
+        """In place of :meth:`session`: the step driver of the built-in adapters, which also skips
+        bad batches in a loop that the adapter can't change.  Its methods may change in a release.
+        """
+        return self._driver
+
+    def close(self) -> None:
+        """ftrain calls this when the training method returns or raises."""
+        if self._session is not None:
+            self._session.close()

@@ -1,0 +1,60 @@
+"""Finds the adapter for a trainer, among the built-in ones and those of installed packages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cache
+
+from ftrain.runtime.integrations.interface import TrainerAdapter, trainer_classes
+from ftrain.runtime.integrations.notices import notice
+from ftrain.runtime.integrations.versions import requirement
+
+GROUP = "ftrain.adapters"
+
+# Not entry points: those are missing from a checkout until it is installed again.
+BUILT_IN = (
+    TrainerAdapter(
+        trainer="transformers.trainer:Trainer",
+        method="train",
+        connect="ftrain.runtime.integrations.huggingface:HuggingFaceAdapter",
+        versions=[requirement("transformers")],
+    ),
+    *(
+        TrainerAdapter(
+            trainer=f"{package}.trainer.trainer:Trainer",
+            method="fit",
+            connect="ftrain.runtime.integrations.lightning:LightningAdapter",
+            versions=[requirement(package.partition(".")[0])],
+        )
+        for package in ("lightning.pytorch", "pytorch_lightning")
+    ),
+)
+
+
+@cache
+def all_adapters() -> tuple[TrainerAdapter, ...]:
+    """Those of the entry points, then the built-in ones.  Warns of entry points that are broken."""
+    from importlib.metadata import entry_points  # slow to import
+
+    found = []
+    for point in sorted(entry_points(group=GROUP), key=lambda point: point.name):
+        try:
+            adapter = point.load()
+            problem = f"it is a {type(adapter).__name__}, not a ftrain.adapters.TrainerAdapter"
+        except (Exception, SystemExit) as error:  # an import runs anybody's code
+            adapter, problem = None, f"{type(error).__name__}: {error}"
+        if isinstance(adapter, TrainerAdapter):
+            found.append(adapter)
+        else:
+            package = point.dist.name if point.dist else "its package"
+            notice(
+                f"the adapter {point.name} ({point.value}) can't be loaded, and is not used: "
+                f"{problem}. Repair or uninstall {package}"
+            )
+    return (*found, *BUILT_IN)
+
+
+def adapter_for(kind: type, adapters: Iterable[TrainerAdapter]) -> TrainerAdapter | None:
+    """The first adapter for the nearest of this class's bases that has one."""
+    classes = [(base, adapter) for adapter in adapters for base in trainer_classes(adapter)]
+    return next((adapter for one in kind.__mro__ for base, adapter in classes if base is one), None)
