@@ -56,10 +56,12 @@ class Disk:
     def unmount(self) -> None:
         """Take it away.
 
-        A mount namespace that a test beside this one has made meanwhile has a copy of the mount:
-        until that is gone, the file system lives on as it was when its power was cut.
+        A mount namespace that another test has created meanwhile has a copy of the mount, which
+        keeps the file system alive.  Removing the mount point detaches those copies too.
         """
         _run("umount", self.place)
+        self.place.rmdir()
+        self.place.mkdir()
         deadline_s = time.monotonic() + _NAMESPACE_S_MAX
         while self._in_use():
             assert time.monotonic() < deadline_s, f"{self._image} is mounted somewhere else"

@@ -92,4 +92,5 @@ def test_fresh_points(tmp_path: Path) -> None:
 def test_a_writer_that_does_not_sync_is_caught(tmp_path: Path, mutant: str) -> None:
     with pytest.raises(AssertionError, match="power cut") as caught:
         cut_at_points(tmp_path, range(MUTANT_POINTS), mutant)
+    assert "mounted somewhere else" not in str(caught.value)
     print(f"\n{mutant}: {str(caught.value)[:300]}")
