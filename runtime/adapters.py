@@ -18,6 +18,8 @@ from ftrain.runtime.torch_interfaces import Feature
 BUILT_IN = {
     "accelerate": "ftrain.runtime.integrations.accelerate",
     "deepspeed": "ftrain.runtime.deepspeed.state",
+    "lightning.fabric": "ftrain.runtime.integrations.fabric",
+    "lightning_fabric": "ftrain.runtime.integrations.fabric",
 }
 _registered: list[Adapter] = []
 
@@ -30,6 +32,7 @@ class Adapter:
         features: the private interfaces that these models need.
         optimizer_types: what ``Session(optimizer=)`` may be besides a torch optimizer.
         scaler_of: the GradScaler that these optimizers step through.
+        unwrap_model: the module behind a wrapper.
         unwrap_optimizer: the optimizer behind a wrapper.
         state_type: the class that saves these models and optimizers, given ``replicas``.
         open_data: the position in this data, given the seed, the rank and the world size.
@@ -38,6 +41,7 @@ class Adapter:
     features: Callable[[Collection[Module]], Iterable[Feature]] = lambda models: ()
     optimizer_types: Callable[[], Iterable[type]] = tuple
     scaler_of: Callable[[Iterable[Any]], Any] = lambda optimizers: None
+    unwrap_model: Callable[[Module], Module] = lambda model: model
     unwrap_optimizer: Callable[[Any], Any] = lambda optimizer: optimizer
     state_type: Callable[
         [Mapping[str, Module], Mapping[str, Any], str | None], type[TrainingState] | None

@@ -108,6 +108,7 @@ class StepLifecycle:
         self.in_lockstep = True  # all ranks take the same steps, so snapshots are consistent
         self.optimizer_steps: int = 0  # in this generation
         self._steps_done = 0  # likewise
+        self._update_counted = False  # of the current step
         self._clock = StepClock()
         self._pending: Boundary | None = None
         self._updated_to = -1  # the newest boundary after an update
@@ -288,7 +289,7 @@ class StepLifecycle:
 
     def start_counting_at(self, step: int) -> None:
         """A new run continues from a framework's own checkpoint, which has ``step`` steps."""
-        self.run.step = step
+        self.run.step = self.run.updates = step
         self.generation.report_start(step, saved=True)
 
     def begin_step(self, draw: Callable[[], Any]) -> bool:
@@ -338,6 +339,7 @@ class StepLifecycle:
             self._leave_ended_run(error)
             return False
         self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
+        self._update_counted = False
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
             call(now_ns)
@@ -362,6 +364,7 @@ class StepLifecycle:
         if self.stage in (Stage.STOPPED, Stage.NEW):  # in the step, or by a new generation
             return
         self.skips.close_step()
+        self._count_update()  # of a CUDA graph, which calls no hook
         self.generation.records.await_values()  # of the previous step: the GPU has work queued
         self._check_loss()
         run, on, now = self.run, self._on, time.monotonic_ns()
@@ -641,6 +644,13 @@ class StepLifecycle:
         self._tell_strategy(None)
         self.stepped = True  # also when the scaler finds an inf and skips the optimizer
         self.optimizer_steps += 1
+        self._count_update()
+
+    def _count_update(self) -> None:
+        """A step is one update at most, however many optimizers step in it."""
+        if self.updated and not self._update_counted and self.run.updates is not None:
+            self._update_counted = True
+            self.run.updates += 1
 
     def _on_optimizer_step(
         self, optimizer: torch.optim.Optimizer, args: Any = (), kwargs: Any = None
@@ -686,6 +696,7 @@ class StepLifecycle:
     def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         self.stepped = True
         self.optimizer_steps += 1
+        self._count_update()
         self.skips.close_step()
         for call in self._on.after_optimizer:
             call(optimizer, self.stage is Stage.IN_STEP)

@@ -71,6 +71,8 @@ class Session:
         data: the source of batches: a DataLoader, any iterable, or None.
         total_steps: where training ends, across epochs.  None: after the data's first epoch, or
             after the last one of :meth:`epochs`.
+        total_updates: like ``total_steps``, but in optimizer :attr:`updates`, for a loop that
+            accumulates gradients.  With both, the first that is reached ends training.
         seed: decides a DataLoader's order and its workers' random numbers, whatever else the script
             draws.  None: the order is that of plain PyTorch.
         shard_data: False: each replica group iterates all of its own ``data``, which the script
@@ -106,6 +108,7 @@ class Session:
         scaler: Any = None,
         data: Any = None,
         total_steps: int | None = None,
+        total_updates: int | None = None,
         seed: int | None = None,
         replicas: str | None = None,
         accumulate: int = 1,
@@ -121,8 +124,8 @@ class Session:
         environment = environment_with(config)
         _refuse_second_session(environment)
         rank, world_size = environment.rank, environment.world_size
-        models = named(model, "model", torch.nn.Module)
-        models |= {name: m for name, m in objects.items() if isinstance(m, torch.nn.Module)}
+        _check_total_updates(total_updates, replicas)
+        models = _unwrapped_models(model, objects)
         use_devices_of(_named_tensors(models))
         used = features_of(
             models.values(), environment, has_data=data is not None, has_replicas=bool(replicas)
@@ -148,7 +151,7 @@ class Session:
         position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)
         data_stage = environment.config.checkpoint.data_stage
-        self._run = RunState(training, position, total_steps, data_stage=data_stage)
+        self._run = RunState(training, position, total_steps, None, data_stage, total_updates)
         batch = Batch.of(batch_policy, accumulate)
         self._lifecycle = StepLifecycle(environment, self._run, batch, replicas, scaler)
         self._iterating = False  # steps() is running
@@ -199,7 +202,7 @@ class Session:
                 "session.epochs() needs to know where an epoch ends: pass Session(data=loader), "
                 "or data=range(steps_per_epoch)"
             )
-        if count is None and self._run.total_steps is None:
+        if count is None and not self._run.has_limit:
             raise SessionError("session.epochs() needs a number of epochs, or total_steps")
         if count is not None and (not hasattr(count, "__index__") or count < 0):
             raise SessionError(f"session.epochs({count!r}): give a whole number, 0 or more")
@@ -300,6 +303,15 @@ class Session:
         return self._run.step
 
     @property
+    def updates(self) -> int:
+        """Number of steps in which an optimizer has stepped, the current one included.
+
+        An update that a GradScaler skips counts, and a step that ftrain skips does not.  Raises
+        StateError in a run that version 0.1.0 has started.
+        """
+        return self._run.known_updates()
+
+    @property
     def batch(self) -> Any:
         """The current step's batch; None without ``data``."""
         if self._lifecycle.stage is not Stage.IN_STEP and self._lifecycle.batch is None:
@@ -378,7 +390,7 @@ class Session:
         return False
 
     def _draw(self) -> Any:
-        if self._run.total_steps is not None:
+        if self._run.has_limit:
             return self._run.data.next()
         if self._run.data.epoch:
             raise StopIteration
@@ -437,6 +449,25 @@ class Session:
                 "for several epochs write `for epoch in session.epochs(n):` around "
                 "`for step, batch in session.steps():`, and use a new run directory"
             )
+
+
+def _check_total_updates(total: Any, replicas: str | None) -> None:
+    if total is not None and (not hasattr(total, "__index__") or total < 0):
+        raise SessionError(f"Session(total_updates={total!r}): give a whole number, 0 or more")
+    if total is not None and replicas:
+        raise SessionError(
+            "Session(total_updates=…) can't be combined with replicas=, because replica groups "
+            "agree on their end in steps: pass total_steps"
+        )
+
+
+def _unwrapped_models(model: Any, objects: Mapping[str, Any]) -> dict[str, torch.nn.Module]:
+    """The models by name, from behind the frameworks' wrappers."""
+    models = named(model, "model", torch.nn.Module)
+    models |= {name: m for name, m in objects.items() if isinstance(m, torch.nn.Module)}
+    for adapter in adapters():
+        models = {name: adapter.unwrap_model(one) for name, one in models.items()}
+    return models
 
 
 def _unwrapped(optimizer: Any, scaler: Any) -> tuple[dict[str, Any], Any]:

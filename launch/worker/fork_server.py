@@ -84,6 +84,7 @@ PRELOADED = (
     "multiprocessing.synchronize",
     "ftrain.runtime.session",
     "ftrain.runtime.integrations.accelerate",
+    "ftrain.runtime.integrations.fabric",
     "ftrain.runtime.deepspeed.state",
 )
 

@@ -1,7 +1,7 @@
 """Reads the names under which release 0.1.0 saved tensors.
 
-It kept the name of the activation checkpointing wrapper in them, and of a wrapper directly inside
-another one of its kind.
+It kept the name of the activation checkpointing wrapper in them, of Fabric's, and of a wrapper
+directly inside another one of its kind.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.modules import current_name, plain_name, plain_path
 
-_OLD = (b"_checkpoint_wrapped_module", b"._orig_mod.", b".module.")
+_OLD = (b"_checkpoint_wrapped_module", b"_forward_module.", b"._orig_mod.", b".module.")
 
 
 def released_names(saved: Iterable[str]) -> dict[str, str]:

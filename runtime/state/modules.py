@@ -16,6 +16,7 @@ from ftrain.runtime.state.overrides import load_module, module_entries, module_o
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 
 _WRAPPERS = frozenset({"module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
+_WRAPPERS |= {"_forward_module", "_original_module"}  # Lightning Fabric's
 
 
 def plain_name(name: str) -> str:

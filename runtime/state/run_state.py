@@ -10,6 +10,7 @@ from typing import Any
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.formats.codec import Named, decode_tree
 from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.comms.errors import StateError
 from ftrain.runtime.data.dataset_watch import DatasetWatch
 from ftrain.runtime.data.position import DataPosition
 from ftrain.runtime.monitor.loss_watch import LossWatch
@@ -34,11 +35,13 @@ class RunState:
         total_steps: int | None,
         loss: LossWatch | None = None,
         data_stage: int = 0,
+        total_updates: int | None = None,
     ) -> None:
         self.training = training
         self.data = data
         self.dataset = DatasetWatch(data, training.objects, data_stage)
         self.total_steps = total_steps
+        self.total_updates = total_updates
         self.loss = loss or LossWatch(0)  # each generation has its own
         self.spikes: Callable[[], dict[str, Any]] = dict  # returns the spike detector's state
         self.restored_spikes: Mapping[str, Any] = {}
@@ -47,6 +50,7 @@ class RunState:
         self._check = ValueCheck()
         self._has_large_tree = False
         self.step = 0
+        self.updates: int | None = 0  # steps with an optimizer update; None: not known
         self.user: dict[str, Any] = {}  # session.state
         # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
         self.random: dict[str, Any] | None = None
@@ -55,8 +59,25 @@ class RunState:
 
     @property
     def finished(self) -> bool:
-        """Whether ``total_steps`` are done."""
+        """Whether ``total_steps`` or ``total_updates`` are done."""
+        if self.total_updates is not None and self.known_updates() >= self.total_updates:
+            return True
         return self.total_steps is not None and self.step >= self.total_steps
+
+    @property
+    def has_limit(self) -> bool:
+        """Whether a number of steps or updates ends the run, and not only its data."""
+        return self.total_steps is not None or self.total_updates is not None
+
+    def known_updates(self) -> int:
+        """:attr:`updates`; raises StateError if the run's first checkpoints did not have them."""
+        if self.updates is None:
+            raise StateError(
+                "this run was started by a version of ftrain that did not count optimizer updates, "
+                "so it can't use session.updates or total_updates: finish it with total_steps and "
+                "a counter in session.state, or use a new run directory"
+            )
+        return self.updates
 
     def describe(self, fleet: Mapping[str, Any]) -> tuple[tuple[StateTensor, ...], SmallState]:
         """The live tensors, and everything else encoded; ``fleet`` is the strategy's state."""
@@ -69,6 +90,7 @@ class RunState:
             "dataset": self.dataset.state(),
             "buckets": self.ddp.orders,
             "step": self.step,
+            "updates": self.updates,
             "odd_loss": self.loss.odd(self.step),
             "spikes": self.spikes(),
             "world": [self.training.rank, self.training.world_size],
@@ -110,6 +132,9 @@ class RunState:
         self._load_position(small)
         if rank == 0 and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)
+        has_scale = "scaler" in small["state"]["objects"]
+        if rank == 0 and "scaler" in self.training.objects and not has_scale:
+            note("the saved run has no loss scale, so the GradScaler starts at its initial one")
         if same_ranks:
             self.hooks.restored = small.get("hooks", {})
         elif rank == 0 and small.get("hooks"):
@@ -160,6 +185,10 @@ class RunState:
 
     def _load_position(self, small: Mapping[str, Any]) -> None:
         self.step = small["step"]
+        # An optimizer's own count can't stand in: it leaves out what a GradScaler has skipped.
+        self.updates = small.get("updates", None if self.step else 0)
+        if self.total_updates is not None:
+            self.known_updates()
         self.loss.restored(self.step, odd=small.get("odd_loss", False))
 
 

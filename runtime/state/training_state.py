@@ -434,12 +434,14 @@ class TrainingState:
                 if numbers := small["numbers"].get(f"{name}/{self._names[id(parameter)]}"):
                     values = nested.insert(_moved(numbers, parameter.device), before.get(parameter))
                     kept_by(optimizer)[parameter].update(values)
-        missing = set(self.objects) - set(small["objects"])
-        if missing:
+        # Version 0.1.0 did not find the scaler behind every framework's optimizer.
+        if missing := set(self.objects) - set(small["objects"]) - {"scaler"}:
             raise StateError(f"the saved run has no state for {sorted(missing)}")
         self._waiting = {}
         with steps_prevented(self._optimizers.values()):
             for name, value in self.objects.items():
+                if name not in small["objects"]:
+                    continue
                 saved = small["objects"][name]
                 loaded = nested.insert(saved, _state_of(value)) if is_changed(saved) else saved
                 if any(references_in(saved)):

@@ -39,7 +39,7 @@ _PERIODIC_HOOKS = (
 _EPOCH_HOOKS = ("on_epoch_begin on_train_epoch_start", "on_epoch_end on_train_epoch_end")
 _SAVING = ("state_dict", "state", "get_extra_state", "on_save_checkpoint", "_save_to_state_dict")
 _LOADING = ("load_state_dict", "set_extra_state", "on_load_checkpoint")
-_RESTORED = {"step", "state", "epoch", "batch_index", "steps", "epochs"}  # of a Session
+_RESTORED = {"step", "updates", "state", "epoch", "batch_index", "steps", "epochs"}  # of a Session
 _COUNTERS = {"global_step", "current_epoch", "last_epoch"}  # of trainers and schedulers
 
 

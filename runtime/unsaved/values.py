@@ -225,7 +225,7 @@ class _Summaries(Summaries):
             return [self.of(one) for part in parts for one in items(part, _SAMPLE)[1]]
         if issubclass(kind, torch.optim.Optimizer):
             held = attributes(value)
-            if id(held.get("optimizer")) in self.saved:  # a wrapper
+            if id(held.get("optimizer", held.get("_optimizer"))) in self.saved:  # a wrapper
                 return None
             return self.of([*items(held.get("state"), _SAMPLE)[1], held.get("param_groups")])
         return super().of(value, depth)

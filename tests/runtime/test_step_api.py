@@ -160,3 +160,67 @@ assert epoch == 2
 show()
 """
     assert run(tmp_path, body).stdout == run(tmp_path, PLAIN).stdout != ""
+
+
+def test_updates_are_counted_as_the_script_counts_them(tmp_path):
+    """Two optimizers, overflows, updates that span epochs, a stop inside one, a raised limit."""
+    setup = """
+optimizers = [torch.optim.SGD(model[0].parameters()), torch.optim.Adam(model[2].parameters())]
+scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, backoff_factor=2.0**-50)
+def accumulate(step, batch):
+    scaler.scale(model(batch).square().mean() * 20).backward()
+    if step % 3 != 2:
+        return 0
+    for one in optimizers:
+        scaler.step(one); one.zero_grad()
+    scaler.update()
+    return 1
+"""
+    plain = """
+for step in range(21):
+    accumulate(step, data[step % 4])
+assert 0 < optimizers[1].state[model[2].bias]["step"] < 7
+show(21, 7)
+"""
+    loop = """
+session = ftrain.Session(
+    model=model, optimizer=optimizers, scaler=scaler, data=data, total_updates=TOTAL)
+counted = session.updates
+for step, batch in session.steps():
+    counted += accumulate(step, batch)
+    assert session.updates == counted == (step + 1) // 3
+    if step == 9: once("stop", signal.SIGTERM)
+show(session.step, session.updates)
+"""
+    assert run(tmp_path, setup + loop.replace("TOTAL", "5")).returncode == 75
+    assert run(tmp_path, setup + loop.replace("TOTAL", "5")).stdout.endswith(" 15 5\n")
+    longer = run(tmp_path, setup + loop.replace("TOTAL", "7"))
+    assert longer.stdout == run(tmp_path, setup + plain).stdout != ""
+    assert "in no snapshot" not in longer.stderr
+
+
+def test_a_run_that_began_without_the_update_count_says_so(tmp_path):
+    """Version 0.1.0 saved none.  The run resumes, and no later checkpoint has a count either."""
+    body = """
+import pytest
+from ftrain.runtime.state import run_state
+def steps(total, **more):
+    with make(total_steps=total, **more) as session:
+        for step, batch in session.steps():
+            train(batch)
+    return session
+encode = run_state.LateTree.encode
+run_state.LateTree.encode = lambda small: encode({k: v for k, v in small.items() if k != "updates"})
+steps(2)
+run_state.LateTree.encode = encode
+for total in (3, 4):
+    with pytest.raises(ftrain.StateError, match="did not count optimizer updates"):
+        steps(total).updates
+for more in ({"total_updates": 2.5}, {"total_updates": 2, "replicas": "sync"}):
+    with pytest.raises(ftrain.SessionError, match="total_updates"):
+        make(**more)
+with pytest.raises(ftrain.StateError, match="did not count optimizer updates"):
+    make(total_updates=9)
+"""
+    done = run(tmp_path, body)
+    assert done.returncode == 0, done.stderr
