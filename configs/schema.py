@@ -46,6 +46,7 @@ class LaunchConfig:
     tee: str = "3"  # torchrun's Std: 0 none, 1 stdout, 2 stderr, 3 both, or "0:1,1:3"
     redirects: str = "0"
     max_restarts: int = 3  # in a row without getting any further
+    attach: bool = False  # attach the first supported trainer that starts to train
     preload: tuple[str, ...] = ()  # modules imported once by the fork server
     preload_imports: bool = True  # also the libraries that the script imports first, if safe
     stop_grace_s: float = 30.0  # from a stop signal to the checkpoint; half for the last step

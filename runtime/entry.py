@@ -55,6 +55,15 @@ def before_script(context: RankContext | None, link: Launcher | None = None) -> 
         protect_forked_workers()
 
 
+def has_session() -> bool:
+    """Whether the script has created a Session."""
+    if not _loaded:
+        return False
+    from ftrain.runtime import session
+
+    return session._current is not None
+
+
 def stop_requested() -> bool:
     """Whether the agent has asked for a stop that no Session loop will carry out."""
     if not _loaded:

@@ -66,6 +66,10 @@ _SIDE_EFFECT = (
     "object, dataset and loader, and each get_extra_state(), only reads: it must not step, draw "
     "random numbers, advance an iterator or reset a value."
 )
+_OWN_CHECKPOINTS = (
+    "The program resumes by itself from its output directory. Delete what these runs have written "
+    "there, and verify with its own checkpoints turned off, for example with --save_strategy no."
+)
 _OVERWRITTEN = (
     "The script changes it outside a step. Initialise or load weights before creating the Session."
 )
@@ -201,11 +205,16 @@ def _compare(runs: _Runs) -> VerifyResult:
         return VerifyResult(
             "inconclusive",
             f"the script made {steps} steps of an ftrain.Session",
-            "Train at least 3 steps in session.steps(), or with begin_step() and end_step(). "
+            "Train at least 3 steps in session.steps(), or with begin_step() and end_step(); for "
+            "an unchanged program with a trainer, add --attach. "
             "If warm-up steps come before the Session, raise --steps above their number.",
             steps=steps,
         )
-    noise = list(differences(reference, runs.launch(2)))
+    second = runs.launch(2)
+    if _first_step(second) > _first_step(reference):
+        message = "the second run left out steps that the first had trained"
+        return VerifyResult("inconclusive", message, _OWN_CHECKPOINTS, steps=steps)
+    noise = list(differences(reference, second))
     if first := next((one for one in noise if one.component in _ESSENTIAL), None):
         causes = (one for one in noise if one.component is Component.RNG and first.after)
         first = next((one for one in causes if one.step == first.step), first)
@@ -231,6 +240,10 @@ def _compare(runs: _Runs) -> VerifyResult:
         remedy = "Raise --steps above a few optimizer steps, and pass Session that optimizer."
         return replace(result, verdict="inconclusive", message=message, remedy=remedy)
     return result
+
+
+def _first_step(records: Sequence[TraceRecord]) -> int:
+    return min((record.step for record in records), default=sys.maxsize)
 
 
 def _describe(found: Difference) -> str:

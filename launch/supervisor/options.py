@@ -41,6 +41,7 @@ The command line has three parts:
      follows is passed to the script
 
   ftrain launch --nproc-per-node 2 train.py --steps 200
+  ftrain launch --attach --nproc-per-node 2 trl sft --config sft.yaml   (an unchanged program)
   ftrain launch --nproc-per-node 2 faults=kill_rank faults.at_step=50 train.py
   ftrain launch checkpoint.every_steps=500 checkpoint.keep_last=3 train.py
   ftrain launch checkpoint.remote=s3://bucket/prefix train.py
@@ -183,6 +184,12 @@ class _LaunchParser:
 
     def _add_run_options(self) -> None:
         option = self._option
+        option(
+            "--attach",
+            action="store_true",
+            help="protect an unchanged script, module or command: attach its Hugging Face,"
+            " Lightning or other supported trainer when that starts to train",
+        )
         option(
             "--run-dir",
             metavar="DIR",
@@ -353,6 +360,8 @@ def _own_options(found: argparse.Namespace) -> dict[str, Given]:
     if found.local_nodes is not None:
         nodes = node_range(Given("--local-nodes", found.local_nodes), "local_nodes", least=0)
         given = {f"launch.{name}": one for name, one in nodes.items()}
+    if found.attach:
+        given["launch.attach"] = Given("--attach", "true")
     for name, key, least in (
         ("spares", "launch.spares", 0),
         ("replica_groups", "fleet.groups", 1),

@@ -9,6 +9,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import FtrainConfig, StoreConfig
 from ftrain.launch.common.script import check_program
 from ftrain.launch.supervisor.options import LaunchRequest
+from ftrain.launch.supervisor.programs import with_command
 from ftrain.runtime.config.resolve import to_overrides
 
 
@@ -18,6 +19,7 @@ def check_scratch_launch(command: str, request: LaunchRequest, config: FtrainCon
         raise UsageError(
             f"ftrain {command} needs a script: ftrain {command} [launch options] train.py"
         )
+    request = with_command(request, config)
     if not (request.module or request.no_python or Path(request.argv[0]).exists()):
         raise UsageError(f"there is no script {request.argv[0]}")
     if request.no_python and not check_program(request.argv[0])[1]:

@@ -63,6 +63,7 @@ from ftrain.launch.common.size_limits import require_supported_size
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
 from ftrain.launch.supervisor.metrics import metrics_listener
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
+from ftrain.launch.supervisor.programs import with_command
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
 from ftrain.launch.supervisor.subreaper import in_own_process
@@ -94,7 +95,7 @@ def launch(tokens: Sequence[str]) -> int:
             "no script: ftrain launch [options] [group=choice key=value ...] train.py; see"
             " ftrain launch --help"
         )
-    request, script = _find_script(request, config)
+    request, script = _find_script(with_command(request, config), config)
     config = dataclasses.replace(config, faults=_faults(config))
     settings = config.launch
     nodes = settings.local_nodes or settings.nnodes

@@ -72,10 +72,24 @@ def run(program: Program, error_file: str) -> NoReturn:
         obey_disk_faults(Path(context.run_dir, "state"))
     link = AgentLink(context.agent_socket if context else "", error_file, describe)
     entry.before_script(context, link if context and context.agent_socket else None)
-    code = _run_guarded(program, link)
+    if context is not None and context.config.launch.attach:
+        code = _run_attached(program, link)
+    else:
+        code = _run_guarded(program, link)
     if context is not None and context.config.launch.preload:
         gc.unfreeze()  # so that the files which those modules opened are found
     exit_process(code)
+
+
+def _run_attached(program: Program, link: AgentLink) -> int:
+    from ftrain.launch.worker.launcher_guard import guard_launchers  # not in the agent
+    from ftrain.runtime.integrations.automatic import report_end, watch_trainers
+
+    watch_trainers(program.argv[0] if program.module else Path(program.argv[0]).stem)
+    guard_launchers()
+    code = _run_guarded(program, link)
+    report_end(failed=code != 0)
+    return code
 
 
 def _run_guarded(program: Program, link: AgentLink) -> int:

@@ -16,6 +16,7 @@ from ftrain.runtime.integrations.versions import check_version
 _Trainer = TypeVar("_Trainer")
 _Call = Callable[..., Any]
 _MARK = "_ftrain_attached"  # an attribute, because a trainer need not be hashable
+_first = ""
 
 
 @recorded
@@ -48,15 +49,29 @@ def attach(
             "an instance of a trainer that has an adapter, such as Hugging Face's or Lightning's "
             "Trainer, or use ftrain.Session in your own loop"
         )
-    if _MARK in vars(trainer):
-        raise SessionError("ftrain.attach() was called twice for this trainer")
+    if is_attached(trainer):
+        raise SessionError(
+            "ftrain.attach() was called twice for this trainer, or after --attach had attached it: "
+            f"call it once, before {adapter.method}()"
+        )
     run = connect(trainer, adapter, Attachment(config, override_hyperparameters, objects))
     Patches().wrap(trainer, adapter.method, run)
     return trainer
 
 
+def is_attached(trainer: Any) -> bool:
+    """Whether this trainer has been given to :func:`connect`."""
+    return _MARK in vars(trainer)
+
+
+def attached_class() -> str:
+    """The class name of the first trainer that this process has attached, or ""."""
+    return _first
+
+
 def connect(trainer: Any, adapter: TrainerAdapter, attachment: Attachment) -> _Call:
     """The function ``run(train, ...)`` to call in place of the trainer's training method."""
+    global _first
     for tested in adapter.versions:
         check_version(tested)
     factory = adapter.connect
@@ -69,6 +84,7 @@ def connect(trainer: Any, adapter: TrainerAdapter, attachment: Attachment) -> _C
             "a function run(train, *args, **kwargs)"
         )
     vars(trainer)[_MARK] = True
+    _first = _first or type(trainer).__name__
 
     def run(train: _Call, /, *arguments: Any, **named: Any) -> Any:
         try:

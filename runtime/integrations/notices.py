@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
+from pathlib import Path
+
+import xxhash
 
 from ftrain.comms.environment import rank_environment
 
@@ -10,7 +14,18 @@ _shown: set[str] = set()
 
 
 def notice(text: str) -> None:
-    """Show a warning on rank 0, once in a process."""
-    if text not in _shown and rank_environment().rank == 0:
-        _shown.add(text)
-        sys.stderr.write(f"ftrain: {text}\n")
+    """Show a warning on rank 0, once in a process and not again after a restart."""
+    if text in _shown:
+        return
+    _shown.add(text)
+    environment = rank_environment()
+    if environment.rank != 0:
+        return
+    if environment.context is not None:
+        name = xxhash.xxh3_64_hexdigest(text.encode(errors="replace"))
+        marker = Path(environment.context.run_dir, "state", f"notice-{name}")
+        with suppress(OSError):  # then it is shown again
+            if environment.restart_count and marker.exists():
+                return
+            marker.touch()
+    sys.stderr.write(f"ftrain: {text}\n")

@@ -1,0 +1,171 @@
+"""``ftrain launch --attach``: attaches the first trainer that starts to train.
+
+The training method of each adapter's class is wrapped when the program imports it, and so is every
+override in a subclass.  The outermost call attaches, as ``ftrain.attach`` would have just before.
+"""
+
+from __future__ import annotations
+
+import builtins
+import functools
+import inspect
+import sys
+import traceback
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from ftrain.comms.environment import launch_context
+from ftrain.runtime.entry import has_session
+from ftrain.runtime.failures import recorded
+from ftrain.runtime.integrations.attach import attached_class, connect, is_attached
+from ftrain.runtime.integrations.imports import when_imported
+from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter, main_module
+from ftrain.runtime.integrations.notices import notice
+from ftrain.runtime.integrations.patching import Patches
+from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
+
+_wrappers: set[Callable[..., Any]] = set()
+_watching = False
+
+
+def watch_trainers(program: str) -> None:
+    """Call before the program runs; ``program`` is its name as a module."""
+    global _watching
+    _watching = True
+    for adapter in all_adapters():
+        module = adapter.trainer.partition(":")[0]
+        when_imported(module, functools.partial(_watch_module, adapter))
+        if module == program:
+            _watch_main(adapter)
+
+
+def is_protected() -> bool:
+    """Whether this process has attached a trainer or created a Session."""
+    return bool(attached_class()) or has_session()
+
+
+def report_unprotected_steps() -> None:
+    """Called inside an early optimizer step that is in no Session's loop."""
+    if is_protected():
+        return
+    if _watching:
+        notice(
+            "--attach has found no trainer, and the program's optimizer steps get no snapshots. It "
+            f"looks for {_looked_for()}. Use ftrain.Session in a loop of your own, or write an "
+            "adapter for the trainer"
+        )
+    elif trainer := _running_trainer():
+        notice(
+            f"{trainer} trains without snapshots, so a failure loses its progress: launch with "
+            "--attach to protect it"
+        )
+
+
+def report_end(*, failed: bool) -> None:
+    """The program has ended."""
+    context = launch_context()
+    if not _watching or context is None or is_protected():
+        return
+    if not failed:
+        notice(
+            "--attach has found no trainer in this process, so nothing was protected. If the "
+            "program starts another one that trains, launch that one"
+        )
+    elif context.formation.restore.version is not None:
+        notice(
+            "the program has failed before its trainer could resume. A restart runs it from the "
+            "start, so it must accept the files that it has written: if it refuses its output "
+            "directory, pass its option to overwrite or reuse that"
+        )
+
+
+def _looked_for() -> str:
+    return ", ".join(f"{one.trainer}.{one.method}()" for one in all_adapters())
+
+
+def _running_trainer() -> str:
+    """A built-in adapter's class that has a method on the stack.  Imports nothing."""
+    known = {adapter.trainer for adapter in BUILT_IN}
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = frame.f_globals.get("__name__")
+        module = main_module() if module == "__main__" else module
+        name = frame.f_code.co_qualname.partition(".")[0]
+        if f"{module}:{name}" in known:
+            return f"{str(module).partition('.')[0]}'s {name}"
+    return ""
+
+
+def _watch_module(adapter: TrainerAdapter, module: ModuleType) -> None:
+    kind = getattr(module, adapter.trainer.partition(":")[2], None)
+    if isinstance(kind, type):
+        _watch_class(kind, adapter.method)
+
+
+def _watch_main(adapter: TrainerAdapter) -> None:
+    """The program itself defines the class, and trains before its module has been executed."""
+    build = builtins.__build_class__
+
+    def build_class(body: Any, name: str, /, *bases: Any, **named: Any) -> Any:
+        kind = build(body, name, *bases, **named)
+        if body.__globals__.get("__name__") == "__main__" and adapter.trainer.endswith(f":{name}"):
+            _watch_class(kind, adapter.method)
+        return kind
+
+    builtins.__build_class__ = build_class  # type: ignore[assignment]
+
+
+def _watch_class(base: Any, method: str) -> None:
+    """Wrap the method in ``base`` and in its subclasses, present and future."""
+    waiting = [base]
+    while waiting:
+        _wrap(kind := waiting.pop(), method)
+        waiting += type.__subclasses__(kind)
+    own = vars(base).get("__init_subclass__")
+
+    def init_subclass(kind: Any, /, **named: Any) -> None:
+        (own.__get__(None, kind) if own else super(base, kind).__init_subclass__)(**named)
+        _wrap(kind, method)
+
+    base.__init_subclass__ = classmethod(init_subclass)
+
+
+def _wrap(kind: Any, method: str) -> None:
+    found = inspect.getattr_static(kind, method, None)
+    if not hasattr(found, "__get__") or found in _wrappers:
+        return
+    inherited = method not in vars(kind)  # from a mixin, whose other users are left alone
+
+    @functools.wraps(found)
+    def wrapper(trainer: Any, /, *arguments: Any, **named: Any) -> Any:
+        if inherited:
+            train = getattr(super(kind, trainer), method)
+        else:
+            train = found.__get__(trainer, type(trainer))
+        run = _attach_if_first(trainer, method)
+        return train(*arguments, **named) if run is None else run(train, *arguments, **named)
+
+    _wrappers.add(wrapper)
+    setattr(kind, method, wrapper)
+
+
+def _attach_if_first(trainer: Any, method: str) -> Callable[..., Any] | None:
+    adapter = adapter_for(type(trainer), all_adapters())
+    if adapter is None or adapter.method != method or is_attached(trainer):
+        return None
+    if not is_protected():
+        return _attach(trainer, adapter)
+    other = f"an attached {attached_class()}" if attached_class() else "a Session"
+    notice(
+        f"{type(trainer).__name__}.{method}() is not attached, because this process already has "
+        f"{other}. ftrain saves nothing for it, so a failure repeats all of its steps: train each "
+        "phase in its own `ftrain launch --run-dir DIR`"
+    )
+    return None
+
+
+@recorded
+def _attach(trainer: Any, adapter: TrainerAdapter) -> Callable[..., Any]:
+    run = connect(trainer, adapter, Attachment(None, False, {}))
+    Patches().wrap(trainer, adapter.method, run)  # so that a second call reaches the adapter too
+    return run
