@@ -66,6 +66,7 @@ class RankContext:
     secret: str  # hex
     start_ns: int  # CLOCK_MONOTONIC: the rank was forked
     agent_socket: str = ""  # for rolling back in place
+    step_holds: bool = False  # ranks wait for the fault injector at the steps that it lists
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

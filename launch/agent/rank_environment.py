@@ -14,6 +14,7 @@ from ftrain.configs.schema import FaultsConfig
 from ftrain.launch.common.devices import virtual_device
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.injection.faults import CATALOGUE, NUMERICAL_FAULTS, Target
+from ftrain.recovery.injection.step_holds import uses_holds
 
 _AWAITED_FAULTS_MAX = 32  # a whole schedule may outgrow a variable
 
@@ -109,6 +110,7 @@ def shared_environment(
         secret=job.secret,
         start_ns=time.monotonic_ns(),
         agent_socket=agent_socket,
+        step_holds=uses_holds(job.config),
     )
     world_size = formation.world_size
     return {

@@ -28,6 +28,7 @@ from ftrain.recovery.injection.faults import (
 )
 from ftrain.recovery.injection.job_view import JobView, RankView
 from ftrain.recovery.injection.links import LinkShaper
+from ftrain.recovery.injection.step_holds import HoldWriter
 from ftrain.recovery.injection.step_times import StepTimes
 from ftrain.recovery.injection.targets import MemoryTrap, TargetProcess, freeze_node
 from ftrain.recovery.node_file import NodeFile
@@ -59,6 +60,7 @@ class Tools:
     job_view: JobView
     log: EventLog
     check_running: Callable[[], None]  # raises when the job is over
+    holds: HoldWriter
     launch_pid: int = 0  # of the supervisor
     pages: dict[int, asyncio.Lock] = field(default_factory=dict)  # a page holds one fault
     links: LinkShaper = field(default_factory=LinkShaper)
@@ -163,6 +165,7 @@ class FaultAction:
             ended = process.ended  # before the page is read: it may fire and end in between
             if armed is not None and armed.page[Word.FAULT_FIRED_NS] >= began_ns:
                 self._see_fired(armed)
+                self.tools.holds.release(self.id)
                 return armed
             if ended:
                 return None

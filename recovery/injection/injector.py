@@ -45,6 +45,7 @@ from ftrain.recovery.injection.faults import (
 from ftrain.recovery.injection.job_view import JobView, RankView
 from ftrain.recovery.injection.links import check_link_control
 from ftrain.recovery.injection.numerical import ONCE, NumericalFault
+from ftrain.recovery.injection.step_holds import HoldWriter, StepHold, uses_holds
 from ftrain.recovery.injection.targets import check_memory_trap
 
 FAULTS_FILE = "faults.jsonl"
@@ -52,6 +53,7 @@ _LOG_BYTES_MAX = 64 * 1024 * 1024
 _NEAR_S = 0.0005  # between two looks when the moment is near
 _FAR_S = 0.05
 _ARM_S = 0.05  # what arming a rank may take
+_ORDER_S = 0.002
 _PHASE_MISSES = 4  # steps in which the wanted phase was too short to be seen; then any will do
 
 
@@ -73,16 +75,23 @@ class Injector:
             self._job_view,
             self._log,
             self._check_running,
+            HoldWriter(job.run_dir),
             job.front_pid,
         )
 
-    async def run(self) -> list[dict[str, Any]]:
-        """Commit every fault of the schedule, each when it is due."""
+    async def run(self, *, hold_ranks: bool = False) -> list[dict[str, Any]]:
+        """Commit every fault of the schedule, each when it is due.
+
+        With ``hold_ranks``, ranks that start from now on wait for the injector at a fault's step.
+        """
         tasks = [
             asyncio.create_task(self._follow(index, fault))
             for index, fault in enumerate(self._faults)
         ]
         try:
+            if hold_ranks:
+                await asyncio.sleep(0)  # each task draws its target and adds its hold
+                self._tools.holds.publish(self._job.front_pid or os.getpid())
             return [end for ends in await asyncio.gather(*tasks) for end in ends]
         finally:
             for task in tasks:
@@ -109,9 +118,16 @@ class Injector:
                 self._tools,
             )
             local = self._drawn_local(action.fault, chance)
-            await self._wait(action)
-            action.fault = await self._found(action.fault, local)
-            ends.append(await action.commit())
+            if (hold := _hold_for(action)) is not None:
+                self._tools.holds.add(hold)
+            try:
+                await self._wait(action)
+                action.fault = await self._found(action.fault, local)
+                if not action.by_rank:  # as soon as it has struck, or has to wait for its target
+                    asyncio.get_running_loop().call_soon(self._tools.holds.release, action.id)
+                ends.append(await action.commit())
+            finally:
+                self._tools.holds.release(action.id)
         return ends
 
     def _drawn(self, fault: FaultConfig, chance: random.Random) -> FaultConfig:
@@ -157,6 +173,8 @@ class Injector:
         if action.timed_by_rank:
             if fault.at_step >= 0:
                 await self._wait_for_step(replace(fault, phase="any"), early=True)
+                while self._tools.holds.precedes(fault.rank, fault.at_step):  # a page holds one
+                    await asyncio.sleep(_ORDER_S)
             return
         if fault.phase == "recovery":
             await self._wait_for_recovery(fault)
@@ -210,6 +228,24 @@ class Injector:
             raise RunDirectoryError(
                 f"no job runs in {self._job.run_dir}: launch it before breaking it"
             )
+
+
+def _hold_for(action: FaultAction) -> StepHold | None:
+    """None unless the injector can act while the target waits at the start of ``at_step``."""
+    fault = action.fault
+    phase = "any" if action.timed_by_rank else fault.phase
+    if fault.at_step < 0 or fault.delay_s or Phase.STEP not in PHASES[phase]:
+        return None
+    if isinstance(action, NumericalFault) or (action.by_rank and fault.rank < 0):
+        return None  # ranks read the first kind themselves; the second's rank is not known yet
+    return StepHold(
+        id=action.id,
+        step=fault.at_step,
+        phase=phase,
+        rank=fault.rank,
+        node=fault.node,
+        by_rank=action.by_rank,
+    )
 
 
 def check_host(faults: Sequence[FaultConfig], launch: LaunchConfig) -> None:
@@ -351,7 +387,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             ignore_stop_signals()
         faults, world_size = job.config.faults, job.nodes * job.local_world
         check_schedule(faults, nodes=job.all_nodes, world_size=world_size, fleet=job.config.fleet)
-        asyncio.run(Injector(job, faults.schedule, faults.seed).run())
+        injector = Injector(job, faults.schedule, faults.seed)
+        asyncio.run(injector.run(hold_ranks=uses_holds(job.config)))
     except FtrainError as error:
         sys.stderr.write(f"ftrain: {error}\n")
         return error.exit_code

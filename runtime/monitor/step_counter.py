@@ -29,6 +29,7 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host, in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
+from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.state.sharding import local_part
 
 _SAMPLED_TENSORS = 4
@@ -42,7 +43,7 @@ def start_counting(context: RankContext, rank: int) -> None:
     global _counter
     if context.formation.restore.version is None and not context.config.fleet.numbers:
         path = Path(context.run_dir, "state", f"weight-hashes-{rank}")
-        _counter = StepCounter(TelemetryPage(context.telemetry_fd), path)
+        _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, HoldReader(context, rank))
 
 
 def stop_counting() -> None:
@@ -72,8 +73,9 @@ def stop_requested() -> bool:
 class StepCounter:
     """Writes the count to ``page``.  Several optimizers that take turns make one step together."""
 
-    def __init__(self, page: TelemetryPage, history: Path) -> None:
+    def __init__(self, page: TelemetryPage, history: Path, holds: HoldReader | None = None) -> None:
         self.page = page
+        self._holds = holds
         self._history = WeightHistory(history)
         self._pid = os.getpid()
         self._step = 0
@@ -110,6 +112,8 @@ class StepCounter:
         if not self._stepped and not self._reported:
             self._step = _step_in_state(optimizer) or self._history.find(optimizer)
             self._history.add(self._step, optimizer)
+        if self._holds is not None:
+            self._holds.wait(self.page)
         self._inject_fault(Phase.STEP)
         self._inject_fault(Phase.OPTIMIZER)
 

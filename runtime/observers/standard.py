@@ -15,6 +15,7 @@ from ftrain.comms.telemetry import WEIGHT_ONE, Word
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
+from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.budget.observer import BudgetObserver
 from ftrain.runtime.check.observer import RestartCheckObserver
@@ -238,13 +239,24 @@ class _VerifyObserver(StepObserver):
 class _FaultObserver(StepObserver):
     """Fires the faults that the injector has armed in the telemetry page."""
 
+    _holds: HoldReader | None = None
+
     def before_restore(self) -> None:
         poll_fault(self._page, self._run.step, Phase.RESTORING)
+
+    def loop_started(self) -> None:
+        context = self._generation.environment.context
+        if context is not None and context.step_holds:
+            self._holds = HoldReader(context, self._run.training.rank)
+            with self._lifecycle.in_phase(Phase.UNTRACKED):
+                self._holds.load()
 
     def before_batch(self) -> None:
         poll_loader_fault(self._page, self._run.step)
 
     def step_began(self, now_ns: int) -> None:
+        if self._holds is not None:
+            self._holds.wait(self._page)
         if poll_fault(self._page, self._run.step, Phase.STEP) is not None:
             self._run.ddp.skip_average()
 
