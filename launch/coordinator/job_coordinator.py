@@ -56,6 +56,7 @@ from ftrain.comms.protocol.messages import (
     LostStage,
     NodeGone,
     NodeReport,
+    NodeState,
     Notice,
     StopRequest,
     StoreOpened,
@@ -338,6 +339,12 @@ class Coordinator:
     def _process_batch(self) -> None:
         """Hand the machine everything that the nodes have sent since the previous batch."""
         messages, self._inbox, self._next_batch = self._inbox, [], None
+        if self._machine.phase is Phase.STARTING:
+            # A start that succeeded ends its incident, also if the next failure is in this batch.
+            heard = [one for one in messages if isinstance(one, NodeReport)]
+            if any(one.failures for one in heard):
+                running = [r for r in heard if r.state is NodeState.RUNNING and not r.failures]
+                self._input(self._machine.receive_all, running)
         self._input(self._machine.receive_all, messages)
         if self._save_requested:
             self._save_requested = False

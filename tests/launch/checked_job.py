@@ -7,6 +7,7 @@ import os
 import random
 import signal
 import time
+from pathlib import Path
 from unittest import mock
 
 import numpy as np
@@ -16,6 +17,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import ftrain
+from ftrain.comms.environment import launch_context
 from ftrain.runtime.generation import Generation
 
 STEPS_PER_ATTEMPT = 4
@@ -69,6 +71,13 @@ def snapshot_next_update(step):
     Generation.snapshot = snapshot
 
 
+def wait_until_all_nodes_run():
+    """A kill before the coordinator has heard of every node's first step is a failed restart."""
+    events = Path(launch_context().run_dir, "events.jsonl")
+    while f"generation {launch_context().epoch} runs" not in events.read_text():
+        time.sleep(0.005)
+
+
 def run(attempts, *, noise=0.0, device="cpu", logs=True, steps=STEPS_PER_ATTEMPT, eager=()):
     """``noise``: the relative error of each gradient, as from nondeterministic kernels.
     ``steps``: between two kills.  ``eager``: attempts whose first update gets a snapshot."""
@@ -118,6 +127,7 @@ def run(attempts, *, noise=0.0, device="cpu", logs=True, steps=STEPS_PER_ATTEMPT
         is_last = attempt >= len(attempts) - 1
         if step == steps * (attempt + 1) and not is_last:
             dist.barrier()  # every rank has its snapshot
+            wait_until_all_nodes_run()
             if dist.get_rank() == attempt % dist.get_world_size():
                 os.kill(os.getpid(), signal.SIGKILL)
             signal.pause()

@@ -1,13 +1,16 @@
 """After a SIGKILL, a repeated step is compared with its first run."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from pathlib import Path
 
 import pytest
-from launching import launched
+from launching import launched, wait_for
 
 from ftrain.comms.events import read_events
 
@@ -68,6 +71,34 @@ def test_rounding_is_close_and_still_hides_no_lost_state(tmp_path):
         assert "Later steps may differ, because no snapshot holds count" in launch.shown
 
 
+STOPS_THE_COORDINATOR = """
+import os, signal, torch, ftrain
+attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+if attempt == 1:
+    os.kill(int(open("run/state/coordinator.pid").read()), signal.SIGSTOP)
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=60).steps():
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if (attempt, step) in ((0, 4), (1, 50)):
+        open(f"killed{attempt}", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+def test_a_coordinator_that_hears_of_a_restart_and_the_next_failure_at_once_logs_both(tmp_path):
+    with launched(tmp_path, STOPS_THE_COORDINATOR, "detection.node_lease_s=60") as launch:
+        wait_for((tmp_path / "killed1").exists)
+        time.sleep(0.3)  # for the agent's report; a later one would be the easy case
+        os.kill(launch.pid_of("ftrain.launch.coordinator"), signal.SIGCONT)
+        assert launch.wait() == 0
+        assert [one["step"] for one in incidents(launch)] == [4, 50]
+        assert "the restart failed" not in launch.shown
+
+
 def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_path):
     options = ("--nproc-per-node", "2", "recovery.check=stop")
     with launched(tmp_path, source(["local", "local"]), *options) as launch:
@@ -119,8 +150,10 @@ def test_snapshots_every_few_steps_and_checkpoints_are_checked_too(tmp_path):
 def test_a_correct_script_never_differs(tmp_path, restarts, noise, outcome):
     """It has timers, a count of its starts, and logs a running mean that it does not save."""
     script = source(["mean"] * (restarts + 1), noise=noise)
-    with launched(tmp_path, script, "--local-nodes=2", "detection.node_lease_s=60") as launch:
+    never_skipped = "snapshot.slots=12"  # more than an attempt's snapshots, and those for parity
+    tokens = "--local-nodes=2", "detection.node_lease_s=60", never_skipped
+    with launched(tmp_path, script, *tokens) as launch:
         assert launch.wait(280) == 0
         found = Counter(one["check"] for one in incidents(launch))
-        assert found[outcome] + found["unchecked"] == restarts  # a busy host may skip a snapshot
+        assert found[outcome] + found["unchecked"] == restarts
         assert found[outcome] >= 0.75 * restarts
