@@ -63,8 +63,12 @@ class EtcdNode:
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", self.peer, "--initial-advertise-peer-urls", self.peer]
         command += ["--initial-cluster", cluster, "--initial-cluster-state", "new"]
+        # A sync may take longer than a lease on a busy disk, and no test cuts etcd's power.
+        variables = os.environ | {"ETCD_UNSAFE_NO_FSYNC": "true"}
         with self.log.open("ab") as log:
-            self._process = subprocess.Popen([*command, *self._options], stdout=log, stderr=log)
+            self._process = subprocess.Popen(
+                [*command, *self._options], stdout=log, stderr=log, env=variables
+            )
 
     def kill(self) -> None:
         """SIGKILL it."""

@@ -39,6 +39,11 @@ class Backend:
         return self.folder is not None
 
     @property
+    def moment_s(self) -> float:
+        """A short campaign.  etcd has to answer within it, also on a busy machine."""
+        return 0.2 if self.is_files else 0.9
+
+    @property
     def where(self) -> dict[str, Any]:
         """What another process opens it by."""
         if self.cluster is not None:

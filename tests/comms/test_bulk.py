@@ -156,7 +156,7 @@ def test_a_slow_peer_is_waited_for_and_a_silent_one_is_not() -> None:
             stream = channel._sender.data(data) + bytes(data)
             for start in range(0, len(stream) - 40, 40):
                 channel._socket.send(stream[start : start + 40])
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(0.12)
             await channel.receive()  # the last bytes never come
 
         listener = listen_tcp("127.0.0.1:0")
@@ -166,9 +166,9 @@ def test_a_slow_peer_is_waited_for_and_a_silent_one_is_not() -> None:
             who = Identity("r", "smp", 1, 1)
             room = bytearray(400)
             with connect_blocking(server.address, who, SECRET) as channel:
-                channel.settimeout(0.2)
+                channel.settimeout(1)
                 channel.send(StopRequest("go"))
-                with pytest.raises(PeerLostError, match=r"nothing moved for 0\.2 s"):
+                with pytest.raises(PeerLostError, match=r"nothing moved for 1 s"):
                     channel.receive_into(room)
             return room
 

@@ -200,10 +200,11 @@ async def relay(source: socket.socket, sink: socket.socket, flip: int, counts: l
 async def send_through_relay(server: Server, flip: int) -> int:
     """One connection and one message through a relay; how many bytes the client sent."""
     loop, counts = asyncio.get_running_loop(), list[int]()
+    timeout_s = 30 if flip < 0 else 0.3  # a changed length may leave both sides waiting
     with socket.create_server(("127.0.0.1", 0)) as listener, dial(server) as inner:
         listener.setblocking(False)
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        connecting = asyncio.ensure_future(connect(address, GUEST, SECRET, timeout_s=0.3))
+        connecting = asyncio.ensure_future(connect(address, GUEST, SECRET, timeout_s=timeout_s))
         outer, _ = await loop.sock_accept(listener)
         with outer:
             there = asyncio.ensure_future(relay(outer, inner, flip, counts))
@@ -211,7 +212,7 @@ async def send_through_relay(server: Server, flip: int) -> int:
             try:
                 async with await connecting as channel:
                     await channel.send(MESSAGE)
-                    await channel.finish(0.1)
+                    await channel.finish(timeout_s / 3)
             except (OSError, ProtocolError):
                 pass
             there.cancel()

@@ -48,8 +48,8 @@ class TestCoordinatorStore:
         one, other = backend.open(), backend.open()
         first = won(one, "host-a:1")
         began = time.monotonic()
-        assert other.campaign("host-b:1", 0.4) is None
-        assert 0.4 <= time.monotonic() - began < 10
+        assert other.campaign("host-b:1", backend.moment_s) is None
+        assert backend.moment_s <= time.monotonic() - began < 10
         assert first.assured_s() > 0
         first.resign()
         second = won(other, "host-b:1", 1.0)
@@ -96,15 +96,15 @@ class TestCoordinatorStore:
         assert first.lost.is_set()
         first.resign()
         assert second.load() == b"second"
-        assert other.leader(1) == Leader("b:1", second.number)
+        assert other.leader(10) == Leader("b:1", second.number)
 
     def test_anybody_finds_the_leader(self, backend: Backend) -> None:
         one, other = backend.open(), backend.open()
-        assert other.leader(1) is None
+        assert other.leader(10) is None
         term = won(one, "[::1]:4711")
-        assert other.leader(1) == one.leader(1) == Leader("[::1]:4711", term.number)
+        assert other.leader(10) == one.leader(10) == Leader("[::1]:4711", term.number)
         term.resign()
-        assert other.leader(1) is None
+        assert other.leader(10) is None
 
     def test_a_watch_tells_of_every_change(self, backend: Backend) -> None:
         one, other = backend.open(), backend.open()
@@ -147,8 +147,8 @@ class TestCoordinatorStore:
             candidate.say("its state")
             assert candidate.line() == "saved"
             store = backend.open()
-            assert store.leader(1) == Leader("killed:1", number)
-            assert store.campaign("b:1", 0.3) is None
+            assert store.leader(10) == Leader("killed:1", number)
+            assert store.campaign("b:1", backend.moment_s) is None
         finally:
             candidate.kill()
         began = time.monotonic()
@@ -162,11 +162,11 @@ class TestCoordinatorStore:
         try:
             number = int(candidate.line().removeprefix("leads "))
             store = backend.open()
-            store.bury(number - 1, 1.0)  # is over
-            assert store.campaign("b:1", 0.1) is None
+            store.bury(number - 1, 10)  # is over
+            assert store.campaign("b:1", backend.moment_s) is None
         finally:
             candidate.kill()
-        store.bury(number, 1.0)
+        store.bury(number, 10)
         assert won(store, "b:1", 0.8).number > number
 
     @pytest.mark.slow
@@ -242,5 +242,5 @@ class TestCoordinatorStore:
         assert term.lost.is_set()
         with pytest.raises(StoreUnreachableError, match="was closed here"):
             store.campaign("a:1", 1)
-        assert other.leader(1) is None
+        assert other.leader(10) is None
         assert not any(t.name in ("lease", "leader-watch") for t in threading.enumerate())

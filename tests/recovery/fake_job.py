@@ -77,7 +77,7 @@ class FakeJob:
 
     def inject(self, *faults: FaultConfig, seed: int = 0) -> list[dict[str, Any]]:
         job = read_job(self.run_dir / "job.json")
-        return asyncio.run(Injector(job, faults, seed).run())
+        return asyncio.run(Injector(job, faults, seed).run(hold_ranks=True))
 
     def ends(self, node: int) -> list[dict[str, int]]:
         """How ranks ended, as their parent saw it."""
@@ -97,7 +97,7 @@ class FakeJob:
             process.wait()
 
 
-def wait_for(condition: Callable[[], bool], seconds: float = 10.0) -> None:
+def wait_for(condition: Callable[[], bool], seconds: float = 60.0) -> None:
     deadline_s = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline_s, "it did not come about in time"

@@ -50,7 +50,13 @@ class FakeNode:
         for page in self.pages:
             page.clear()
         command = [sys.executable, CHILD, str(os.getpid()), "train"]
-        self.ranks = [subprocess.Popen([*command, str(fd)], pass_fds=[fd]) for fd in self.fds]
+        self.ranks = [
+            subprocess.Popen(
+                [*command, *map(str, (fd, self.run_dir, self.node, rank, self.epoch))],
+                pass_fds=[fd],
+            )
+            for rank, fd in enumerate(self.fds, self.first)
+        ]
         self.publish()
 
     def publish(self) -> None:

@@ -1,7 +1,9 @@
 """A stand-in for a rank: ``python rank_child.py PARENT BEHAVIOUR PAGE_FD``, with a page and a beat.
 
 ``train`` goes through steps of a few ms and commits the faults that are armed for it; the others
-hang, or are slow, in one particular way after a first healthy moment.
+hang, or are slow, in one particular way after a first healthy moment.  ``train`` takes the further
+arguments RUN_DIR NODE RANK EPOCH.  If the file ``held`` is in the run directory, it waits for the
+injector as real ranks do, and if ``slow-restore`` is, it never leaves the second epoch's restore.
 """
 
 from __future__ import annotations
@@ -13,10 +15,13 @@ import sys
 import tempfile
 import threading
 import time
+from pathlib import Path
+from types import SimpleNamespace
 
 from ftrain.comms.process import die_with_parent
 from ftrain.comms.telemetry import Phase, TelemetryPage, Where, Word
 from ftrain.recovery.injection.faults import FaultKind, poll_fault, poll_loader_fault
+from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.recovery.observer import STACK_SIGNAL
 
 BEAT_S = 0.02
@@ -29,8 +34,13 @@ def beat(page: TelemetryPage) -> None:
 
 
 def train(page: TelemetryPage) -> None:
+    run_dir, (node, rank, epoch) = Path(sys.argv[4]), map(int, sys.argv[5:])
+    held, first = (run_dir / "held").exists(), SimpleNamespace(restarts=0)
+    context = SimpleNamespace(run_dir=run_dir, node=node, step_holds=held, formation=first)
+    holds = HoldReader(context, rank)
+    holds.load()
     page.set_phase(Phase.RESTORING, time.monotonic_ns())
-    for _ in range(50):
+    for _ in range(10**6 if epoch == 2 and (run_dir / "slow-restore").exists() else 50):
         poll_fault(page, 0, Phase.RESTORING)
         time.sleep(0.002)
     page[Word.STEP_MEDIAN_NS] = 6_000_000
@@ -39,6 +49,7 @@ def train(page: TelemetryPage) -> None:
         page.set_phase(Phase.BOUNDARY, time.monotonic_ns())
         page[Word.STEP] = step
         page.record_boundary(step, collectives, time.monotonic_ns())
+        holds.wait(page)
         poll_fault(page, step, Phase.BOUNDARY)
         poll_loader_fault(page, step)
         page.set_phase(Phase.STEP, time.monotonic_ns())

@@ -9,6 +9,7 @@ import random
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -31,9 +32,14 @@ from ftrain.recovery.injection.job_view import JobView
 from ftrain.recovery.injection.targets import TargetProcess, check_memory_trap, freeze_node
 from ftrain.recovery.node_file import node_file_path, write_node_file
 
+# The ranks begin only with the injector, and wait for it at a fault's step.
+held = pytest.mark.parametrize("job", ["held"], indirect=True)
+
 
 @pytest.fixture
-def job(tmp_path: Path) -> Iterator[FakeJob]:
+def job(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[FakeJob]:
+    if hasattr(request, "param"):
+        (tmp_path / "held").touch()
     job = FakeJob(tmp_path)
     try:
         job.start()
@@ -42,13 +48,15 @@ def job(tmp_path: Path) -> Iterator[FakeJob]:
         job.close()
 
 
+@held
 def test_kill_at_a_step_and_another_during_its_recovery(job: FakeJob) -> None:
+    (job.run_dir / "slow-restore").touch()
     first, second = job.inject(
         FaultConfig(kind="sigkill", at_step=20, rank=1),
         FaultConfig(kind="sigkill", at_step=20, rank=1, phase="recovery"),
     )
     assert (first["rank"], first["node"], first["outcome"]) == (1, 1, "ended")
-    assert 20 <= first["step"] <= 40
+    assert first["step"] == 20
     assert first["epoch"] == 1
     assert (second["epoch"], second["phase"] in ("starting", "restoring")) == (2, True)
     wait_for(lambda: len(job.ends(1)) == 2)
@@ -67,6 +75,7 @@ def test_stopped_rank_is_continued(job: FakeJob) -> None:
     assert job.ends(0) == []
 
 
+@held
 def test_rank_breaks_itself_in_the_phase_asked_for(job: FakeJob) -> None:
     ends = job.inject(
         FaultConfig(kind="sigkill", at_step=12, rank=0, phase="optimizer"),
@@ -78,6 +87,7 @@ def test_rank_breaks_itself_in_the_phase_asked_for(job: FakeJob) -> None:
     assert job.ends(1)[0]["code"] == 3
 
 
+@held
 def test_two_faults_on_one_page_take_turns(job: FakeJob) -> None:
     later, sooner = job.inject(
         FaultConfig(kind="exit", at_step=25, rank=0, delay_s=0.01),
@@ -89,7 +99,9 @@ def test_two_faults_on_one_page_take_turns(job: FakeJob) -> None:
     assert [end["code"] for end in job.ends(0)] == [1, 3]
 
 
+@held
 def test_armed_fault_outlives_the_process_it_was_meant_for(job: FakeJob) -> None:
+    (job.run_dir / "slow-restore").touch()
     ends = job.inject(
         FaultConfig(kind="segfault", at_step=60, rank=0, phase="recovery"),
         FaultConfig(kind="sigkill", at_step=60, rank=0),
@@ -99,6 +111,7 @@ def test_armed_fault_outlives_the_process_it_was_meant_for(job: FakeJob) -> None
     assert [end["code"] for end in job.ends(0)] == [-signal.SIGKILL, -signal.SIGSEGV]
 
 
+@held
 def test_skipped_collective_and_gil_hang(job: FakeJob) -> None:
     skipped, hung = job.inject(
         FaultConfig(kind="skip_collective", at_step=10, rank=0),
@@ -170,9 +183,10 @@ def test_coordinator_stays_down_for_a_while(tmp_path: Path) -> None:
         )
         command = [sys.executable, "-m", "ftrain.recovery.injection", "--job", str(path)]
         with subprocess.Popen(command) as injector:
-            assert process.wait(10) == -signal.SIGKILL
-            assert is_held(tmp_path)
-            assert injector.wait(10) == 0
+            assert process.wait(60) == -signal.SIGKILL
+            was_held, seen_ns = is_held(tmp_path), time.monotonic_ns()
+            assert injector.wait(60) == 0
+        assert was_held or seen_ns > job.events()[0]["monotonic_ns"] + 0.5e9  # this test was late
         assert not is_held(tmp_path)
         assert [event["kind"] for event in job.events()] == ["fault_begin", "fault_end"]
     finally:

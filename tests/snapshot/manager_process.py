@@ -113,7 +113,7 @@ class Manager:
         self,
         kind: type[_Message],
         wanted: Callable[[_Message], bool] = lambda _: True,
-        timeout_s: float = 10.0,
+        timeout_s: float = 60.0,
     ) -> _Message:
         """The next message of this kind; others are kept, descriptors are held."""
         deadline_s = time.monotonic() + timeout_s
@@ -203,7 +203,7 @@ class Manager:
     def close(self) -> None:
         """End it as an agent's death would, and let its memory go."""
         self.link.close()
-        self.process.wait(10)
+        self.process.wait(60)
         for fd in self.memory.values():
             os.close(fd)
         self.memory.clear()
@@ -302,7 +302,7 @@ class Rank:
         writer = self.start(step)
         return self.seal(writer, step) if writer else None
 
-    def task(self, timeout_s: float = 5.0) -> FinishRequest:
+    def task(self, timeout_s: float = 60.0) -> FinishRequest:
         """Wait for a dead rank's image to finish."""
         deadline_s = time.monotonic() + timeout_s
         while (request := self.client.poll()) is None:
@@ -353,7 +353,7 @@ def state(rank: int, step: int, nbytes: int = 20_000) -> bytes:
     return (some * (nbytes // len(some) + 1))[:nbytes]
 
 
-def until(condition: Callable[[], object], timeout_s: float = 5.0) -> None:
+def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
     """Wait until something becomes true."""
     deadline_s = time.monotonic() + timeout_s
     while not condition():

@@ -115,12 +115,11 @@ def test_a_manager_out_of_descriptors_says_so_once_and_recovers(tmp_path: Path) 
             resource.prlimit(pid, kind, (lowest_free_descriptor(manager.process), hard))
             with pytest.raises(MemoryShortError):
                 rank.client.reserve(3_000_000)
-            with local.connect_local(manager.socket_path, 2.0) as late:
+            with local.connect_local(manager.socket_path, 30.0) as late:
                 late.send(ClientHello(1, 1, 2, 0, 1))
-                until(lambda: manager.drain() or manager.notices)
-                deadline_s = time.monotonic() + 1.0
-                while time.monotonic() < deadline_s:
-                    manager.drain()
+                until(lambda: manager.drain() or len(manager.notices) >= 2)
+                time.sleep(0.35)  # it tries again three times
+                manager.drain()
                 assert len(manager.notices) == 2
                 assert "training continues without new snapshots" in manager.notices[0]
                 assert "can't take a rank in now" in manager.notices[1]

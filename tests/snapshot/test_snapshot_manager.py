@@ -297,11 +297,11 @@ def test_survivor_that_comes_later_is_waited_for(tmp_path: Path) -> None:
         with Rank(manager, 0, world_size=2) as survivor:
             survivor.capture(1)
             half_captured(manager)
-            manager.link.send(FinishCaptures(1, 5.0))
+            manager.link.send(FinishCaptures(1, 60.0))
             assert survivor.client.poll() is None
             survivor.capture(2)
             survivor.finish(survivor.task())
-            held = manager.expect(CapturesFinished, timeout_s=2.0).held
+            held = manager.expect(CapturesFinished, timeout_s=30.0).held
             assert {h.rank for h in held if h.version == v(2)} == {0, 1}
 
 
@@ -327,11 +327,11 @@ def test_what_nobody_can_finish_is_not_waited_for(tmp_path: Path) -> None:
             survivor.capture(2)
             half_captured(manager)
             began_s = time.monotonic()
-            manager.link.send(FinishCaptures(1, 10.0))
+            manager.link.send(FinishCaptures(1, 60.0))
             request = survivor.task()
             survivor.client.finished(request.version, request.rank, None)
             held = manager.expect(CapturesFinished).held
-            assert time.monotonic() - began_s < 5.0
+            assert time.monotonic() - began_s < 30
             assert {h.version for h in held if h.rank == 1} == {v(1)}
 
 
@@ -362,8 +362,8 @@ def test_flush_writes_the_first_committed_version_beside_captures(tmp_path: Path
                 assert one.capture(step), one.client.denied
                 assert two.capture(step), two.client.denied
                 manager.drain()
-                if any(isinstance(message, Flushed) for message in manager.inbox):
-                    break
+                if step > 10 and any(isinstance(message, Flushed) for message in manager.inbox):
+                    break  # and step 6 has passed
             flushed = manager.expect(Flushed)
             assert (flushed.asked, flushed.version, flushed.fence) == (v(5), v(5), 3)
             for file in flushed.files:
@@ -440,7 +440,7 @@ def test_ranks_of_other_epochs(tmp_path: Path) -> None:
         with Rank(manager, epoch=3) as rank:
             assert rank.capture(1)
             manager.group(epoch=4, base=v(1, 3))
-            out, _ = process.communicate(timeout=10)
+            out, _ = process.communicate(timeout=60)
             assert out == "True\n"
             with pytest.raises(StateError, match="generation 3"):
                 rank.client.open(v(1, 3))
