@@ -42,6 +42,7 @@ if WITH_FTRAIN:
     session = ftrain.Session(model=model, optimizer=optimizer, scheduler=scheduler, data=loader)
     state = session.state
 state.setdefault("batches", 0)
+state.setdefault("updates", 0)
 state.setdefault("validation", [])
 for epoch in session.epochs(3) if WITH_FTRAIN else range(3):
     model.train()
@@ -55,6 +56,8 @@ for epoch in session.epochs(3) if WITH_FTRAIN else range(3):
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
+        state["updates"] += accelerator.sync_gradients
+        assert not WITH_FTRAIN or session.updates == state["updates"]
     at("epoch_end", epoch)
     model.eval()
     with torch.no_grad():

@@ -1,11 +1,18 @@
 """A Session on what ``accelerator.prepare()`` returns, compared with the loop without ftrain."""
 
+import os
+
 import pytest
-from framework_runs import FRAMEWORKS, killed, plain, preloaded
+from documented_ports import scripts, under_torchrun, with_kills
+from framework_runs import FRAMEWORKS, killed, plain
 
 JOB = "accelerate_job.py"
-# An epoch has 13 batches, and a step two: mid-epoch, mid-accumulation, and both sides of an edge.
-KILLS = [["batch", 6], ["epoch_end", 0], ["batch", 22], ["batch", 27]]
+# An epoch has 13 batches, and an update two: between epochs, and within two updates.
+KILLS = [["epoch_end", 0], ["batch", 22], ["batch", 27]]
+ACCELERATOR = """
+import accelerate
+accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=3)
+"""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -15,10 +22,17 @@ def _warm(warm_imports):
 
 
 @pytest.mark.slow
-def test_kills_change_nothing(tmp_path):
-    expected = plain(tmp_path / "plain", JOB)
-    assert expected[0]["steps"] == 21
-    assert preloaded(tmp_path / "killed", JOB, KILLS, "launch.preload=[deepspeed]") == expected
+def test_the_documented_port_ends_as_the_unported_script(tmp_path, monkeypatch):
+    unported, ported = scripts(tmp_path, "Accelerate", ACCELERATOR, "completed_steps")
+    expected = under_torchrun(tmp_path / "torchrun", unported)
+    assert [updates for updates, _ in expected[0]["validations"]] == [5, 10, 12]
+    # After an epoch's short update, within updates of later epochs, and after the last update.
+    kills = [["validation", 5], ["batch", 20], ["batch", 27], ["validation", 12]]
+    run = tmp_path / "killed"
+    only_torch = os.environ.get("WARM_START_LIBRARIES", "").partition(";")[0]
+    monkeypatch.setenv("WARM_START_LIBRARIES", only_torch)  # the fork server imports the rest
+    assert with_kills(run, ported, kills, "launch.preload=[deepspeed]") == expected
+    assert "is not preloaded" not in (run / "run" / "events.jsonl").read_text()
 
 
 VARIANTS = {
@@ -42,4 +56,4 @@ VARIANTS = {
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant(tmp_path, variant):
     expected = plain(tmp_path / "plain", JOB, **VARIANTS[variant])
-    assert killed(tmp_path / "killed", JOB, KILLS[1:], **VARIANTS[variant]) == expected
+    assert killed(tmp_path / "killed", JOB, KILLS, **VARIANTS[variant]) == expected
