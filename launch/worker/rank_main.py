@@ -85,7 +85,11 @@ def _run_attached(program: Program, link: AgentLink) -> int:
     from ftrain.launch.worker.launcher_guard import guard_launchers  # not in the agent
     from ftrain.runtime.integrations.automatic import report_end, watch_trainers
 
-    watch_trainers(program.argv[0] if program.module else Path(program.argv[0]).stem)
+    name, path = program.argv[0], Path(program.argv[0]).resolve()
+    directory = os.getcwd() if program.module else str(path.parent)
+    sys.path.insert(0, directory)  # ftrain.attach() would find an adapter there too
+    watch_trainers(name if program.module else Path(name).stem)
+    sys.path.remove(directory)
     guard_launchers()
     code = _run_guarded(program, link)
     report_end(failed=code != 0)

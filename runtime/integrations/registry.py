@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cache
+from typing import TYPE_CHECKING
 
 from ftrain.runtime.integrations.interface import TrainerAdapter, trainer_classes
 from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.integrations.versions import requirement
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
 
 GROUP = "ftrain.adapters"
 
@@ -34,10 +38,8 @@ BUILT_IN = (
 @cache
 def all_adapters() -> tuple[TrainerAdapter, ...]:
     """Those of the entry points, then the built-in ones.  Warns of entry points that are broken."""
-    from importlib.metadata import entry_points  # slow to import
-
     found = []
-    for point in sorted(entry_points(group=GROUP), key=lambda point: point.name):
+    for point in _entry_points():
         try:
             adapter = point.load()
             problem = f"it is a {type(adapter).__name__}, not a ftrain.adapters.TrainerAdapter"
@@ -52,6 +54,20 @@ def all_adapters() -> tuple[TrainerAdapter, ...]:
                 f"{problem}. Repair or uninstall {package}"
             )
     return (*found, *BUILT_IN)
+
+
+def _entry_points() -> list[EntryPoint]:
+    from importlib.metadata import distributions  # slow to import
+
+    points: dict[tuple[str, str], EntryPoint] = {}
+    for package in distributions():
+        try:
+            if GROUP in (package.read_text("entry_points.txt") or ""):
+                for point in package.entry_points.select(group=GROUP):
+                    points.setdefault((point.name, point.value), point)
+        except (OSError, TypeError, ValueError) as error:
+            notice(f"the entry points of {package.name} can't be read ({error}): reinstall it")
+    return [points[key] for key in sorted(points)]
 
 
 def adapter_for(kind: type, adapters: Iterable[TrainerAdapter]) -> TrainerAdapter | None:

@@ -30,6 +30,7 @@ from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
 from ftrain.recovery.injection.step_holds import HoldReader
+from ftrain.runtime.integrations.automatic import report_unprotected_steps
 from ftrain.runtime.state.sharding import local_part
 
 _SAMPLED_TENSORS = 4
@@ -135,6 +136,7 @@ class StepCounter:
             if not page[Word.FIRST_STEP_NS]:
                 page[Word.FIRST_STEP_NS] = now_ns = time.monotonic_ns()
                 page.set_phase(Phase.UNTRACKED, now_ns)
+                report_unprotected_steps()
         self._stepped = {turn}
         self._taken += 1
         if self._verify is not None and self._taken > self._verify.steps:

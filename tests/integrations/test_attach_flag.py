@@ -1,0 +1,242 @@
+"""``ftrain launch --attach``, mostly on the example's small trainer."""
+
+import os
+import re
+import sys
+
+import pytest
+from acme_package import install_acme
+from framework_runs import FRAMEWORKS, launched, rows
+from launching import Launch
+
+import ftrain
+from ftrain.launch.common.launchers import refuse_launcher
+from ftrain.launch.supervisor.options import parse_launch
+from ftrain.launch.supervisor.programs import with_command
+from ftrain.runtime.config.resolve import resolve
+from ftrain.testing import verify
+
+EVERY_STEP = "snapshot.every_steps=1"
+# It imports its trainer late, overrides fit() twice, and trains a second trainer.
+PROGRAM = """
+import os, signal, sys
+from pathlib import Path
+
+def kill_once(name):
+    if "kills" in sys.argv and os.environ["RANK"] == "1" and not Path(name).exists():
+        Path(name).touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def main():
+    import acme_trainer, torch
+
+    class Announcing:
+        def fit(self):
+            self.calls += 1
+            return super().fit()
+
+    class Mixed(Announcing, acme_trainer.Trainer):
+        calls = 0
+
+    class Killed(Mixed):
+        def fit(self):
+            self.optimizer.register_step_pre_hook(self.before_update)
+            return super().fit()
+
+        def before_update(self, optimizer, *_):
+            if any(state["step"] == 7 for state in optimizer.state.values()):
+                kill_once("killed")
+
+    first, second = acme_trainer.build(Killed), acme_trainer.build(Mixed)
+    torch.manual_seed(1)
+    first.fit()
+    kill_once("trained")
+    torch.distributed.barrier()
+    torch.manual_seed(2)
+    second.fit()
+    weights = [one.model.module[0].weight.sum().item() for one in (first, second)]
+    Path(f"result{os.environ['RANK']}").write_text(repr([first.calls, first.mean_loss, weights]))
+    torch.distributed.barrier()
+"""
+
+
+def restores(launch):
+    events = rows(launch.run_dir / "events.jsonl")
+    return [one["formation"]["restore"]["level"] for one in events if one["kind"] == "formation"]
+
+
+@pytest.mark.slow
+def test_a_command_on_two_nodes_ends_as_without_kills(tmp_path, monkeypatch):
+    folder = tmp_path / "bin"
+    folder.mkdir()
+    install_acme(folder, version="2.1")
+    (folder / "acme-train").write_text(f"#!{sys.executable}\n{PROGRAM}\nmain()\n")
+    (folder / "acme-train").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
+    plain = Launch(folder, "--nproc-per-node=2", script="acme-train")
+    assert plain.wait() == 0, plain.shown
+    options = "--attach", "--local-nodes=2", "launch.preload_imports=false", EVERY_STEP
+    with launched(tmp_path, "", *options, "acme-train", "kills") as launch:
+        assert launch.wait() == 0
+        assert [level == "fresh" for level in restores(launch)] == [True, False, False]
+        for name in ("result0", "result1"):
+            assert (tmp_path / name).read_text() == (folder / name).read_text()
+        assert launch.shown.count("acme 2.1 is newer than the tested versions") == 1
+        assert launch.shown.count("Mixed.fit() is not attached") == 1
+        assert "found no trainer" not in launch.shown
+
+
+OWN_CALL = """
+import os, signal, torch, acme_trainer, ftrain
+
+class Updates:
+    count = 0
+    def state_dict(self): return {"count": self.count}
+    def load_state_dict(self, state): self.count = state["count"]
+
+def count(*_):
+    updates.count += 1
+    if updates.count == 7 and not os.path.exists("output"):
+        os.mkdir("output")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+if os.path.exists("output") and not os.path.exists("overwrite"):
+    raise ValueError("the output directory already exists")
+trainer, updates = acme_trainer.build(), Updates()
+trainer.optimizer.register_step_post_hook(count)
+ftrain.attach(trainer, updates=updates).fit()
+print("updates:", updates.count)
+"""
+
+
+@pytest.mark.slow
+def test_a_script_that_attaches_by_itself_and_refuses_its_output_directory(tmp_path):
+    install_acme(tmp_path)
+    with launched(tmp_path, OWN_CALL, "--attach", "--max-restarts=1", EVERY_STEP) as launch:
+        assert launch.wait() == 1
+        assert launch.shown.count("has failed before its trainer could resume") == 1
+    (tmp_path / "overwrite").touch()
+    with launched(tmp_path, OWN_CALL, "--attach") as launch:
+        assert launch.wait() == 0
+        assert restores(launch)[-1] == "durable"
+        assert "updates: 16" in launch.shown
+        assert "not attached" not in launch.shown
+
+
+@pytest.mark.slow
+def test_verify_of_a_module(tmp_path, monkeypatch):
+    install_acme(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    result = verify(["--attach", "-m", "acme_trainer"], steps=6)
+    assert result.exact, result
+
+
+NO_TRAINER = """
+import os, subprocess, sys, torch, ftrain
+from accelerate.commands.launch import launch_command, launch_command_parser
+from torch.distributed.run import main
+
+optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+for _ in range(4):
+    optimizer.step()
+subprocess.run(["true"], check=True)
+for start in (
+    lambda: subprocess.run(["torchrun", "--nproc_per_node", "2", "a.py", "--size", "1"]),
+    lambda: os.system("X=1 deepspeed --num_gpus=4 b.py"),
+    lambda: os.execv("accelerate", ["accelerate", "launch", "-m", "c", "c.yaml"]),
+    lambda: launch_command(launch_command_parser().parse_args(["--num_processes=1", "e.py"])),
+):
+    try:
+        start()
+    except ftrain.UsageError as error:
+        print(error)
+main(["--nproc-per-node=3", "d.py", "a b"])
+"""
+
+
+@pytest.mark.slow
+def test_a_program_without_a_trainer_that_starts_launchers(tmp_path, warm_imports):
+    options = "--attach", "launch.threads_per_rank=1"
+    with warm_imports(*FRAMEWORKS), launched(tmp_path, NO_TRAINER, *options) as launch:
+        assert launch.wait() == 2
+        assert launch.shown.count("--attach has found no trainer, and the program's") == 1
+        for command in ("2 a.py --size 1", "4 b.py", "N -m c c.yaml", "1 e.py", "3 d.py 'a b'"):
+            assert f"instead: ftrain launch --attach --nproc-per-node {command}" in launch.shown
+
+
+def test_a_program_that_ends_without_a_trainer(tmp_path):
+    with launched(tmp_path, "print('done')", "--attach") as launch:
+        assert launch.wait() == 0
+        assert "found no trainer in this process, so nothing was protected" in launch.shown
+
+
+UNPROTECTED = """
+import os, signal, torch, transformers
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).mean()}
+
+arguments = transformers.TrainingArguments("output", use_cpu=True, max_steps=4, save_strategy="no")
+transformers.Trainer(Net(1, 1), arguments, train_dataset=[{"x": torch.ones(1)}]).train()
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+def test_a_launch_without_the_flag_suggests_it_once(tmp_path, warm_imports):
+    option = "launch.threads_per_rank=1"
+    with warm_imports(*FRAMEWORKS), launched(tmp_path, UNPROTECTED, option) as launch:
+        assert launch.wait() == 0
+        assert len(restores(launch)) == 2
+        assert launch.shown.count("Trainer trains without snapshots") == 1
+
+
+def program(*words):
+    request = parse_launch(["--attach", *words])
+    request = with_command(request, resolve(request.overrides, None))
+    return ["-m"] * request.module + list(request.argv)
+
+
+@pytest.fixture
+def _with_trl(tmp_path, monkeypatch):
+    """In a checkout of TRL, where its name is a directory too."""
+    (tmp_path / "trl/scripts").mkdir(parents=True)
+    for name in ("__init__.py", "scripts/sft.py"):
+        (tmp_path / "trl" / name).touch()
+    (tmp_path / "bin").mkdir()
+    for name, interpreter in (("trl", sys.executable), ("train-sh", "/bin/sh")):
+        (tmp_path / "bin" / name).write_text(f"#!{interpreter}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    (tmp_path / "sft.yaml").write_text("accelerate_config: fsdp2\n")
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.usefixtures("_with_trl")
+def test_a_command_of_trl_runs_its_script():
+    assert program("trl", "sft", "--max_steps=3") == ["-m", "trl.scripts.sft", "--max_steps=3"]
+
+
+@pytest.mark.usefixtures("_with_trl")
+@pytest.mark.parametrize(
+    ("command", "text"),
+    [
+        ("trl stf", "`trl stf` is not one of TRL's training scripts"),
+        ("trl sft --num_processes 2", "would pass num_processes to its own launcher"),
+        ("trl sft --config sft.yaml", "would pass accelerate_config to its own launcher"),
+        ("train-sh", "train-sh is none"),
+        ("torchrun --nproc-per-node=2 a.py -x", "--attach --nproc-per-node 2 a.py -x"),
+        ("-m torch.distributed.run -m a", "--attach --nproc-per-node N -m a"),
+        ("--replica-groups=2 a.py", "does not support replica groups"),
+    ],
+)
+def test_a_program_that_cannot_be_attached_is_refused(command, text):
+    with pytest.raises(ftrain.UsageError, match=re.escape(text)):
+        program(*command.split())
+
+
+def test_other_commands_are_no_launchers():
+    for command in ("", "accelerate env", "git log torchrun", "python train.py --deepspeed a.json"):
+        assert refuse_launcher(command.split()) is None
