@@ -36,8 +36,16 @@ SECTIONS = {
         {"ftrain": ["Session", *(name for name in EXPORTS if name not in ("Session", *ERRORS))]},
     ),
     "Testing": (
-        "[Verify](verify.md)",
-        {"ftrain.testing": ["assert_resumes_exactly", "verify", "VerifyResult"]},
+        "[Verify](verify.md) and [Adapters](adapters.md#the-conformance-test)",
+        {
+            "ftrain.testing": [
+                *("assert_resumes_exactly", "verify", "VerifyResult", "assert_adapter_conforms")
+            ]
+        },
+    ),
+    "Adapters": (
+        "[Adapters](adapters.md)",
+        {"ftrain.adapters": ["TrainerAdapter", "Attachment", "Patches"]},
     ),
     "DCP backend": (
         "[Checkpoints](checkpoints.md#the-torchdistributedcheckpoint-backend)",
@@ -81,6 +89,7 @@ MEMBERS = {
         *("links", "traffic", "leave", "close"),
     ),
     "Quantisation": (),
+    "Attachment": ("will_resume", "session", "driver"),
 }
 
 
@@ -127,7 +136,7 @@ def describe_class(name: str, node: ast.ClassDef, kind: type) -> Iterator[str]:
     """The constructor or the fields, the docstring, and the public methods and properties."""
     methods = [member for member in node.body if isinstance(member, ast.FunctionDef)]
     constructor = next((method for method in methods if method.name == "__init__"), None)
-    if constructor and name != "FleetHandle":  # only the fleet creates one
+    if constructor and name not in ("FleetHandle", "Attachment"):  # only ftrain creates them
         yield code(signature(name, constructor))
     elif issubclass(kind, enum.Enum):
         yield code("\n".join(f"{name}.{member.name}" for member in kind))

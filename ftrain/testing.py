@@ -1,12 +1,13 @@
-"""Helpers for the tests of your own training scripts."""
+"""Helpers for the tests of your own training scripts and adapters."""
 
 from __future__ import annotations
 
 import os
 
+from ftrain.launch.cli.conformance import assert_adapter_conforms
 from ftrain.launch.cli.verify import STEPS, VerifyResult, verify
 
-__all__ = ["VerifyResult", "assert_resumes_exactly", "verify"]
+__all__ = ["VerifyResult", "assert_adapter_conforms", "assert_resumes_exactly", "verify"]
 
 
 def assert_resumes_exactly(*command: str | os.PathLike[str], steps: int = STEPS) -> VerifyResult:

@@ -11,7 +11,7 @@ from ftrain.comms.errors import SessionError
 
 
 class Patches(ExitStack):
-    """Closing it restores the methods."""
+    """Wraps methods of single objects.  Leaving its ``with`` block restores them."""
 
     def wrap(self, owner: Any, name: str, around: Callable[..., Any]) -> None:
         """Have ``owner.name(...)`` call ``around(original, ...)``."""

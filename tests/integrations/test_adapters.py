@@ -1,0 +1,119 @@
+"""The interface for adapters, how they are found, and the conformance test."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from types import ModuleType
+from unittest import mock
+
+import pytest
+from acme_package import install_acme, install_entry_point
+
+import ftrain
+from ftrain.adapters import TrainerAdapter
+from ftrain.launch.agent.rank_environment import server_environment
+from ftrain.runtime.integrations import notices
+from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
+from ftrain.runtime.integrations.versions import check_version
+from ftrain.testing import assert_adapter_conforms
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture(autouse=True)
+def _fresh(monkeypatch):
+    monkeypatch.setattr(notices, "_shown", set())
+    all_adapters.cache_clear()
+    yield
+    all_adapters.cache_clear()
+
+
+@pytest.fixture
+def program_folder(tmp_path):
+    """With a fork server's variables, so that torchrun's workers share its warm image."""
+    with mock.patch.dict(os.environ, server_environment(dict(os.environ), 1)):
+        yield tmp_path
+
+
+@pytest.mark.slow
+def test_the_example_conforms(program_folder):
+    install_acme(program_folder)
+    assert_adapter_conforms("--nproc-per-node=2", program_folder / "acme_trainer.py")
+
+
+@pytest.mark.slow
+def test_an_adapter_that_loses_state_does_not(program_folder):
+    install_acme(program_folder)
+    adapter = program_folder / "acme_adapter.py"
+    adapter.write_text(adapter.read_text().replace("trainer=trainer,", ""))
+    with pytest.raises(AssertionError, match=r"differs from torchrun's.*not restore all state"):
+        assert_adapter_conforms(program_folder / "acme_trainer.py")
+
+
+def test_the_manual_shows_the_example():
+    source = (ROOT / "examples/adapter/acme_adapter.py").read_text()
+    assert source[source.index("from ftrain") :] in (ROOT / "docs/adapters.md").read_text()
+
+
+def test_finding_an_adapter_imports_neither_torch_nor_its_trainer(tmp_path):
+    install_acme(tmp_path)
+    program = (
+        "import sys; from ftrain.runtime.integrations.registry import all_adapters;"
+        "print(all_adapters()[0].trainer, {'torch', 'acme_trainer'} & set(sys.modules))"
+    )
+    shown = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
+    assert shown == "acme_trainer:Trainer set()\n"
+
+
+def test_broken_entry_points_are_named(tmp_path, monkeypatch, capsys):
+    install_entry_point(tmp_path, "absent", "absent = no_such_module:ADAPTER")
+    install_entry_point(tmp_path, "wrong", "wrong = os:sep")
+    install_entry_point(tmp_path, "torn", "no equals sign")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert all_adapters() == BUILT_IN
+    shown = capsys.readouterr().err
+    assert "adapter absent (no_such_module:ADAPTER) can't be loaded" in shown
+    assert "it is a str, not a ftrain.adapters.TrainerAdapter. Repair or uninstall wrong" in shown
+    assert "the entry points of torn can't be read" in shown
+
+
+def test_the_adapter_of_the_nearest_class_is_chosen(monkeypatch):
+    module = ModuleType("trainers")
+    module.Base = type("Base", (), {})
+    module.Special = type("Special", (module.Base,), {})
+    monkeypatch.setitem(sys.modules, "trainers", module)
+    base, special = adapters = [
+        TrainerAdapter(trainer=f"trainers:{name}", method="fit", connect="trainers:connect")
+        for name in ("Base", "Special")
+    ]
+    assert adapter_for(type("Mine", (module.Special,), {}), adapters) is special
+    assert adapter_for(type("Mine", (module.Base,), {}), adapters) is base
+    assert adapter_for(dict, adapters) is None
+
+
+@pytest.mark.parametrize(
+    ("wrong", "text"),
+    [
+        ({"trainer": "acme.Trainer"}, "module:name"),
+        ({"connect": None}, "module:name"),
+        ({"method": "fit()"}, "the method's name"),
+        ({"versions": "acme>=1,<2"}, "give a list"),
+        ({"versions": ["acme"]}, "not a range of versions"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(wrong, text):
+    with pytest.raises(ftrain.SessionError, match=text):
+        TrainerAdapter(**{"trainer": "acme:Trainer", "method": "fit", "connect": "a:b"} | wrong)
+
+
+@pytest.mark.parametrize(
+    ("version", "warnings"), [("1.2", 0), ("1.10.3+cpu", 0), ("2.0.0.dev0", 1), ("11", 1)]
+)
+def test_a_newer_version_gets_one_warning(monkeypatch, capsys, version, warnings):
+    module = ModuleType("acme")
+    module.__version__ = version
+    monkeypatch.setitem(sys.modules, "acme", module)
+    check_version("acme>=1.2.0,<2")
+    check_version("acme>=1.2.0,<2")
+    assert capsys.readouterr().err.count(f"acme {version} is newer than the tested") == warnings
