@@ -16,6 +16,7 @@ import os
 import random
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -84,8 +85,10 @@ class Injector:
 
         With ``hold_ranks``, ranks that start from now on wait for the injector at a fault's step.
         """
+        counts = Counter(fault.at_step for fault in self._faults if _may_wait_for_others(fault))
+        together = {step: asyncio.Barrier(count) for step, count in counts.items() if hold_ranks}
         tasks = [
-            asyncio.create_task(self._follow(index, fault))
+            asyncio.create_task(self._follow(index, fault, together.get(fault.at_step)))
             for index, fault in enumerate(self._faults)
         ]
         try:
@@ -100,8 +103,14 @@ class Injector:
             self._job_view.close()
             self._log.close()
 
-    async def _follow(self, index: int, fault: FaultConfig) -> list[dict[str, Any]]:
-        """Everything that one line of the schedule asks for."""
+    async def _follow(
+        self, index: int, fault: FaultConfig, together: asyncio.Barrier | None
+    ) -> list[dict[str, Any]]:
+        """Everything that one line of the schedule asks for.
+
+        Node kills of one step meet at ``together``.  Otherwise the first one would stop the job
+        before a slower node has reached that step.
+        """
         chance = random.Random(f"{self._seed}:{index}")
         repeats = fault.count_max if fault.mtbf_s > 0 else 1
         ends = []
@@ -123,6 +132,8 @@ class Injector:
             try:
                 await self._wait(action)
                 action.fault = await self._found(action.fault, local)
+                if together is not None and _may_wait_for_others(fault):
+                    await together.wait()
                 if not action.by_rank:  # as soon as it has struck, or has to wait for its target
                     asyncio.get_running_loop().call_soon(self._tools.holds.release, action.id)
                 ends.append(await action.commit())
@@ -228,6 +239,11 @@ class Injector:
             raise RunDirectoryError(
                 f"no job runs in {self._job.run_dir}: launch it before breaking it"
             )
+
+
+def _may_wait_for_others(fault: FaultConfig) -> bool:
+    is_node = CATALOGUE[fault.kind].kind is FaultKind.NODE
+    return is_node and fault.at_step >= 0 and fault.phase == "any" and not fault.delay_s
 
 
 def _hold_for(action: FaultAction) -> StepHold | None:

@@ -43,3 +43,26 @@ def test_ranks_wait_for_an_injector_that_stands_still(tmp_path):
         ("exit", 9),
         ("exit", 13),
     ]
+
+
+UNEVEN = """
+import os, time, torch, ftrain
+torch.distributed.init_process_group("gloo")
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=4).steps():
+    torch.distributed.barrier()
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    if (step, os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == (1, "1", "0"):
+        time.sleep(1)
+"""
+
+
+@pytest.mark.slow
+def test_nodes_are_killed_together_although_one_reaches_the_step_later(tmp_path):
+    faults = "faults.schedule=[{kind:node,node:0,at_step:2},{kind:node,node:1,at_step:2}]"
+    with launched(tmp_path, UNEVEN, "--local-nodes=2", "snapshot=off", faults) as launch:
+        assert launch.wait() == 0
+    ends = [e for e in read_events(launch.run_dir / "faults.jsonl") if e["kind"] == "fault_end"]
+    assert [(end["epoch"], end["step"]) for end in ends] == [(1, 2)] * 2
