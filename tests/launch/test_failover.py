@@ -83,6 +83,7 @@ def lose_and_bring_back(job, host, fault):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_the_leader_is_drained_and_the_next_one_is_cut_off(hosts, tmp_path):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, **DDP) as job:
         begin(job)
