@@ -199,6 +199,8 @@ for step, _ in session.steps():
             if "coordinator" in sys.argv:
                 os.kill(int(open("run/state/coordinator.pid").read()), signal.SIGKILL)
             os.kill(json.load(open("run/job.json"))["front_pid"], signal.SIGTERM)
+            while not session._lifecycle.stopping:  # else a restart could overtake the signal
+                time.sleep(0.01)
         os.kill(os.getpid(), signal.SIGKILL)
 """
 

@@ -54,6 +54,7 @@ class Job:
         """Kill, and look at what is there."""
         told = max(self.published())
         pids = self._pids(victim, chance)
+        assert all(pids), "pid 0 would kill this process group"
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -110,6 +111,8 @@ class Job:
             below += new
         if victim == "everything":
             return [self.process.pid, *below]
+        # The file is written in the background, and lists a manager that is being replaced as 0.
+        wait_for(lambda: (node := node_file(self.run_dir)).smp_pid and node.ranks)
         node = node_file(self.run_dir)
         ranks = [rank.pid for rank in node.ranks]
         coordinator = [pid for pid in below if b"launch.coordinator" in _command_line(pid)]

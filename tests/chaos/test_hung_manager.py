@@ -41,6 +41,7 @@ def test_a_stopped_snapshot_manager_is_replaced_or_finds_what_it_missed(tmp_path
             os.kill(stopped, signal.SIGSTOP)
             wait_for(lambda: node_file(run_dir).smp_pid not in (0, stopped))
             train_on(run_dir, max(before, newest_step(run_dir)))
+            sealed = [newest_step(run_dir)]
             os.kill(node_file(run_dir).ranks[1].pid, signal.SIGKILL)
             wait_for(lambda: events(run_dir, "incident"))
             texts = [event["text"] for event in events(run_dir, "warning")]
@@ -51,6 +52,7 @@ def test_a_stopped_snapshot_manager_is_replaced_or_finds_what_it_missed(tmp_path
             node = node_file(run_dir)
             os.kill(node.smp_pid, signal.SIGSTOP)
             time.sleep(0.1)  # about a step; any time will do
+            sealed.append(newest_step(run_dir))
             os.kill(node.ranks[1].pid, signal.SIGKILL)
             wait_for(lambda: not Path(f"/proc/{node.ranks[1].pid}").exists())
             with suppress(ProcessLookupError):  # it was replaced on a very slow machine
@@ -60,9 +62,10 @@ def test_a_stopped_snapshot_manager_is_replaced_or_finds_what_it_missed(tmp_path
             assert process.wait(90) == 75
         finally:
             process.kill()
-    found = events(run_dir, "incident")
-    assert [one["restore"]["level"] for one in found] == ["memory"] * 2
-    assert all(one["steps_recomputed"] <= 1 for one in found), found
+    for incident, step in zip(events(run_dir, "incident"), sealed, strict=True):
+        restore = incident["restore"]
+        assert restore["level"] == "memory"
+        assert restore["version"]["step"] + restore["check_steps"] >= step > 0, incident
 
 
 @pytest.mark.waits

@@ -52,12 +52,12 @@ def noticed_after(run_dir: Path) -> list[float]:
 
 
 @pytest.mark.slow
-def test_a_skipped_collective_is_noticed_within_the_limit(
+def test_a_skipped_collective_is_noticed_without_waiting_for_the_hang_timeout(
     tmp_path: Path, undisturbed: list[dict[int, float]]
 ) -> None:
-    fault = ["faults.kind=skip_collective", "faults.at_step=30"]
+    fault = ["faults.kind=skip_collective", "faults.at_step=30", "detection.hang_s=60"]
     run_dir = launch(tmp_path, fault, ["--steps", "60"], 100)
-    assert max(noticed_after(run_dir)) <= LIMIT_S
+    assert max(noticed_after(run_dir)) < 30
     assert last_losses(run_dir, 40) == undisturbed
 
 

@@ -71,11 +71,17 @@ def parallel(model, options):
     return model
 
 
-def slow_transfer(seconds):
-    """Many small pieces, each of which takes a while to arrive."""
+def slow_transfer(seconds, folder):
+    """Many small pieces, each of which takes a while to arrive.
+
+    The file ``fetching`` gets the number of steps that group 0 has begun before each.
+    """
     fetch, transfer._PIECE = transfer.Joiner._fetch, 40
 
     def slowly(*args):
+        if seconds and (donor := folder / "log-0-0.jsonl").exists():
+            with (folder / "fetching").open("a") as file:
+                print(donor.read_bytes().count(b"\n"), file=file)
         found = fetch(*args)
         time.sleep(seconds)
         return found
@@ -93,7 +99,7 @@ def main(options):
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     if ranks > 1:
         dist.init_process_group("gloo")
-    slow_transfer(options.get("piece_s", 0))
+    slow_transfer(options.get("piece_s", 0), folder)
 
     def log(**values):
         with (folder / f"log-{group}-{rank}.jsonl").open("a") as file:
@@ -138,13 +144,16 @@ def main(options):
 
 def disturb(session, step, options, page):
     go = Path(options["folder"], "go")
-    if not go.exists():
-        time.sleep(options.get("pace_s", 0))
+    if "pace_s" in options and not go.exists():  # ever slower in the second half, not to end early
+        time.sleep(options["pace_s"] * max(1, options["steps"] / 2 / (options["steps"] - step)))
     if step == options.get("flip_at"):
         session._lifecycle.strategy._outer.weights[0][0] += 1
     if step + 1 == options.get("stop_at"):
         page[Word.STOP_AT] = step + 2
     if step == options.get("hang_at"):
+        if mark := options.get("exchanged"):
+            session._lifecycle.strategy._exchange.result()
+            go.with_name(mark).touch()
         wait_for(go)
 
 

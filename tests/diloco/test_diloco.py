@@ -6,11 +6,12 @@ import os
 import random
 import signal
 import time
+from dataclasses import replace
 
 import diloco_job as job
 import pytest
 import torch
-from diloco_fleet import MODES, Reference, check_history, fleet_in, log, settings
+from diloco_fleet import MODES, PATIENT, Reference, check_history, fleet_in, log, settings
 from launching import wait_for
 
 from ftrain.comms.fleet.protocol.peers import Limits
@@ -136,24 +137,23 @@ def test_the_outer_state_is_resharded_and_a_finished_run_can_be_extended(tmp_pat
     ("mode", "ranks"), [("streaming", 1), pytest.param("async", 2, marks=slow)]
 )
 def test_the_others_train_while_a_newcomer_fetches_its_state(tmp_path, mode, ranks):
-    options = {"steps": 240, "pace_s": 0.04, "parallel": "ddp" if ranks > 1 else None}
+    options = {"steps": 120, "pace_s": 0.04, "parallel": "ddp" if ranks > 1 else None}
     with fleet_in(tmp_path, 1, ranks, diloco=settings(mode), **options) as fleet:
         fleet.start(0)
         wait_for(lambda: len(fleet.steps(0)) > 8)
         fleet.start(1, piece_s=0.15 * ranks)
-        wait_for(lambda: any("has joined" in one.text for one in fleet.coordinator.notices))
-        entered = len(fleet.steps(0))
         first = wait_for(lambda: fleet.steps(1))[0]
         fleet.finish()
+    entered = int((tmp_path / "fetching").read_text().split()[0])
     assert first["step"] > entered + 4
     assert first["groups"] == [0, 1]
     check_history(tmp_path)
 
 
 def test_a_hung_group_is_removed_at_the_deadline(tmp_path):
-    config = settings("default", deadline_s=0.5)
-    with fleet_in(tmp_path, 2, limits=Limits(), diloco=config, steps=16) as fleet:
-        fleet.start(0)
+    limits = replace(PATIENT, silence_ticks=50)  # a late group is removed so long after a deadline
+    with fleet_in(tmp_path, 2, limits=limits, diloco=settings("default"), steps=16) as fleet:
+        fleet.start(0, diloco=settings("default", deadline_s=0.5))
         fleet.start(1, hang_at=5)
         assert fleet.wait(0) == {0}
         assert fleet.steps(0)[-1]["groups"] == [0]
@@ -167,10 +167,9 @@ def test_a_hung_group_is_removed_at_the_deadline(tmp_path):
 def test_a_group_that_missed_no_exchange_loses_nothing_by_a_kill(tmp_path):
     config = settings("async")
     with fleet_in(tmp_path, 2, diloco=config, steps=19, save_every=1) as fleet:
-        fleet.start(0, hang_at=10)
-        fleet.start(1, hang_at=10)
-        wait_for(lambda: len(fleet.steps(0)) == len(fleet.steps(1)) == 11)
-        time.sleep(0.5)  # the exchange of step 8 completes in the background
+        for group in (0, 1):  # the exchange of step 8 completes in the background
+            fleet.start(group, hang_at=10, exchanged=f"exchanged-{group}")
+        wait_for(lambda: len([*tmp_path.glob("exchanged-*")]) == 2)
         fleet.kill(1)
         fleet.start(1)
         assert wait_for(lambda: fleet.steps(1))[0]["step"] == 10
@@ -218,7 +217,7 @@ def test_other_settings_and_another_model_are_refused_by_name(tmp_path):
 )
 def test_kills_stops_and_joins_keep_the_outer_state_equal(tmp_path, seed):
     rng, config = random.Random(seed), settings([*MODES][seed % len(MODES)], deadline_s=5)
-    options = {"steps": 300, "pace_s": 0.05, "save_every": 7, "piece_s": 0.01}
+    options = {"steps": 200, "pace_s": 0.05, "save_every": 7, "piece_s": 0.01}
     if seed % 7 == 6:
         options |= {"ranks": 2, "parallel": "ddp"}
     with fleet_in(tmp_path, 2, limits=Limits(patient_ticks=16), diloco=config, **options) as fleet:

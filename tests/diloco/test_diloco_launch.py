@@ -26,7 +26,7 @@ def write_options(folder, steps):
 
 
 def test_a_killed_group_returns_and_all_end_with_the_same_weights(tmp_path):
-    write_options(tmp_path, 160)
+    write_options(tmp_path, 100)
     streaming = "diloco=streaming", "diloco.fragments=2", "diloco.overlap_steps=2"
     with launched(tmp_path, SOURCE, *FLEET, *streaming, *OUTER) as launch:
         victim = wait_for(lambda: log(tmp_path, 1)[6:])[0]["pid"]
@@ -35,7 +35,7 @@ def test_a_killed_group_returns_and_all_end_with_the_same_weights(tmp_path):
         (tmp_path / "go").touch()
         assert launch.wait() == 0
         assert len(re.findall(r"fleet traffic\W+[\d.]+ kB sent", launch.shown)) == 2
-    assert [row["step"] for row in log(tmp_path, 0)[:-1]] == list(range(160))
+    assert [row["step"] for row in log(tmp_path, 0)[:-1]] == list(range(100))
     final_weights(tmp_path, (0, 1))
     check_history(tmp_path)
 

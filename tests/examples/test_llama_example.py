@@ -139,6 +139,7 @@ def test_plain_script_learns(cache: Path, tmp_path: Path) -> None:
 def test_torchrun_learns(cache: Path, tmp_path: Path) -> None:
     """Two ranks under plain torchrun, with a loader process each."""
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
+    torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     options = ["--steps", "30", "--eval-every", "10", "--workers", "1", "--cache", str(cache)]
     options += ["--batch-size", "4", "--seq", "64"]
     losses = validation_losses(run([*torchrun, str(SCRIPT), *options], tmp_path))

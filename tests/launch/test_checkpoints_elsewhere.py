@@ -277,9 +277,9 @@ PROGRAM = "import sys; from ftrain.launch.cli import main; sys.exit(main(sys.arg
 
 
 @contextmanager
-def started(*tokens: str | Path) -> Iterator[subprocess.Popen[str]]:
-    """The command in a process of its own."""
-    command = [sys.executable, "-c", PROGRAM, "checkpoints", *map(str, tokens)]
+def started(*tokens: str | Path, first: str = "") -> Iterator[subprocess.Popen[str]]:
+    """The command in a process of its own, which runs the code ``first`` before it."""
+    command = [sys.executable, "-c", first + PROGRAM, "checkpoints", *map(str, tokens)]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as process:
         try:
@@ -313,9 +313,16 @@ def test_ctrl_c_ends_a_command_whose_store_does_not_answer(s3_credentials: None)
 @pytest.mark.slow
 def test_ctrl_c_in_an_export_leaves_nothing_behind(s3: S3Server, tmp_path: Path) -> None:
     folder = s3.folder / "bucket/run"
-    copied = make_copies(tmp_path / "run", s3.uri("bucket/run"), folder, rows=20_000)
+    copied = make_copies(tmp_path / "run", s3.uri("bucket/run"), folder)
     out = tmp_path / "out"
-    with started("export", "--to", "safetensors", copied.uri, out) as process:
+    stop_store = f"""
+import os, signal, sys
+def once_it_writes(event, arguments):
+    if event == "os.mkdir" and str(arguments[0]).endswith(".new"):
+        os.kill({s3._process.pid}, signal.SIGSTOP)
+sys.addaudithook(once_it_writes)
+"""  # from outside, the signal could come after the export has ended
+    with started("export", "--to", "safetensors", copied.uri, out, first=stop_store) as process:
         fresh = tmp_path / f"out.{process.pid}.new"
         wait_for(fresh.exists)
         s3.pause()

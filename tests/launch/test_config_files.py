@@ -17,7 +17,7 @@ for _ in session.steps():
     model(torch.ones(4)).sum().backward(); optimizer.step(); optimizer.zero_grad()
 """
 CONFIG = """
-fleet: {groups: 2, groups_min: 2}
+fleet: {groups: 2, groups_min: 2, silence_s: 60}
 launch: {run_dir: ignored}
 snapshot: off
 checkpoint:

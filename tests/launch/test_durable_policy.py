@@ -25,18 +25,25 @@ def published(launch: Launch) -> list[int]:
     return [int(step) for step in re.findall(r'"text":"step (\d+) is checkpointed"', text)]
 
 
+def waiting_for_checkpoints(total: str, due: str) -> str:
+    """A script that waits in the steps that are ``due`` until they are checkpointed.
+
+    Otherwise a coordinator or a disk that is busy for a moment passes some of them over.  No
+    checkpoint before them may go without that wait: its retry could aim beyond the waiting step.
+    """
+    early = f"""while {due} and not glob.glob(f"run/checkpoints/*/{{step}}.json"):
+        time.sleep(0.01)"""
+    return "import glob" + script(total, early)
+
+
 def test_every_step_can_be_durable(tmp_path: Path) -> None:
     """No step is left out if writing keeps up with training."""
-    wait = """while step >= 3 and not glob.glob(f"run/checkpoints/*/{step}.json"):
-        time.sleep(0.01)
-    time.sleep(0.1)"""
-    source = "import glob" + script("9").replace("time.sleep(0.02)", wait)
+    source = waiting_for_checkpoints("9", "step > 0")
     options = ("checkpoint.durable_every_steps=1", "checkpoint.keep_last=3")
     with launched(tmp_path, source, *TWO, *options) as launch:
         assert launch.wait() == 0, launch.shown
         steps = published(launch)
-        assert steps == sorted(set(steps))
-        assert steps[-7:] == list(range(3, 10))
+        assert steps == list(range(1, 10))
         assert saved(launch) == steps[-3:]
 
 
@@ -48,13 +55,11 @@ def test_versions_of_every_so_many_steps_are_multiples_and_some_stay_for_good(
         "checkpoint.keep_last=1",
         "checkpoint.keep_every=40",
     )
-    with launched(tmp_path, script("100"), *TWO, *options) as launch:
+    source = waiting_for_checkpoints("100", "step in range(10, 100, 10)")
+    with launched(tmp_path, source, *TWO, *options) as launch:
         assert launch.wait() == 0, launch.shown
-        steps = published(launch)
-        assert all(step % 10 == 0 for step in steps)
-        assert len(steps) >= 5, steps
-        firsts = [min(step for step in steps if step // 40 == n) for n in {s // 40 for s in steps}]
-        assert saved(launch) == sorted({*firsts, steps[-1]})
+        assert published(launch) == list(range(10, 101, 10))
+        assert saved(launch) == [10, 40, 80, 100]
 
 
 def test_a_cap_on_writing_slows_saving_and_not_training(tmp_path: Path) -> None:
@@ -69,7 +74,7 @@ def test_a_cap_on_writing_slows_saving_and_not_training(tmp_path: Path) -> None:
 
 def test_what_is_saved_counts_when_the_directory_was_deleted_meanwhile(tmp_path: Path) -> None:
     every = ("checkpoint.durable_every_steps=10",)
-    hold = 'while step == 15 and not os.path.exists("deleted"): time.sleep(0.01)'
+    hold = 'while step == 10 and not os.path.exists("deleted"): time.sleep(0.01)'
     with launched(tmp_path, script("25", hold), *TWO, *every) as launch:
         wait_for(lambda: published(launch))
         shutil.rmtree(launch.run_dir / "checkpoints")
@@ -118,7 +123,7 @@ def test_a_manifest_of_another_format_or_none_is_no_silent_beginning(tmp_path: P
 
 def test_versions_of_which_none_can_be_used_are_no_silent_beginning(tmp_path: Path) -> None:
     every = ("checkpoint.durable_every_steps=5",)
-    with launched(tmp_path, script("20", "time.sleep(0.05)"), *TWO, *every) as launch:
+    with launched(tmp_path, waiting_for_checkpoints("20", "step == 5"), *TWO, *every) as launch:
         assert launch.wait() == 0, launch.shown
         steps = saved(launch)
         assert len(steps) > 1

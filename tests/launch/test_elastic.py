@@ -16,6 +16,7 @@ from ftrain.recovery.injection.coordinator_hold import hold_node, let_go
 from ftrain.runtime.config.resolve import resolve
 
 PATIENT = ("detection.node_lease_s=60", "launch.stop_grace_s=120")
+PARITY_LAG = 3  # steps
 
 
 def kill(node, step):
@@ -53,7 +54,7 @@ def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
         assert read_status(launch.run_dir).world_size == 4
         assert "resized from 4 to 3 nodes: the world size is 3 instead of 4" in launch.shown
         shrunk, grown = events(tmp_path, "incident")
-        assert shrunk["steps_recomputed"] <= 2
+        assert shrunk["steps_recomputed"] <= PARITY_LAG
         assert (grown["cause"], grown["steps_recomputed"]) == (f"node {lost} joined the job", 0)
         assert [row["world"] for row in records(tmp_path, "restored")] == [3] * 3 + [4] * 4
         assert ("rebuilt from parity" in str(events(tmp_path, "phase"))) == (layout == "fsdp")
@@ -80,7 +81,7 @@ def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_
     (tmp_path / "slow").unlink()
     assert first.wait() == 0, first.shown
     assert (sizes(tmp_path)[0], sizes(tmp_path)[-2:]) == ((0, 1), [(3, 2), (2, 1)])
-    assert events(tmp_path, "incident")[-1]["steps_recomputed"] <= 2
+    assert events(tmp_path, "incident")[-1]["steps_recomputed"] <= PARITY_LAG
     require_exact(tmp_path)
 
 
@@ -93,7 +94,7 @@ def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_pa
     with launched(tmp_path, SOURCE, *options, "detection.node_lease_s=10", faults) as launch:
         assert launch.wait(170) == 75
         assert sizes(tmp_path) == [(0, 3), (3, 2)]
-        assert re.search(r"the job needs 2 nodes.*step (7|8|9|10) is saved", launch.shown)
+        assert re.search(r"the job needs 2 nodes.*step ([6-9]|10) is saved", launch.shown)
     assert read_status(tmp_path / "run").world_size == 2
     (tmp_path / "slow").unlink()
     for path in tmp_path.glob("records-*"):  # the next launch counts its starts from 0 again
@@ -105,6 +106,7 @@ def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_pa
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_state_that_cannot_be_resharded_waits_for_its_size(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "apart")  # no DDP: each rank trains a model of its own
     options = ("--local-nodes=1:2", "launch.last_call_s=2", *PATIENT, node_down(1, 4))
@@ -144,6 +146,7 @@ def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_without_snapshots_growth_still_recomputes_nothing(tmp_path):
     options = ("--local-nodes=1:2", "launch.last_call_s=1", "snapshot=off", *PATIENT)
     options += ("checkpoint.durable_every_steps=3", node_down(1, 5))

@@ -184,12 +184,10 @@ def test_a_launch_takes_the_place_of_one_whose_host_is_gone(
     print(f"together {step_after(second, 2, began_s, members=3):.2f} s after they were started")
     second.process.send_signal(signal.SIGINT)  # it leads, and goes in order
     print(second.finish())
-    ended_s = time.monotonic()
-    killed_s = kill(again.rows(0)[-1]["pid"])
-    print(
-        f"{killed_s - ended_s:.2f} s after that a rank was killed; the other went on after"
-        f" {step_after(again, 1, killed_s, members=1):.2f} s"
-    )
+    victim = again.rows(0)[-1]["pid"]
+    kill(victim)
+    # Only a new leader can let it return, perhaps before the other has made a step alone.
+    wait_for(lambda: again.rows(0)[-1]["pid"] != victim)
     again.process.send_signal(signal.SIGINT)
     print(again.finish())
     assert len(pids(second, 2)) == 1

@@ -91,6 +91,7 @@ def test_coordinator_is_held_down(tmp_path: Path) -> None:
         wait_for(lambda: began(launch))
         hold_coordinator(launch.run_dir, 60.0)
         killed = launch.kill("ftrain.launch.coordinator")
+        wait_for(lambda: killed not in launch.processes())
         time.sleep(0.3)
         assert not any("launch.coordinator" in line for line in launch.processes().values())
         let_go(launch.run_dir)
@@ -114,8 +115,8 @@ def test_a_full_disk_does_not_end_the_job(tmp_path: Path) -> None:
         killed = launch.kill("ftrain.launch.coordinator")
         wait_for(lambda: launch.pid_of("ftrain.launch.coordinator") != killed)
         launch.kill("ftrain.launch.agent")
-        wait_for(lambda: len(began(launch)) == 2)
-        assert launch.shown.count("the coordinator's state can't be written to") == 1, launch.shown
+        wait_for(lambda: len(began(launch)) >= 2)
+        assert wait_for(lambda: launch.shown.count("coordinator's state can't be written to")) == 1
         fill(False)
         wait_for(lambda: "the coordinator's state is written to" in launch.shown)
         (tmp_path / "go-on").touch()

@@ -53,7 +53,8 @@ def test_the_state_of_the_largest_job_fits_while_every_rank_has_failed(etcd, tra
         incident=OpenIncident(3, 9, "every rank timed out", failures),
     )
     state = StoredJob(launch="1", hard=hard, withdrawn=frozenset({VersionId(2, 5)}))
-    with contextlib.closing(open_job_store(etcd, f"large-{traceback_bytes}")) as store:
+    patient = replace(etcd, lease_s=120)  # the lease must outlast a pause of this process
+    with contextlib.closing(open_job_store(patient, f"large-{traceback_bytes}")) as store:
         term = store.campaign("here:1", 30)
         term.save(state.encode())
         loaded = decode_job(term.load())

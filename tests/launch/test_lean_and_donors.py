@@ -18,7 +18,9 @@ JOB = {"nodes": NODES, "width": WIDTH, "timeout_s": 200}
 
 def test_a_job_short_of_memory_turns_lean_and_survives_a_rank_and_a_node(tmp_path):
     undisturbed = ShardedRun(tmp_path / "plain", plain=True, steps=15, **JOB)
-    share = 3.7 * STATE_BYTES / available_memory_bytes()  # of all nodes together
+    # Of all nodes together: lean mode needs 3 copies, and all slots 4.  Other processes change the
+    # available memory in either direction before a snapshot manager reads it.
+    share = 3.5 * STATE_BYTES / available_memory_bytes()
     faults = "faults.schedule=[{kind:sigkill,rank:2,at_step:5},{kind:node,node:0,at_step:11}]"
     options = (*PATIENT, f"snapshot.memory_share_max={share:.9f}", faults)
     run = ShardedRun(tmp_path / "lean", *options, steps=15, **JOB)
@@ -26,7 +28,9 @@ def test_a_job_short_of_memory_turns_lean_and_survives_a_rank_and_a_node(tmp_pat
     assert run.shown.count("continuing in lean mode") == NODES + 1
     rank, node = incidents = run.events("incident")
     assert (rank["restore"]["level"], node["restore"]["level"]) == ("memory", "parity")
-    assert all(n <= most for n, most in zip(recomputed(incidents), (2, 3), strict=True))
+    for_rank, for_node = recomputed(incidents)
+    assert for_rank <= 2, run.shown
+    assert for_node <= 3, run.shown
     assert run.events("memory")[-1]["data"]["slots"] == 2
     assert run.events("published")[-1]["version"]["step"] == 15  # not a multiple of 2
 

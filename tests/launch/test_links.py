@@ -175,7 +175,7 @@ def test_what_is_called_off_is_not_waited_for(tmp_path: Path) -> None:
         agent.link.call_off()
         assert agent.link.forking  # a rank may still come
         await until(lambda: not agent.link.forking)
-        assert asyncio.get_running_loop().time() - began_s < 5
+        assert asyncio.get_running_loop().time() - began_s < 20  # the lease is 60 s
         assert agent.forked == [second]
 
     with_server(job_in(tmp_path, 60.0), scenario)

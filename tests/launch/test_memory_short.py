@@ -88,7 +88,7 @@ def test_without_checkpoints_a_launch_whose_snapshots_do_not_fit_is_refused(tmp_
 def test_checkpoints_go_on_when_the_optimizer_state_does_not_fit(tmp_path: Path) -> None:
     """Two kills with one restart allowed: a checkpoint in between counts as progress."""
     # Room for three copies of the weights, but not for two with Adam's moments.
-    share = 5.5 * WIDTH * 8 * 4 / available_memory_bytes()
+    share = 4.5 * WIDTH * 8 * 4 / available_memory_bytes()
     options = (*TWO, *EVERY_5, f"snapshot.memory_share_max={share:.9f}", "--max-restarts=1")
     for step in (7, 16):
         (tmp_path / f"kill{step}").touch()

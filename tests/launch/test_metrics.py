@@ -124,7 +124,7 @@ def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp
 @pytest.mark.slow
 def test_prometheus_scrapes_a_fleet_on_one_port(tmp_path):
     port = free_port()
-    options = ("--replica-groups=2", f"metrics.port={port}")
+    options = ("--replica-groups=2", f"metrics.port={port}", "fleet.silence_s=10")
     with scraping(tmp_path, port) as prometheus, launched(tmp_path, SCRIPT, *options) as launch:
         until(prometheus.ready)
         until(lambda: prometheus.query("count(ftrain_step > 30) == 2"))
