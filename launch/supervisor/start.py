@@ -63,7 +63,7 @@ from ftrain.launch.common.size_limits import require_supported_size
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
 from ftrain.launch.supervisor.metrics import metrics_listener
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
-from ftrain.launch.supervisor.programs import with_command
+from ftrain.launch.supervisor.programs import changed_arguments, with_command
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
 from ftrain.launch.supervisor.subreaper import in_own_process
@@ -157,6 +157,8 @@ def _launch_job(
         first=place.first if etcd else None,
     )
     stack.callback(directory.close)
+    if settings.attach and place.first:
+        notes += changed_arguments(request, directory.path)
     if config.checkpoint.enabled and place.first:
         check_versions_directory(_checkpoint_dir(config, directory))
         directory.hold_versions(_checkpoint_dir(config, directory))

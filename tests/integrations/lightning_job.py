@@ -167,7 +167,7 @@ if OPTIONS.get("scaler"):  # the first steps overflow
     arguments["plugins"] = lightning.pytorch.plugins.MixedPrecision("16-mixed", "cpu", scaler)
 model = Model()
 trainer = lightning.Trainer(**arguments | OPTIONS.get("arguments", {}), callbacks=chosen)
-if WITH_FTRAIN:
+if WITH_FTRAIN and not OPTIONS.get("unchanged"):
     ftrain.attach(trainer)
 trainer.fit(model, ckpt_path=OPTIONS.get("resume"))
 at("trained", 0)

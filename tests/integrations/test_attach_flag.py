@@ -87,7 +87,7 @@ def test_a_command_on_two_nodes_ends_as_without_kills(tmp_path, monkeypatch):
 
 
 OWN_CALL = """
-import os, signal, torch, acme_trainer, ftrain
+import os, signal, sys, torch, acme_trainer, ftrain
 
 class Updates:
     count = 0
@@ -100,7 +100,7 @@ def count(*_):
         os.mkdir("output")
         os.kill(os.getpid(), signal.SIGKILL)
 
-if os.path.exists("output") and not os.path.exists("overwrite"):
+if os.path.exists("output") and "--overwrite" not in sys.argv:
     raise ValueError("the output directory already exists")
 trainer, updates = acme_trainer.build(), Updates()
 trainer.optimizer.register_step_post_hook(count)
@@ -115,9 +115,10 @@ def test_a_script_that_attaches_by_itself_and_refuses_its_output_directory(tmp_p
     with launched(tmp_path, OWN_CALL, "--attach", "--max-restarts=1", EVERY_STEP) as launch:
         assert launch.wait() == 1
         assert launch.shown.count("has failed before its trainer could resume") == 1
-    (tmp_path / "overwrite").touch()
-    with launched(tmp_path, OWN_CALL, "--attach") as launch:
+        assert "arguments differ" not in launch.shown
+    with launched(tmp_path, OWN_CALL, "--attach", "train.py", "--overwrite") as launch:
         assert launch.wait() == 0
+        assert "the program's arguments differ from those of the last launch" in launch.shown
         assert restores(launch)[-1] == "durable"
         assert "updates: 16" in launch.shown
         assert "not attached" not in launch.shown

@@ -26,7 +26,7 @@ def expected(tmp_path_factory):
 def test_kills_change_nothing(tmp_path, expected):
     assert expected[0]["steps"] == 21
     kills = [MID_EPOCH, MID_ACCUMULATION, *EPOCH_EDGE, ["trained", 0]]
-    assert preloaded(tmp_path / "killed", JOB, kills) == expected
+    assert preloaded(tmp_path / "killed", JOB, kills, "--attach", unchanged=True) == expected
     assert most_loads(tmp_path / "killed") <= 12  # no resume loads the epoch again
 
 
