@@ -49,6 +49,7 @@ class StoreClient:
         limits: how patient and how fast it is used.
         on_told: gets a sentence for each attempt that failed and is made again.
         watch: in a process that reaps all its children, takes a pid and a callback for its status.
+        low_priority: whether the process yields the CPU to training.
     """
 
     def __init__(
@@ -57,10 +58,12 @@ class StoreClient:
         limits: Limits | None = None,
         on_told: Callable[[str], None] = lambda text: None,
         watch: Watch | None = None,
+        *,
+        low_priority: bool = True,
     ) -> None:
         self._watch = watch
         self.name = place_name(uri)
-        self._setup = StoreSetup(uri, limits or Limits())
+        self._setup = StoreSetup(uri, limits or Limits(), low_priority)
         self._on_told = on_told
         self._on_progress: Callable[[StoreProgress], None] = _unseen
         self._loop = asyncio.get_running_loop()

@@ -73,6 +73,7 @@ class RemoteCopies:
         on_failed: told a sentence, and the kind of the error; ``again``: as the time before.
         on_told: told a sentence for each attempt that failed and is made again.
         spread: has all files uploaded, given a way to do it here; None: all are uploaded here.
+        low_priority: whether the upload yields the CPU to training.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class RemoteCopies:
         on_failed: Callable[[str, str, bool], None],
         on_told: Say,
         spread: Spread | None = None,
+        low_priority: bool = True,
     ) -> None:
         self._spread = spread or _all_here
         self.active: frozenset[VersionKey] = frozenset()  # being copied: not to be removed
@@ -95,7 +97,7 @@ class RemoteCopies:
         self._run_id = run_id
         self._on_copied = on_copied
         self._on_failed = on_failed
-        self._client = store_client(config, on_told)
+        self._client = store_client(config, on_told, low_priority=low_priority)
         self._copied: VersionKey | None = None
         self._turn = 0  # of remote_every_steps: the newest that came
         self._due = asyncio.Event()
@@ -226,7 +228,7 @@ async def fetch_newest(
         FtrainError: the store can't be used, and nothing is here; or nothing can be put there.
     """
     here = await asyncio.to_thread(durable.versions)
-    client = store_client(config, say)
+    client = store_client(config, say, low_priority=False)
     try:
         return await _fetch_newer(client, durable, say, hosts)
     except ObjectStoreError as error:
@@ -323,6 +325,7 @@ async def copy_last(
         on_failed=failed,
         on_told=say,
         spread=spread,
+        low_priority=False,
     )
     name = place_name(config.remote)
     patience = loop.call_later(
@@ -357,10 +360,12 @@ async def until_stopped(work: Coroutine[Any, Any, object], timeout_s: float) -> 
             loop.remove_signal_handler(number)
 
 
-def store_client(config: CheckpointConfig, on_told: Say, watch: Watch | None = None) -> StoreClient:
+def store_client(
+    config: CheckpointConfig, on_told: Say, watch: Watch | None = None, *, low_priority: bool = True
+) -> StoreClient:
     """A client of ``checkpoint.remote``; the other arguments are :class:`StoreClient`'s."""
     limits = Limits(bytes_per_s=config.remote_bytes_per_s_max, threads=config.remote_streams)
-    return StoreClient(config.remote, limits, on_told, watch)
+    return StoreClient(config.remote, limits, on_told, watch, low_priority=low_priority)
 
 
 async def upload_files(

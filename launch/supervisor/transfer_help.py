@@ -90,7 +90,7 @@ async def _assist(
     if not config.remote or place_name(config.remote) != transfer.place:
         return
     share = config.remote_bytes_per_s_max / 2 / (transfer.hosts - 1)  # the leader has one half
-    client = store_client(replace(config, remote_bytes_per_s_max=share), say)
+    client = store_client(replace(config, remote_bytes_per_s_max=share), say, low_priority=False)
     move, verb = (upload_files, "uploaded") if transfer.upload else (download_files, "downloaded")
 
     async def move_here(ranks: Sequence[int]) -> Sequence[StoreFile]:

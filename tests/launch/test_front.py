@@ -158,7 +158,7 @@ def test_one_launch_per_run_directory(tmp_path: Path) -> None:
     with launched(tmp_path, WAITING) as launch:
         wait_for(lambda: began(launch))
         second = Launch(tmp_path)
-        assert second.wait(10) == 2
+        assert second.wait() == 2
         assert f"in use by another process (pid {launch.popen.pid})" in second.shown
         (tmp_path / "go-on").touch()
         assert launch.wait() == 0

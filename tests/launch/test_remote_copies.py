@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import re
 import shutil
 import signal
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +25,7 @@ from ftrain.checkpoint.remote.protocol.messages import StoreUpload
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.events import read_events
+from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.cli import main
@@ -250,6 +252,24 @@ def copier(
         on_failed=lambda text, kind, again: said.append(text),
         on_told=said.append,
     )
+
+
+def test_the_last_upload_and_the_first_download_run_at_normal_priority(tmp_path, monkeypatch):
+    save(DurableStore(tmp_path / "here"), 1, 5)
+    config = CheckpointConfig(remote=(tmp_path / "mounted").as_uri())
+    ask, priorities, new = remote_copies._ask, set(), DurableStore(tmp_path / "new")
+
+    async def watched(client, *arguments, **options):
+        answer = await ask(client, *arguments, **options)
+        priorities.add(os.getpriority(os.PRIO_PROCESS, client.pid))
+        return answer
+
+    monkeypatch.setattr(remote_copies, "_ask", watched)
+    with closing(EventLog(tmp_path / "events.jsonl", 1 << 20)) as log:
+        asyncio.run(remote_copies.copy_last(config, tmp_path / "here", "run", log, print))
+    asyncio.run(fetch_newest(config, new, print))
+    assert [version.step for version in new.versions()] == [5]
+    assert priorities == {os.nice(0)}
 
 
 def test_what_is_withdrawn_while_it_is_copied_is_not_published(
