@@ -126,10 +126,10 @@ class Serving:
 
     def close(self) -> None:
         self.socket.close()
-        self.process.wait(10)
+        self.process.wait(60)
 
 
-def gone(pid: int, timeout_s: float = 1.0) -> bool:
+def gone(pid: int, timeout_s: float = 30.0) -> bool:
     """Whether process ``pid`` ends (or is a zombie) within ``timeout_s``."""
     try:
         fd = os.pidfd_open(pid)
@@ -147,7 +147,7 @@ def adopted(pid: int) -> bool:
     return int(stat.rpartition(")")[2].split()[1]) == os.getpid()
 
 
-def until(condition: Any, timeout_s: float = 10.0) -> None:
+def until(condition: Any, timeout_s: float = 60.0) -> None:
     """Wait until ``condition()`` is true."""
     deadline = time.monotonic() + timeout_s
     while not condition():

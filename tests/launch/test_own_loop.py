@@ -9,6 +9,7 @@ import sys
 import pytest
 from launching import launched, wait_for
 
+PATIENT = "fleet.silence_s=30"  # a group that gets no core for a moment is not lost
 PHASES = ("begun", "backward", "optimizer", "stepped", "ended")
 SCRIPT = """
 import hashlib, os, sys, time
@@ -107,7 +108,7 @@ def test_kills_in_every_phase_end_with_the_weights_of_torchrun(tmp_path, layout)
 @pytest.mark.slow
 def test_replica_groups_end_equal_and_hear_of_membership_changes(tmp_path):
     source = script("groups", 100, kills_in_every_phase(1, 18, (1,)))
-    with launched(tmp_path, source, "--replica-groups=2") as launch:
+    with launched(tmp_path, source, "--replica-groups=2", PATIENT) as launch:
         assert launch.wait(100) == 0
         first, second = said("WEIGHTS", launch.shown)
         assert first == second
@@ -120,7 +121,7 @@ def test_replica_groups_end_equal_and_hear_of_membership_changes(tmp_path):
     ("layout", "option"), [("ddp", "--nproc-per-node=2"), ("groups", "--replica-groups=2")]
 )
 def test_a_stop_returns_to_the_script(tmp_path, layout, option):
-    with launched(tmp_path, script(layout, 10**6), option) as launch:
+    with launched(tmp_path, script(layout, 10**6), option, PATIENT) as launch:
         wait_for(lambda: launch.shown.count("TRAINING") == 2, 60)
         launch.popen.send_signal(signal.SIGTERM)
         assert launch.wait() == 75

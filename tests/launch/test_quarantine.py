@@ -36,7 +36,6 @@ for step, _ in session.steps():
     generator = torch.Generator().manual_seed(1000 * step + rank)
     model(torch.randn(16, 32, generator=generator)).square().mean().backward()
     if FAILS:
-        time.sleep(0.3)
         raise RuntimeError(f"device error at {time.time_ns()}")
     optimizer.step()
     optimizer.zero_grad()
@@ -47,7 +46,9 @@ weights = b"".join(p.full_tensor().detach().numpy().tobytes() for p in model.par
 print("rank", rank, "weights", hashlib.sha256(weights).hexdigest(), flush=True)
 dist.destroy_process_group()
 """
-SETTINGS = ("--nproc-per-node=1", "snapshot.parity=0", "detection.node_lease_s=15")
+# However busy the machine is, the snapshot of step 8 is neither skipped nor left unfinished.
+EVERY_SNAPSHOT = ("snapshot.slots=12", "snapshot.finish_capture_s=10")
+SETTINGS = ("--nproc-per-node=1", "snapshot.parity=0", "detection.node_lease_s=15", *EVERY_SNAPSHOT)
 HOLDING = ("detection.hang_s=120",)
 LOCAL = ("--local-nodes=2", *SETTINGS)
 PTRACE_SEIZE, WAIT_ALL = 0x4206, 0x40000000

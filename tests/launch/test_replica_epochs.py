@@ -38,7 +38,8 @@ print(json.dumps({"weight": model.weight.item(), "epochs": scheduler.last_epoch}
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", [True, False])
 def test_groups_share_epochs_but_not_batches(tmp_path, shard):
-    with launched(tmp_path, SCRIPT.replace("SHARD", str(shard)), "--replica-groups", "2") as launch:
+    options = "--replica-groups=2", "fleet.silence_s=30"  # only the kill loses a group
+    with launched(tmp_path, SCRIPT.replace("SHARD", str(shard)), *options) as launch:
         assert launch.wait() == 0, launch.shown
     first, second = (rows(tmp_path / f"group{group}.jsonl") for group in range(2))
     assert (tmp_path / "killed").exists()

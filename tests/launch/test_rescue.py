@@ -39,7 +39,7 @@ def resume(job, step):
 @pytest.mark.waits
 def test_the_next_launch_resumes_from_the_survivors_snapshot(hosts, tmp_path, kind):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, kind=kind, step_s=0.5) as job:
-        start(job, "launch.rejoin_timeout_s=1")
+        start(job, "launch.rejoin_timeout_s=1", "snapshot.parity_wait_share_max=1")
         job.train(3)
         job.wait_protected()
         hosts[0].go_dark()

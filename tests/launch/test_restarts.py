@@ -138,8 +138,8 @@ def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
     path.mkdir()
     (path / "sitecustomize.py").write_text(DIES.format(module=f"ftrain.launch.{name}"))
     monkeypatch.setenv("PYTHONPATH", str(path), prepend=os.pathsep)
+    began_s = time.monotonic()
     with launched(tmp_path, WAITING) as launch:
-        began_s = time.monotonic()
         assert launch.wait() == 1, launch.shown
         assert time.monotonic() - began_s > 3  # there are pauses
         assert launch.gone_after(0)

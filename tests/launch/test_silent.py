@@ -15,6 +15,7 @@ from launching import Launch, launched, wait_for
 
 from ftrain.comms.events import read_events
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
+from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
 
 LEASE = "detection.node_lease_s=2"
@@ -113,9 +114,14 @@ def test_a_stopped_agent_is_replaced(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_stopped_agent_of_two_nodes_loses_no_step(tmp_path: Path) -> None:
-    source = STEPS.replace("0.02", "0.3")  # a snapshot reaches the other node within a step
-    with launched(tmp_path, source, LEASE, "--local-nodes", "2") as launch:
-        wait_for(lambda: reached(launch) > 5)
+    first = 'os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"'
+    source = STEPS.replace("0.02", f"600 if step == 6 and {first} else 0.02")
+
+    def committed() -> list[int]:
+        return [r.committed_step for node in read_status(launch.run_dir).nodes for r in node.ranks]
+
+    with launched(tmp_path, source, LEASE, "--local-nodes", "2", "snapshot.slots=10") as launch:
+        wait_for(lambda: reached(launch) >= 5 and committed() == [6, 6])
         stopped = node_file(launch, 1)
         assert stopped is not None
         os.kill(stopped.agent_pid, signal.SIGSTOP)

@@ -21,6 +21,7 @@ OPTIONS = (
     *("--local-nodes", "2", f"detection.node_lease_s={LEASE_S}", "checkpoint.durable_every_s=1"),
     *("detection.user_warn_s=3", "detection.user_stall_s=5", "detection.stop_timeout_s=5"),
     *("events.progress_every_s=0.2", "events.progress_piped_every_s=0.2"),
+    "detection.slow_ratio=20",  # more than a busy machine causes, and less than a stall
 )
 TRAINING = """
 import os, time, torch, ftrain

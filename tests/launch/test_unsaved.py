@@ -81,8 +81,9 @@ def test_an_end_that_found_no_memory_is_no_success(tmp_path: Path) -> None:
 
 def test_a_version_that_fails_on_the_way_is_told_once(tmp_path: Path) -> None:
     body = """
-    time.sleep(0.1)
-    if step == 15:
+    told = "no checkpoint could be written" in open("run/events.jsonl").read()
+    time.sleep(0.1 if told or step < 10 else 0.1 * 2 ** (step - 10))  # a busy host is late
+    if step >= 15 and told and os.path.exists("disk/filler"):
         os.unlink("disk/filler")"""
     with small_disk(tmp_path / "disk", "1m") as fill:
         fill(True)
@@ -136,7 +137,8 @@ def test_what_memory_holds_of_a_job_that_is_given_up_is_saved(tmp_path: Path, fa
     body = f"""
     if step == 12 and RANK == 1 and not os.path.exists("mended"):
         {failure}"""
-    with launched(tmp_path, script(body), *TWO, "--max-restarts", "1") as launch:
+    options = "--max-restarts=1", "snapshot.finish_capture_s=10"  # the survivor may get no core
+    with launched(tmp_path, script(body), *TWO, *options) as launch:
         assert launch.wait() == 1, launch.shown
         assert launch.gone_after(0)
     assert saved(launch) == [12]
