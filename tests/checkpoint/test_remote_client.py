@@ -312,8 +312,8 @@ def test_a_starved_worker_is_replaced_by_one_of_normal_priority(tmp_path):
 
 def test_it_takes_what_training_leaves(tmp_path: Path) -> None:
     async def run() -> None:
-        client = StoreClient(tmp_path.as_uri(), replace(QUICK, starvation_s=S))
-        await client.ask(StoreAskVersions(), S)
+        client = StoreClient(tmp_path.as_uri(), replace(QUICK, starvation_s=4 * S))
+        await client.ask(StoreAskVersions(), 4 * S)  # on a busy machine little is left
         tasks = os.listdir(f"/proc/{client.pid}/task")
         nice = {os.getpriority(os.PRIO_PROCESS, int(task)) for task in tasks}
         assert nice == {19}

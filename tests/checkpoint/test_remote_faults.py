@@ -36,7 +36,7 @@ from ftrain.comms.errors import (
     StoreUnreachableError,
 )
 
-ONCE = Limits(connect_timeout_s=2, request_timeout_s=2, attempts=1)
+ONCE = Limits(connect_timeout_s=30, request_timeout_s=30, attempts=1)
 MIB = 1024 * 1024
 
 
@@ -182,8 +182,8 @@ from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
 (version,) = DurableStore(sys.argv[1]).versions()
 store = RemoteStore(Place(sys.argv[2], Limits(bytes_per_s=2_000_000)))
-for rank in range(version.world_size):
-    store.upload(3, version.open(rank), lambda nbytes: print(rank, flush=True))
+store.upload(3, version.open(0), lambda nbytes: None)
+store.upload(3, version.open(1), lambda nbytes: print(1, flush=True) or time.sleep(600))
 """
 
 

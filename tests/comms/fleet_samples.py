@@ -17,11 +17,13 @@ from forked_script import Forked
 from ftrain.comms.channel import check_bind
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
+from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.server import FleetServer, decode_hard
 from ftrain.comms.protocol.messages import Notice
 
 SECRET = bytes(32)
 SCRIPT = Path(__file__).with_name("fleet_process.py")
+PATIENT = Limits(silence_ticks=50, patient_ticks=100)  # with a process that gets no core for 2 s
 
 
 class Coordinator:
@@ -120,7 +122,7 @@ def fleet_of(
     numbers: Sequence[int], *args: object, **options: Any
 ) -> Iterator[tuple[Coordinator, list[Peer]]]:
     """A coordinator and peers, of which all have finished a sum together."""
-    coordinator = Coordinator(members_expected=len(numbers), **options)
+    coordinator = Coordinator(members_expected=len(numbers), **{"limits": PATIENT, **options})
     peers = [Peer(coordinator.address, number, 1, *args) for number in numbers]
     try:
         until(lambda: all(peer.sums() for peer in peers), "the first sum", 30)
@@ -131,7 +133,7 @@ def fleet_of(
         coordinator.stop()
 
 
-def until(condition: Any, what: str, timeout_s: float = 15.0) -> None:
+def until(condition: Any, what: str, timeout_s: float = 60.0) -> None:
     """Wait for something that has to happen."""
     end = time.monotonic() + timeout_s
     while not condition():

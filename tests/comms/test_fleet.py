@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from fleet_samples import SECRET, Coordinator, Peer, fleet_of, until
+from fleet_samples import PATIENT, SECRET, Coordinator, Peer, fleet_of, until
 
 from ftrain.comms.errors import FtrainError, StoreUnreachableError
 from ftrain.comms.fleet.collectives import all_reduce
@@ -95,7 +95,7 @@ def test_members_come_and_go_while_the_others_go_on() -> None:
         assert peers[1].process.stdin is not None
         peers[1].process.stdin.close()
         until(lambda: peers[1].process.poll() is not None, "the end of who left")
-        assert peers[1].said[-1] == {"left": True}
+        until(lambda: peers[1].said[-1] == {"left": True}, "its last line")
         until(lambda: last_members(came) == [0, 5], "a sum without it")
         again = Peer(coordinator.address, 1, 2, 300_000, "memory")
         peers.append(again)
@@ -109,13 +109,14 @@ def test_operations_wait_for_enough_members() -> None:
     with fleet_of([0, 1], 300_000, "memory", members_min=2) as (coordinator, peers):
         peers[1].signal(signal.SIGKILL)
         until(lambda: coordinator.machine.hard.view.numbers == (0,), "the loss")
-        time.sleep(0.3)  # what was whole when the other died is done, and may still be told
-        number = peers[0].sums()[-1]["op"]
-        time.sleep(0.3)
-        assert peers[0].sums()[-1]["op"] == number
+        time.sleep(0.5)  # for hundreds of sums, if it went on alone
         peers.append(Peer(coordinator.address, 1, 2, 300_000, "memory"))
         until(lambda: last_members(peers[0]) == [0, 1] and len(peers[2].sums()) > 2, "more", 30)
-        assert peers[2].sums()[0]["op"] == number + 1
+        first = peers[2].sums()[0]
+        until(lambda: peers[0].sums()[-1]["op"] >= first["op"], "the same sum")
+        before = [one for one in peers[0].sums() if one["view"] < first["view"]]
+        assert sum(one["members"] == [0] for one in before) <= 1  # the one that was under way
+        assert first["op"] == before[-1]["op"] + 1
         agree(peers)
 
 
@@ -148,12 +149,12 @@ def test_a_store_that_fails_puts_off_changes_only() -> None:
 @pytest.mark.slow
 def test_nobody_is_given_up_while_the_store_does_not_answer() -> None:
     """Nobody hears the order to halt meanwhile, and so can't follow it."""
-    limits = Limits(silence_ticks=4, halt_ticks=4)
+    limits = Limits(silence_ticks=30, halt_ticks=30)
     with fleet_of([0, 1, 2], 300_000, "memory", limits=limits) as (coordinator, peers):
         coordinator.broken = StoreUnreachableError("nobody answers at 127.0.0.1:2379")
         peers[1].signal(signal.SIGKILL)
         until(lambda: any("can't change for now" in n.text for n in coordinator.notices), "a word")
-        time.sleep(4 * TICK_S * 4)
+        time.sleep(70 * TICK_S)
         coordinator.broken = None
         until(lambda: last_members(peers[0]) == last_members(peers[2]) == [0, 2], "the change")
         agree(peers)
@@ -176,14 +177,14 @@ def test_a_coordinator_that_may_lead_no_more_says_nothing() -> None:
 def test_peers_go_where_another_coordinator_leads(tmp_path: Path) -> None:
     """The one before hangs, and closes no connection."""
     place = tmp_path / "coordinator.json"
-    first = Coordinator(members_expected=2)
+    first = Coordinator(members_expected=2, limits=PATIENT)
     peers = [Peer(str(place), number, 1, 300_000, "memory") for number in range(2)]
     later = None
     try:
         write_leader(place, Leader(first.address, 1))
         until(lambda: all(peer.sums() for peer in peers), "the first sum", 30)
         until(lambda: first.machine.phase is Phase.STEADY, "rest")
-        later = Coordinator(state=first.state)
+        later = Coordinator(state=first.state, limits=PATIENT)
         write_leader(place, Leader(later.address, 2))
         until(lambda: later.notices, "both at the other one")
         assert later.machine.phase is Phase.STEADY

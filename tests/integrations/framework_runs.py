@@ -77,6 +77,7 @@ def killed(folder, script, kills, *tokens, ranks=2, **options):
         marker.unlink()
     before = len(rows(folder / "run" / "events.jsonl"))
     tokens = (f"--nproc-per-node={ranks}", "--max-restarts=9", "launch.threads_per_rank=1", *tokens)
+    tokens += ("snapshot.finish_capture_s=10",)  # on a busy machine the survivor is late
     with launched(folder, (HERE / script).read_text(), *tokens) as launch:
         assert launch.wait(280) == 0
         events = rows(launch.run_dir / "events.jsonl")[before:]

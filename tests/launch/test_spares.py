@@ -92,6 +92,7 @@ def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     size = ("--local-nodes=2", "--nproc-per-node=1", "detection.node_lease_s=15")
+    size += ("snapshot.slots=10",)  # no snapshot is skipped while a manager is late
     (tmp_path / "calm").mkdir()
     plain = source(14).replace("sleep(600)", "sleep(0)")
     with launched(tmp_path / "calm", plain, "--nproc-per-node=2", "snapshot=off") as calm:

@@ -31,12 +31,15 @@ FACTS = """
             "hash": hash("seeded by the environment") == hash("seeded by the environment"),
         }
     atexit.register(lambda: print("exit hook"))
+    printed = threading.Event()
     def late():
+        printed.wait()
         threading.Event().wait(0.1)
         print("thread ended")
     threading.Thread(target=late).start()
     if __name__ == "__main__":
         print(json.dumps(facts()))
+    printed.set()
 """
 
 

@@ -87,6 +87,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--wait-at", type=int, default=-1, help="for the files, at this step")
+    parser.add_argument("--hang-at", type=int, default=-1, help="until it is killed")
     parser.add_argument("--timings", action="store_true")
     parser.add_argument("--just-end", action="store_true", help="without destroying the engine")
     arguments = parser.parse_args()
@@ -118,6 +119,8 @@ def train(engine: Any, arguments: argparse.Namespace) -> None:
     start = client["step"] if loaded else 0
     out.write(json.dumps({"start": start, "loaded": str(loaded)}) + "\n")
     for step in range(start, arguments.steps):
+        if step == arguments.hang_at:
+            time.sleep(600)
         began = time.monotonic()
         for micro in range(arguments.accumulate):
             x, y = batch(step, micro, dtype)

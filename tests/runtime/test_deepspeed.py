@@ -142,7 +142,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 def test_killed_ranks_go_on_with_the_same_losses_past_a_damaged_file(
     tmp_path: Path, started: Callable[..., Run], undisturbed: Run
 ) -> None:
-    run = started(tmp_path)
+    run = started(tmp_path, "--hang-at", "8")
     run.await_that(lambda: len(run.of("step")) >= 6)
     run.kill()
     killed_at = len(run.of("step"))
@@ -185,7 +185,7 @@ def test_so_do_those_of_other_stages(
 ) -> None:
     undisturbed = started(tmp_path / "own", *options, "--engine", "deepspeed")
     undisturbed.end()
-    run = started(tmp_path / "ours", *options)
+    run = started(tmp_path / "ours", *options, "--hang-at", "8")
     run.await_that(lambda: len(run.of("step")) >= 6)
     run.kill()
     run = started(tmp_path / "ours", *options)

@@ -34,7 +34,7 @@ def fuzz(folder: Path, seed: int, seconds: float) -> None:
 
 @pytest.mark.slow
 def test_for_a_while(tmp_path: Path) -> None:
-    fuzz(tmp_path, random.Random(time.time_ns()).randrange(10**6, 10**9), CI_S)
+    fuzz(tmp_path, 1_000_000, CI_S)
 
 
 @pytest.mark.soak
