@@ -23,6 +23,7 @@ from ftrain.runtime.data.position import (
     follows_its_sampler,
 )
 from ftrain.runtime.data.sampling import Stretch
+from ftrain.runtime.state.random_state import set_random_state
 
 _KEY = "fabric_passes"
 
@@ -101,6 +102,9 @@ class _SamplerPosition(_InWrapper, LoaderPosition):
         began = state.get("began")
         self.epoch = state["epoch"]
         with parts.keeping_random():
+            if not began and state.get("random"):  # its first builds saved nothing else
+                set_random_state(state["random"])
+                began = {**parts.save(loaders=False), "running": []}
             if began:
                 parts.set_random(began["random"])
                 if not began["running"]:  # a new iterator first draws its workers' seed
@@ -109,7 +113,7 @@ class _SamplerPosition(_InWrapper, LoaderPosition):
             self._set_sampler_epoch()
             stretch = replace(Stretch.of(state["dealt"]), order=self._fresh().order)
         dealt = state["dealt"] | stretch.record()
-        return {**state, "began": began, "recorded": None, "dealt": dealt}
+        return {**state, "began": began, "recorded": None, "dealt": dealt, "old_epoch": False}
 
 
 class _StatefulPosition(_InWrapper, StatefulPosition):
@@ -124,7 +128,8 @@ def open_loader(
     world_size: int,
 ) -> DataPosition:
     """The position in Fabric's ``wrapper``; ``move`` puts a batch on a device."""
-    loader, position = wrapper._dataloader, _InWrapper
+    loader = wrapper._dataloader
+    position: type[_InWrapper] = _InWrapper
     if follows_its_sampler(loader):
         position = _SamplerPosition
     elif has_state(loader):

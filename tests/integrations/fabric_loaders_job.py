@@ -13,7 +13,9 @@ from torch.utils import data
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import ftrain
+from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.runtime import adapters
+from ftrain.runtime.data.position import DataPosition
 from ftrain.runtime.integrations import fabric as adapter
 from ftrain.runtime.state import modules
 
@@ -72,6 +74,13 @@ def as_released(*arguments, **options):
         train(*arguments, **options)
 
 
+def first_format(position, state=DataPosition.state):
+    """The first builds of 0.1.0 saved only the random state at the start of the epoch."""
+    saved = state(position)
+    random = saved["began"] and {k: decode_tree(v) for k, v in saved["began"]["random"].items()}
+    return {key: saved[key] for key in ("epoch", "index", "seed", "dealt")} | {"random": random}
+
+
 def scaled():
     return {"plugins": MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", 4.0))}
 
@@ -81,6 +90,10 @@ for kind in LOADERS:
     for name, begin in (("today", train), ("released", as_released)):
         begin(kind, 10, f"{name} {kind}")
         assert train(kind, 17, f"{name} {kind}") == expected, (name, kind)
+for kind in ("shuffled", "weighted"):
+    with mock.patch.object(DataPosition, "state", first_format):
+        as_released(kind, 10, f"first {kind}")
+    assert train(kind, 17, f"first {kind}") == train(kind, 17), kind
 print("no warning so far", file=sys.stderr)
 
 as_released("shuffled", 3, "scaled", **scaled())
