@@ -141,6 +141,7 @@ class RankRunner:
 
     def close(self) -> None:
         """Drain the output and free the telemetry pages, once the ranks are dead."""
+        self._killing = True  # pending timers must not read the pages any more
         self.monitor.end()
         if self._freeing is not None:
             self._freeing.cancel()
