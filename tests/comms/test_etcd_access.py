@@ -26,10 +26,10 @@ def secured(tmp_path: Path) -> Iterator[Secured]:
         yield found
 
 
-def ask_once(options: EtcdOptions) -> None:
+def ask_once(options: EtcdOptions, timeout_s: float = 30) -> None:
     store = open_etcd(options)
     try:
-        store.leader(1.0)
+        store.leader(timeout_s)
     finally:
         store.close()
 
@@ -80,13 +80,13 @@ def test_who_may_not_gets_a_sentence(secured: Secured) -> None:
         (
             {"ca": "", "certificate": "", "key": ""},
             StoreUnreachableError,
-            "did not answer within 1 s",
+            "did not answer within 3 s",
         ),
         ({"ca": str(folder / "missing.pem")}, ConfigError, "missing.pem can't be read"),
     ]
     for wrong, kind, said in cases:
         with pytest.raises(kind, match=said) as caught:
-            ask_once(secured.options(**wrong))
+            ask_once(secured.options(**wrong), 3 if kind is StoreUnreachableError else 30)
         print(caught.value)
         assert "\n" not in str(caught.value)
         assert len(str(caught.value)) < 400

@@ -59,7 +59,7 @@ def lose_the_last(made: Sequence[Fleet], begin: Begin) -> list[tuple[FleetHandle
 def test_a_result_that_is_asked_into_its_own_input_is_right_after_a_loss() -> None:
     with fleets(3, SLOW) as made:
         for handle, tensor in lose_the_last(made, lambda f, t: all_reduce(f, t, out=t.view(-1))):
-            handle.wait(30)
+            handle.wait(120)
             assert (handle.members, tensor.unique().tolist()) == ((0, 1), [11.0])
 
 

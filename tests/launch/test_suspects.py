@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 # ``Scale`` is sound while the ranks live; in the first formation what is saved of it may not be.
 SCRIPT = """
-import os, signal, time, torch, ftrain
+import glob, os, signal, time, torch, ftrain
 import torch.distributed as dist
 
 restart = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
@@ -46,7 +46,7 @@ for step, _ in session.steps():
     odd = step in NAN_AT or (not first and session.step == begun + NAN_AFTER)
     session.log(loss=float("nan") if odd else loss)
     time.sleep(0.02)
-    while first and step == 21 and open("run/events.jsonl").read().count('"published"') < PUBLISHED:
+    while first and step in PUBLISHED and not glob.glob(f"run/checkpoints/*/{step}.json"):
         time.sleep(0.02)
     while step == HOLD_AT and restart == 3 and not os.path.exists("go-on"):
         time.sleep(0.02)
@@ -62,7 +62,7 @@ def script(
     poison_at: int = 99,
     nan_at: tuple[int, ...] = (),
     nan_after: int = 99,
-    published: int = 0,
+    published: tuple[int, ...] = (),
     hold_at: int = 99,
 ) -> str:
     settings: dict[str, object] = {"POISON_AT": poison_at, "NAN_AT": nan_at}
@@ -95,7 +95,7 @@ def last_loss(launch: Launch) -> float:
 
 
 def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
-    source = script(poison_at=19, published=2)  # the version of step 20 is the first bad one
+    source = script(poison_at=19, published=(10, 20))  # the version of step 20 is the first bad one
     options = (*KILLED, "checkpoint.durable_every_steps=10", "launch.max_restarts=1")
     with launched(tmp_path, source, *options) as launch:
         assert launch.wait() == 0, launch.shown
@@ -119,7 +119,7 @@ def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_script_whose_loss_is_nan_at_one_step_goes_on(tmp_path: Path) -> None:
-    source = script(nan_at=(25,), published=1)
+    source = script(nan_at=(25,), published=(20,))
     options = (*KILLED, "checkpoint.durable_every_steps=20", "launch.max_restarts=1")
     with launched(tmp_path, source, *options) as launch:
         assert launch.wait() == 0, launch.shown
@@ -134,7 +134,7 @@ def test_a_script_whose_loss_is_nan_at_one_step_goes_on(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_what_was_settled_outlives_the_coordinator(tmp_path: Path) -> None:
-    source = script(nan_at=(25, 31), published=1, hold_at=29)
+    source = script(nan_at=(25, 31), published=(20,), hold_at=29)
     options = (*KILLED, "checkpoint.durable_every_steps=20", "launch.max_restarts=1")
     with launched(tmp_path, source, *options) as launch:
         wait_for(lambda: events(launch, "formation") and restored(launch)[-1][2])
