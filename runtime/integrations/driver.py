@@ -32,6 +32,7 @@ from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
+from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
 _STEPS_KEPT = 16  # a non-finite update is found a few steps later at most
@@ -69,6 +70,8 @@ class StepDriver:
         self._dataset: dict[str, Any] = {}  # a summary of the position's
         self.saved: dict[str, Any] | None = None  # restored, until resume()
         self.limits: list[Any] = []  # the settings that decide when training ends
+        self.attributes: TrainerAttributes | None = None
+        self._first_step = 0  # of this process
         self._lifecycle: StepLifecycle | None = None
         self._state: FrameworkState | None = None
         self._rewind: Rewind | None = None
@@ -120,13 +123,20 @@ class StepDriver:
         return bool(DurableStore(checkpoint_directory(self.environment)).survey().versions)
 
     def open(
-        self, state: FrameworkState, world_size: int, step: int, watched: Iterable[Any], **held: Any
+        self,
+        state: FrameworkState,
+        world_size: int,
+        step: int,
+        watched: Iterable[Any],
+        subclass: Subclass | None = None,
+        **held: Any,
     ) -> None:
         """Create the Session, which restores what is ``held``, and load the framework's state.
 
         Args:
             step: where the framework's own checkpoint has put a new run.
             watched: objects that can't save their state, and should not have any.
+            subclass: its further attributes are saved if they change.
         """
         if world_size != self.environment.world_size:
             raise SessionError(
@@ -135,6 +145,9 @@ class StepDriver:
                 "configure the trainer for distributed training"
             )
         self._state, self._stateless, self._model = state, set(map(id, watched)), held["model"]
+        if subclass is not None:
+            registered = [*held.values(), *self._arguments.values()]
+            self.attributes = TrainerAttributes(subclass, registered, self._report)
         self._session = Session(**held, trainer=self, **self._arguments)
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
@@ -147,7 +160,14 @@ class StepDriver:
             lifecycle.start_counting_at(step)
         else:
             self._rewind = Rewind(lifecycle.run)
-            self._load()
+            self._load(last=False)
+        self._first_step = lifecycle.run.step
+
+    def _report(self, warning: str, unsaved: str) -> None:
+        if warning:
+            self.lifecycle.warn(warning)
+        if unsaved and unsaved not in self.lifecycle.unsaved_names:
+            self.lifecycle.unsaved_names.append(unsaved)
 
     # ---- as an object of the Session
 
@@ -158,6 +178,7 @@ class StepDriver:
         assert self._state is not None
         return {
             "framework": self._state.save(),
+            "attributes": self._attribute_state(),
             "data": self.position and self.position.state(),
             "dataset": self._dataset,
             "offset": self.position and self.position.offset,
@@ -167,6 +188,15 @@ class StepDriver:
             # DDP broadcasts buffers unless its previous forward pass was an evaluation.
             "buffer_sync": getattr(self._model, "require_forward_param_sync", None),
         }
+
+    def _attribute_state(self) -> dict[str, Any] | None:
+        if self.attributes is None:
+            return None
+        if self._lifecycle is None:  # the Session is restoring
+            return self.attributes.destinations()
+        run = self._lifecycle.run
+        updates = run.step - self._first_step
+        return self.attributes.save(updates, replicas_equal=not run.training.unequal)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Keep it until the framework is ready for it."""
@@ -207,7 +237,7 @@ class StepDriver:
                 "a hook at the start of training or of an epoch wrote to parameters or optimizer "
                 "state, and has run again after the restore, so the resumed run may differ"
             )
-        self._load()
+        self._load(last=True)
         if complete:
             self.lifecycle.warn(f"training has already ended, at step {self.lifecycle.run.step}")
         else:
@@ -224,11 +254,13 @@ class StepDriver:
             self.saved = None
         self.lifecycle.start()
 
-    def _load(self) -> None:
+    def _load(self, *, last: bool) -> None:
         assert self.saved is not None
         assert self._state is not None
         saved = self.saved
         self._state.load(deepcopy(saved["framework"]))  # hooks may change what they were given
+        if self.attributes is not None:
+            self.attributes.load(saved.get("attributes"), last=last)
         if len(saved["training"]) == len(self._modules):
             for module, training in zip(self._modules, saved["training"], strict=True):
                 module.training = bool(training)

@@ -21,6 +21,7 @@ from ftrain.runtime.integrations.driver import StepDriver
 from ftrain.runtime.integrations.huggingface_state import TrainerProgress, stateless_callbacks
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.patching import Patches
+from ftrain.runtime.integrations.trl import subclass_of
 
 _Call = Callable[..., Any]
 _EPOCH_ARGUMENTS = (
@@ -84,6 +85,7 @@ class HuggingFaceAdapter:
             args.world_size,
             state.global_step,
             [trainer, *stateless_callbacks(trainer)],
+            subclass_of(trainer),
             model=trainer.model_wrapped,
             optimizer=trainer.optimizer,
             scheduler=trainer.lr_scheduler,

@@ -93,7 +93,7 @@ class LightningAdapter:
         automatic = trainer.lightning_module.automatic_optimization
         durations = [getattr(one, "_duration", None) for one in _callbacks_of(trainer, "Timer")]
         driver.limits = [trainer.max_epochs, trainer.max_steps, *durations]
-        averages = {
+        averages: dict[str, Any] = {
             f"{type(callback).__name__}.{name}": value
             for callback in trainer.callbacks
             for name, value in vars(callback).items()

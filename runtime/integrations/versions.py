@@ -12,6 +12,7 @@ from ftrain.runtime.integrations.notices import notice
 SUPPORTED = {
     "transformers": ((5, 3), (6,)),
     "accelerate": ((1, 10), (2,)),
+    "trl": ((1, 20), (2,)),
     "deepspeed": ((0, 19), (0, 21)),
     "lightning": ((2, 5), (3,)),
     "pytorch_lightning": ((2, 5), (3,)),

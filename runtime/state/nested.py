@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.formats.codec import DEPTH_MAX, is_plain
+from ftrain.checkpoint.formats.codec import DEPTH_MAX, Named, is_plain
 from ftrain.checkpoint.formats.value_types import attributes_of, defined_class, set_attributes
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import StateError
@@ -62,6 +62,20 @@ class Root:
     per_rank: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Captured:
+    """Stands for a tensor that is taken out whatever its size.  Those in a ``Named`` never are.
+
+    Args:
+        frozen: it changes so rarely that snapshots can share one copy.
+        shared: all ranks have the same values.
+    """
+
+    tensor: torch.Tensor
+    frozen: bool = False
+    shared: bool = False
+
+
 class Extraction:
     """Takes the tensors out of one boundary's values.
 
@@ -102,7 +116,7 @@ class Extraction:
 
     def keep(self) -> Callable[[], dict[str, torch.Tensor]]:
         """Copy the registered objects' tensors.  The result writes them back, and returns them."""
-        kept = [one for one in self.tensors if one.changes is Changes.ANYTIME]
+        kept = [one for one in self.tensors if one.changes is not Changes.IN_STEP]
         copies = [one.tensor.to("cpu", copy=True) for one in kept]
 
         def write_back() -> dict[str, torch.Tensor]:
@@ -113,8 +127,10 @@ class Extraction:
         return write_back
 
     def _walk(self, value: Any, name: str, root: Root, depth: int) -> Any:
-        if type(value) in _ATOMS:
+        if type(value) in _ATOMS or type(value) is Named:
             return value
+        if type(value) is Captured:
+            return self._tensor(value.tensor, name, root, value)
         if isinstance(value, torch.Tensor):
             return self._tensor(value, name, root)
         if depth >= DEPTH_MAX:
@@ -136,12 +152,14 @@ class Extraction:
         self._in_objects -= 1
         return {_OBJECT: label, **attributes}
 
-    def _tensor(self, tensor: torch.Tensor, name: str, root: Root) -> Any:
+    def _tensor(
+        self, tensor: torch.Tensor, name: str, root: Root, captured: Captured | None = None
+    ) -> Any:
         if id(tensor) in self._names and (self._in_objects or root.parameter is not None):
             return {_PARAMETER: self._names[id(tensor)]}  # no load_state_dict would link a copy
         if (found := self._by_id.get(id(tensor))) is not None:
             return found.reference
-        if not (is_dtensor(tensor) or is_wrapper(tensor)):
+        if not (captured or is_dtensor(tensor) or is_wrapper(tensor)):
             if not is_plain(tensor) or tensor.is_conj() or tensor.nbytes < _TENSOR_BYTES_MIN:
                 return tensor
             if not self._large:
@@ -152,7 +170,8 @@ class Extraction:
         places = [(part.data_ptr(), part.shape) for _, part in parts_of(name, tensor)]
         like = describe_tensor(name, tensor)
         found = self._known.get(name)
-        signature = places, root.parameter, root.per_rank
+        frozen, shared = (captured.frozen, captured.shared) if captured else (False, False)
+        signature = places, root.parameter, root.per_rank, frozen, shared
         if (
             found is None
             or found.signature != signature
@@ -167,8 +186,11 @@ class Extraction:
         self, tensor: torch.Tensor, name: str, root: Root, like: Any, signature: Any
     ) -> _Found:
         rank, world_size, shared = self._rank, self._world_size, root.parameter
+        *_, frozen, on_all_ranks = signature
         if is_dtensor(tensor) and not root.per_rank:
             holding = dtensor_holding(tensor, world_size)
+        elif on_all_ranks:
+            holding = Holding.of_plain(tensor, range(world_size), world_size)
         elif shared is None or root.per_rank:
             holding = own_holding(tensor, rank, world_size)
         else:
@@ -177,7 +199,7 @@ class Extraction:
         changes = Changes.ANYTIME if shared is None else Changes.IN_STEP
         reference = {_TENSOR: name, "like": like, "ranks": world_size, "per_rank": root.per_rank}
         reference |= {"key": holding.key, "owner": holding.place.owner, "in_step": bool(shared)}
-        parts = list(state_tensors(name, tensor, holding, changes))
+        parts = list(state_tensors(name, tensor, holding, Changes.NEVER if frozen else changes))
         return _Found(tensor, reference, parts, signature)
 
 

@@ -29,6 +29,14 @@ def shard_of(tensor: torch.Tensor) -> torch.Tensor:
     return found
 
 
+def storage_of(tensor: torch.Tensor) -> int:
+    """The identity of a dense tensor's memory; 0 for subclasses and other layouts."""
+    dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
+    if not dense or tensor.is_nested or tensor.is_quantized:
+        return 0
+    return int(tensor.untyped_storage()._cdata)
+
+
 def is_wrapper(tensor: torch.Tensor) -> bool:
     """Whether it, or its local tensor, is of a subclass that implements operators itself."""
     return type(shard_of(tensor)).__torch_dispatch__ is not _NO_DISPATCH

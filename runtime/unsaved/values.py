@@ -28,6 +28,7 @@ from ftrain.runtime.state.summaries import (
     module_of,
     writes,
 )
+from ftrain.runtime.state.tensor_parts import storage_of
 
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
@@ -68,6 +69,9 @@ class Look:
     values: dict[tuple[Any, str], Any] = field(default_factory=dict)
     summaries: dict[tuple[Any, str], object] = field(default_factory=dict)
     saved: set[int] = field(default_factory=set)  # the ids of objects that a restore sets
+    covered: set[tuple[int, Any]] = field(
+        default_factory=set
+    )  # attributes of a trainer that it sets
     models: set[str] = field(default_factory=set)  # names that hold a module
     sessions: set[str] = field(default_factory=set)  # names that hold the Session
 
@@ -83,6 +87,9 @@ def look_at(run: RunState) -> Look:
     if is_driver(driver := training.objects.get("trainer")):
         assert driver is not None
         watched |= {id(one): Owner(one, saves) for one, saves in driver.watched()}
+        for holder, name, value in driver.attributes.covered() if driver.attributes else ():
+            look.covered.add((id(holder), name))
+            saved.update(() if isinstance(value, int | float | str | None) else [id(value)])
     saved.update(watched)
     look.saved = saved
     for (scope, name), value in _variables(look):
@@ -137,7 +144,7 @@ def _add_owners(look: Look, pending: list[Owner], saved: set[int]) -> None:
             found |= {k: found["_buffers"].get(k) for k in found["_non_persistent_buffers_set"]}
         skipped = _TORCHS if issubclass(kind, Module | torch.optim.Optimizer) else ()
         for name, value in islice(found.items(), _ITEMS_MAX):
-            if name in skipped or (key, name) in KEPT.names:
+            if name in skipped or (key, name) in KEPT.names or (key, name) in look.covered:
                 continue
             look.values[key, name] = value
             if owner.parent is None and id(value) not in saved and is_plain(value):
@@ -232,11 +239,11 @@ class _Summaries(Summaries):
 
     def of_tensor(self, tensor: torch.Tensor) -> object:
         if self._storages is None:
-            self._storages = set(map(_storage, self._saved_tensors())) - {0}
-        if _storage(tensor) in self._storages:
+            self._storages = set(map(storage_of, self._saved_tensors())) - {0}
+        if storage_of(tensor) in self._storages:
             return None
         sample = None
-        if _storage(tensor) and tensor.is_cpu and tensor.is_contiguous():
+        if storage_of(tensor) and tensor.is_cpu and tensor.is_contiguous():
             sample = repr(tensor.detach().view(-1)[:_SAMPLE].tolist())
         return super().of_tensor(tensor), writes(tensor), sample
 
@@ -260,11 +267,3 @@ class _Summaries(Summaries):
         for optimizer in training.optimizers.values():
             for state in items(attributes(optimizer).get("state"), sys.maxsize)[1]:
                 yield from (v for v in items(state, _SAMPLE)[1] if type(v) is torch.Tensor)
-
-
-def _storage(tensor: torch.Tensor) -> int:
-    """The identity of a dense tensor's memory; 0 for subclasses and other layouts."""
-    dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    if not dense or tensor.is_nested or tensor.is_quantized:
-        return 0
-    return int(tensor.untyped_storage()._cdata)

@@ -9,7 +9,7 @@ from s3_server import free_port
 
 JOB = (HERE / "unsaved_job.py").read_text()
 NAMED = {
-    "trl": "trainer._step trainer._buffered_inputs Cooling._temperature",
+    "transformers": "Cooling._temperature",
     "lightning": "Net.previous Decay.epochs",
     "accelerate": "scheduler completed_steps",
     "deepspeed": "memory",
@@ -23,22 +23,21 @@ def _warm(warm_imports):
         yield
 
 
-def prepare(folder, framework, iterations=2):
+def prepare(folder, framework):
     folder.mkdir()
     (folder / "framework").write_text(framework)
-    (folder / "iterations").write_text(str(iterations))
     (folder / "train.py").write_text(JOB)
     return folder
 
 
-def alone(folder, *arguments):
+def alone(folder):
     """What the script shows without a launcher."""
     variables = {}
     if (folder / "framework").read_text() == "deepspeed":
         variables = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         variables |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
     output = {"stdout": PIPE, "stderr": STDOUT, "text": True}
-    with start_python(folder, *arguments, variables=variables, **output) as process:
+    with start_python(folder, variables=variables, **output) as process:
         shown, _ = process.communicate()
     assert process.returncode == 0, shown
     return shown
@@ -53,8 +52,6 @@ def names_in(shown):
 def test_the_advice_makes_a_restart_exact(tmp_path, framework):
     shown = alone(undisturbed := prepare(tmp_path / "undisturbed", framework))
     assert names_in(shown) == set(NAMED[framework].split())
-    if framework == "trl":
-        alone(undisturbed := prepare(tmp_path / "plain", framework), "plain")
     advised = JOB
     for where, line in re.findall(r"^  (.*), add: (.*)$", shown, re.M):
         assert f"# ADVICE {where}\n" in JOB
@@ -67,7 +64,3 @@ def test_the_advice_makes_a_restart_exact(tmp_path, framework):
         assert incident["restore"]["level"] == "memory"
         assert incident["check"] != "differs"
         assert (killed / "weights.json").read_text() == (undisturbed / "weights.json").read_text()
-
-
-def test_grpo_that_generates_in_every_step_carries_nothing_over(tmp_path):
-    assert names_in(alone(prepare(tmp_path / "run", "trl", 1))) == {"Cooling._temperature"}

@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -17,16 +16,13 @@ STEPS = 10
 
 
 def kill_at(step):
-    """After an odd number of steps, between GRPO's generation and its reuse."""
     if step == 7 and Path("kill").exists():
         Path("kill").unlink()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def trl():
+def transformers():
     import transformers as hf
-    from datasets import Dataset
-    from trl import GRPOConfig, GRPOTrainer
 
     class Cooling(hf.TrainerCallback):
         def __init__(self):
@@ -45,36 +41,15 @@ def trl():
             self.printed += 1
             print(self.printed, time.time() - self.began)
 
-    def letters(completions, **_):
-        return [float(sum(text.encode())) for text in completions]
-
     hf.set_seed(3)
     sizes = {"vocab_size": 128, "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32}
     model = hf.GPT2LMHeadModel(hf.GPT2Config(**sizes, bos_token_id=1, eos_token_id=1))
-    arguments = GRPOConfig(
-        "out",
-        use_cpu=True,
-        bf16=False,
-        max_steps=STEPS,
-        learning_rate=1e-2,
-        per_device_train_batch_size=2,
-        num_generations=2,
-        max_completion_length=3,
-        num_iterations=int(Path("iterations").read_text()),
-        save_strategy="no",
-        report_to="none",
-        disable_tqdm=True,
-    )
-    trainer = GRPOTrainer(
-        model,
-        letters,
-        args=arguments,
-        train_dataset=Dataset.from_dict({"prompt": [f"From {n}:" for n in range(16)]}),
-        processing_class=hf.ByT5Tokenizer(extra_ids=0),
-        callbacks=[Cooling()],
-    )
-    # ADVICE before training starts in trl()
-    (trainer if "plain" in sys.argv else ftrain.attach(trainer)).train()
+    quiet = {"save_strategy": "no", "report_to": "none", "disable_tqdm": True}
+    arguments = hf.TrainingArguments("out", use_cpu=True, max_steps=STEPS, **quiet)
+    samples = [{"input_ids": row, "labels": row} for row in torch.randint(128, (32, 4))]
+    ftrain.attach(
+        hf.Trainer(model, arguments, train_dataset=samples, callbacks=[Cooling()])
+    ).train()
     return model
 
 

@@ -1,0 +1,51 @@
+"""What can't be seen from the attributes of a Hugging Face trainer, most of it about TRL's."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ftrain.comms.errors import SessionError
+from ftrain.runtime.integrations.notices import notice
+from ftrain.runtime.integrations.versions import require_version, requirement
+from ftrain.runtime.unsaved.attributes import Subclass
+
+_OF_THE_PROCESS = (
+    "_last_loaded_step",  # whose weights vLLM has: a new engine has the initial ones
+    "vllm_generation",
+    "rollout_worker",
+    "commit_scheduler",
+    "_precompute_engine",
+    # Each generation of completions sets these anew.
+    *("environments", "_environment_pool", "_batch_environments"),
+    *("_tool_dicts", "_sync_tool_dicts", "_async_tool_dicts"),
+)
+_BATCHING = (
+    *("world_size", "per_device_train_batch_size", "gradient_accumulation_steps"),
+    *("steps_per_generation", "num_iterations", "num_generations"),
+)
+_INEXACT = {
+    "use_vllm": "vLLM samples with a generator of its own",
+    "use_transformers_continuous_batching": "continuous batching samples in another thread",
+    "environment_factories": "the environments' state is their own",
+    "rollout_worker": "completions are generated asynchronously",
+}
+
+
+def subclass_of(trainer: Any) -> Subclass:
+    """Warns of what a restart does not repeat exactly."""
+    batching = [getattr(trainer.args, name, None) for name in _BATCHING]
+    if not any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
+        return Subclass(trainer, batching)
+    try:
+        require_version("trl")
+    except SessionError:  # it is a Trainer all the same
+        notice(f"this version of TRL is older than the tested ones ({requirement('trl')})")
+    if reasons := [why for name, why in _INEXACT.items() if vars(trainer).get(name)]:
+        notice(
+            f"{' and '.join(reasons)}, which no snapshot holds: after a restart, training "
+            "continues from the saved state, but new completions may differ from those of an "
+            "undisturbed run"
+        )
+    unused = () if getattr(trainer, "log_completions", False) else ("_logs",)
+    synced = ["ref_model"] if getattr(trainer.args, "sync_ref_model", False) else []
+    return Subclass(trainer, batching, {*_OF_THE_PROCESS, *unused}, synced)

@@ -1,0 +1,170 @@
+"""Prepares a value that nobody has registered for a snapshot, where it must not end training."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
+from collections.abc import Collection
+from enum import Enum
+from math import inf
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftrain.checkpoint.formats.codec import encode_tree, is_plain
+from ftrain.checkpoint.formats.value_types import (
+    FACTORIES,
+    attributes_of,
+    class_kind,
+    defined_class,
+    set_attributes,
+)
+from ftrain.comms.errors import StateError
+from ftrain.runtime.state.sharding import is_dtensor
+from ftrain.runtime.state.user_state import ValueCheck
+
+ATOMS = frozenset({type(None), bool, int, float, str, bytes})
+_ITEMS_MAX = 20_000  # each takes a microsecond or two of every step
+_NUMBERS_PER_ITEM = 16
+_ITEMS_PER_TENSOR = 15
+_DEPTH_MAX = 16
+_BATCH = "ftrain.batch"  # the key of a dict that stands for a tokenizer's or processor's output
+
+
+class UnstorableError(Exception):
+    """Says why, as a predicate of the value."""
+
+
+class Storable:
+    """``tree`` stands for ``value`` and shares its tensors.  Raises :class:`UnstorableError`.
+
+    Args:
+        check: knows which classes a restarted process has.
+        has_factories: a new process has the value's defaultdicts, whose factories are not saved.
+    """
+
+    def __init__(self, value: Any, check: ValueCheck, *, has_factories: bool) -> None:
+        self.tensor_bytes = 0.0  # infinite with a DTensor, which can't be part of the small state
+        self.other_bytes = 0
+        self._check, self._has_factories, self._items = check, has_factories, 0
+        self.tree = self._convert(value, 0)
+
+    def _convert(self, value: Any, depth: int) -> Any:
+        kind = type(value)
+        self._count(1)
+        if kind in ATOMS:
+            self.other_bytes += len(value) if kind in (str, bytes) else 0
+            return value
+        if depth > _DEPTH_MAX:
+            raise UnstorableError("is nested too deeply, or contains itself")
+        if isinstance(value, torch.Tensor):
+            return self._tensor(value)
+        if kind in (dict, OrderedDict, Counter, defaultdict):
+            return self._dict(value, depth + 1)
+        if kind in (list, tuple, set, frozenset):
+            return kind(self._all(value, depth + 1))
+        if kind is deque:
+            return deque(self._all(value, depth + 1), value.maxlen)
+        if isinstance(value, UserDict) and kind.__module__.startswith("transformers."):
+            held = vars(value) | ({"_encodings": None} if "_encodings" in vars(value) else {})
+            return {_BATCH: (kind.__module__, kind.__qualname__), **self._dict(held, depth + 1)}
+        return self._object(value, depth + 1)
+
+    def _object(self, value: Any, depth: int) -> Any:
+        kind: Any = type(value)
+        unknown = class_kind(kind) and "<locals>" in kind.__qualname__
+        if unknown or self._check(value):
+            raise UnstorableError(f"holds a {kind.__name__}, whose class a restart may not have")
+        if class_kind(kind) == "namedtuple":
+            return tuple.__new__(kind, self._all(value, depth))
+        if is_record(kind):
+            made = kind() if kind in (SimpleNamespace, Namespace) else object.__new__(kind)
+            set_attributes(made, self._dict(attributes_of(value), depth))
+            return made
+        is_array = kind is np.ndarray
+        self.other_bytes += value.nbytes if is_array else 0
+        try:
+            if not isinstance(value, Enum):
+                encode_tree(np.empty(0, value.dtype) if is_array else value)
+        except StateError:
+            raise UnstorableError(f"holds a {kind.__name__}") from None
+        return value
+
+    def _all(self, values: Collection[Any], depth: int) -> list[Any]:
+        if len(values) <= _ITEMS_MAX * _NUMBERS_PER_ITEM and set(map(type, values)) <= {int, float}:
+            self._count(len(values) // _NUMBERS_PER_ITEM)
+            return list(values)
+        return [self._convert(one, depth) for one in values]
+
+    def _dict(self, value: dict[Any, Any], depth: int) -> Any:
+        pairs = zip(self._all(value, depth), self._all(value.values(), depth), strict=True)
+        if not isinstance(value, defaultdict):
+            return type(value)(dict(pairs))
+        if value.default_factory in FACTORIES.values():
+            return defaultdict(value.default_factory, pairs)
+        if not self._has_factories:
+            raise UnstorableError("holds a defaultdict whose factory a restart would not have")
+        return dict(pairs)
+
+    def _tensor(self, tensor: torch.Tensor) -> torch.Tensor:
+        self._count(_ITEMS_PER_TENSOR)
+        if tensor.requires_grad and tensor.is_leaf:
+            raise UnstorableError("holds a tensor that requires a gradient")
+        if is_dtensor(tensor):
+            self.tensor_bytes = inf
+        elif type(tensor) not in (torch.Tensor, torch.nn.Parameter) or not is_plain(tensor):
+            raise UnstorableError("holds a tensor that is not plain and dense")
+        elif tensor.nbytes and not tensor.untyped_storage().nbytes():
+            raise UnstorableError("holds a tensor whose storage was freed")
+        else:
+            self.tensor_bytes += tensor.nbytes
+        return tensor.detach()
+
+    def _count(self, items: int) -> None:
+        self._items += items
+        if self._items > _ITEMS_MAX:
+            raise UnstorableError("has too many items to copy in every step")
+
+
+def is_record(kind: type) -> bool:
+    """Whether it is a dataclass or a namespace."""
+    return kind in (SimpleNamespace, Namespace) or class_kind(kind) == "dataclass"
+
+
+def rebuilt(saved: Any, live: Any = None) -> Any:
+    """The value that a :class:`Storable` tree stands for, with the factories of ``live``."""
+    if type(saved) in (list, tuple):
+        return type(saved)(map(rebuilt, saved))
+    if type(saved) is deque:
+        return deque(map(rebuilt, saved), saved.maxlen)
+    if not isinstance(saved, dict):
+        return saved
+    there = live if isinstance(live, dict) else {}
+    factory = getattr(live, "default_factory", None) if isinstance(live, defaultdict) else None
+    content = {
+        key: rebuilt(value, there[key] if key in there else factory and factory())
+        for key, value in saved.items()
+    }
+    if _BATCH in content:
+        kind = defined_class(*content.pop(_BATCH))
+        if kind is not None and issubclass(kind, UserDict):
+            made = object.__new__(kind)
+            set_attributes(made, content)
+            return made
+        return content["data"]
+    if isinstance(saved, defaultdict) or factory is not None:
+        return defaultdict(getattr(saved, "default_factory", factory), content)
+    return type(saved)(content)
+
+
+def holds_arrays(value: Any) -> bool:
+    """Whether a :class:`Storable` tree has a tensor or an array of more than one element."""
+    if isinstance(value, torch.Tensor | np.ndarray):
+        return bool(np.prod(value.shape) > 1)
+    if is_record(type(value)):
+        value = attributes_of(value)
+    if isinstance(value, dict | list | tuple | deque):
+        return any(map(holds_arrays, value.values() if isinstance(value, dict) else value))
+    return False

@@ -1,0 +1,171 @@
+"""The attributes that a Trainer subclass adds are saved if they change, or else named."""
+
+import dataclasses
+import threading
+import time
+from collections import defaultdict
+
+import numpy as np
+import pytest
+import torch
+from framework_runs import FRAMEWORKS, killed, plain
+from torch import nn
+
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.tensors import Changes
+from ftrain.runtime.state.nested import Extraction, Insertion, Root
+from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
+
+JOB = "subclass_job.py"
+
+
+@pytest.mark.slow
+def test_kills_change_nothing_and_a_resize_drops_the_batches(tmp_path, warm_imports):
+    with warm_imports(*FRAMEWORKS):
+        expected = plain(tmp_path / "plain", JOB)
+        run, kills = tmp_path / "killed", [["step", 3], ["step", 8], ["step", 11]]
+        assert killed(run, JOB, kills, "snapshot.every_steps=1") == expected
+        (log,) = run.glob("launch-*.err")
+        assert "no snapshot" not in log.read_text()
+        newest = max(path for path in (run / "run/checkpoints").iterdir() if path.is_dir())
+        assert sum(one.stat().st_size for one in newest.iterdir()) < 1_000_000  # no teacher
+        log.unlink()
+        (run / "run/steps/rank0.jsonl").unlink()  # killed() counts its repeated steps
+        (found,) = killed(run, JOB, [], ranks=1, steps=14)
+    assert (found["count"], found["history"]) == (14, list(range(1, 15)))
+    (log,) = run.glob("launch-*.err")
+    assert "Distiller.recent held each rank's batches" in log.read_text()
+
+
+class Trainer:
+    """A process's trainer, with its snapshots made as the Session makes them."""
+
+    def __init__(self, registered=(), batching=(1,), left_out=(), synced=(), **attributes):
+        self.own = type("Own", (), {})()
+        vars(self.own).update(attributes)
+        self.reports, self.updates = [], 0
+        subclass = Subclass(self.own, batching, left_out, synced)
+        self.state = TrainerAttributes(subclass, registered, lambda *one: self.reports.append(one))
+
+    def step(self, **attributes):
+        vars(self.own).update(attributes)
+        self.updates += 1
+        extraction = Extraction(0, 1)
+        state = self.state.save(self.updates, replicas_equal=True)
+        self.encoded = encode_tree(extraction.take([Root("trainer", state)])[0])
+        self.tensors = {one.name: one for one in extraction.tensors}
+        saved = decode_tree(self.encoded)
+        return {*saved["values"], *saved["tensors"], *saved["objects"]}
+
+    def resume(self, other):
+        insertion = Insertion(0, 1, torch.device("cpu"), {})
+        saved = insertion.insert(decode_tree(other.encoded), self.state.destinations())
+        for one in insertion.tensors:
+            one.tensor.copy_(other.tensors[one.name].tensor)
+        self.state.load(saved, last=True)
+        return self
+
+    @property
+    def warnings(self):
+        return "\n".join(text for text, _ in self.reports if text)
+
+
+def test_constants_are_not_saved_so_new_settings_take_effect():
+    model = nn.Linear(2, 2)
+    constants = {"rows": [{"text": "a"}] * 1000, "teacher": nn.Linear(100, 100), "student": model}
+    constants |= {"weights": model.state_dict(), "decayed": list(model.parameters())}
+    first = Trainer([model], beta=0.1, count=0, lock=threading.Lock(), **constants)
+    for count in range(1, 4):
+        with torch.no_grad():
+            model.weight += 1
+        assert first.step(count=count) == {"Own.count"}
+    assert len(first.encoded) < 1000
+    second = Trainer([model], beta=0.2, count=0, **constants).resume(first)
+    assert (second.own.beta, second.own.count, first.warnings, second.warnings) == (0.2, 3, "", "")
+    assert second.step() == {"Own.count"}  # also while it does not change
+
+
+@pytest.mark.parametrize("make", [lambda n: [0.0] * n, np.zeros, torch.zeros])
+def test_one_changed_element_of_a_large_value_is_found(make):
+    trainer = Trainer(weights=make(200_000))
+    trainer.own.weights[199_998] = 1.0
+    assert trainer.step() == {"Own.weights"}
+
+
+def test_a_synced_module_is_held_once_and_restored_in_place():
+    first = Trainer(synced=["reference"], reference=nn.Linear(2, 2))
+    assert first.step() == {"Own.reference"}
+    assert {one.changes for one in first.tensors.values()} == {Changes.NEVER}
+    weight = (module := nn.Linear(2, 2)).weight
+    Trainer(synced=["reference"], reference=module).resume(first)
+    assert module.weight is weight
+    assert torch.equal(weight, first.own.reference.weight)
+
+
+def local_record():
+    return dataclasses.dataclass(type("Local", (), {"__qualname__": "f.<locals>.Local"}))()
+
+
+@pytest.mark.parametrize(
+    ("make", "why"),
+    [
+        (threading.Lock, "holds a lock"),
+        (lambda: [nn.Linear(1, 1)], "holds a Linear"),
+        (lambda: [torch.zeros(1) for _ in range(2000)], "too many items"),
+        (lambda: defaultdict(lambda: 0, a=object()), "holds a object"),
+        (lambda: defaultdict(lambda: 0, a=time.monotonic()), "factory"),
+        (lambda: [local_record(), object()], "class a restart may not have"),
+    ],
+)
+def test_what_cannot_be_saved_is_named_once(make, why):
+    trainer = Trainer(thing=None)
+    assert not trainer.step(thing=make())
+    assert not trainer.warnings  # a new process creates it in its first step too
+    for _ in range(2):
+        assert not trainer.step(thing=make())
+    assert trainer.warnings.count("Own.thing changes during training") == 1
+    assert why in trainer.warnings
+
+
+def test_a_failing_state_dict_does_not_end_training():
+    methods = {"state_dict": lambda _: 1 / 0, "load_state_dict": None}
+    trainer = Trainer(broken=type("Broken", (), methods)(), count=0)
+    assert trainer.step(count=1) == {"Own.count"}
+    assert "Own.broken can't be saved (ZeroDivisionError" in trainer.warnings
+
+
+def test_what_belongs_to_the_process_is_not_restored():
+    trainer = Trainer(left_out=["loaded"], loaded=0, hooked=False, thawed=False, start_time=0.0)
+    assert not trainer.step(loaded=1, hooked=True, start_time=time.time())
+    assert trainer.step(thawed=True) == {"Own.thawed"}
+    resumed = Trainer(hooked=False, thawed=False, late=False).resume(trainer)
+    assert resumed.step(hooked=True, late=True) == {"Own.thawed", "Own.late"}
+
+
+def test_a_resume_names_what_it_cannot_bring_back():
+    first = Trainer(teacher=nn.Linear(2, 2), average=nn.Linear(2, 2), warm=1)
+    first.own.average.weight.data += 1
+    del first.own.warm
+    assert first.step() == {"Own.average"}
+    second = Trainer(teacher=nn.Linear(2, 2), warm=1).resume(first)
+    assert not hasattr(second.own, "warm")
+    assert "Own.teacher has other values than in the saved run" in second.warnings
+    assert "the saved run has Own.average, which this script has not created" in second.warnings
+
+
+def test_another_batch_size_drops_buffers_and_keeps_the_rest():
+    def initial():
+        return {"buffer": [], "center": torch.zeros(2), "count": 0}
+
+    first = Trainer(**initial())
+    first.step(buffer=[{"ids": torch.ones(3)}], center=torch.ones(2), count=1)
+    own = (second := Trainer(batching=(2,), **initial()).resume(first)).own
+    assert (own.buffer, own.center.tolist(), own.count) == ([], [1, 1], 1)
+    assert "Own.buffer held each rank's batches" in second.warnings
+    assert "Own.center, Own.count continue" in second.warnings
+
+
+def test_a_checkpoint_without_attributes_loads_with_a_warning():
+    trainer = Trainer(count=0)
+    trainer.state.load(None, last=True)
+    assert "did not save the attributes that Own adds" in trainer.warnings

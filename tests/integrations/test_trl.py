@@ -1,0 +1,119 @@
+"""TRL's own scripts, unchanged, end after kills as they do under torchrun."""
+
+import json
+import os
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+from framework_runs import FRAMEWORKS, HERE, launched, rows, start_python
+
+from ftrain.launch.agent.rank_environment import server_environment
+
+pytestmark = pytest.mark.slow
+
+STEPS = 12
+COMMON = f"""--use_cpu --bf16 false --ddp_backend gloo --dtype float32 --output_dir output
+    --max_steps {STEPS} --learning_rate 0.01 --per_device_train_batch_size 2
+    --per_device_eval_batch_size 2 --logging_steps 4
+    --report_to none --disable_tqdm true"""
+EVALUATION = "--eval_strategy steps --eval_steps 5"
+LORA = "--use_peft --lora_r 2 --lora_dropout 0.1"
+SYNC = "--sync_ref_model --ref_model_sync_steps 3"
+GENERATION = "--reward_funcs rewards.letters --num_generations 2 --max_completion_length 3"
+# GRPO and RLOO train for four steps on each generation, and the kills come in the last of them.
+OPTIONS = {
+    "sft": f"{LORA} {EVALUATION} --packing --max_length 24 --gradient_accumulation_steps 2",
+    "dpo": f"{SYNC} {EVALUATION} --gradient_accumulation_steps 2",
+    "kto": f"--precompute_ref_log_probs {EVALUATION}",
+    "grpo": f"""{GENERATION} {SYNC} --beta 0.1 --num_iterations 2 --steps_per_generation 4
+        --gradient_accumulation_steps 2 --logging_steps 3 --log_completions""",
+    "rloo": f"{GENERATION} {LORA} {EVALUATION} --num_iterations 2 --steps_per_generation 2",
+}
+KILLS = {"grpo": (7, 11)}  # the second is in the next epoch
+REWARDS = """
+def letters(completions, **_):
+    return [float(sum(text.encode())) for text in completions]
+"""
+# `python -m` would start cold. The process group is never freed: that can hang on a busy machine.
+RUN_MODULE = """
+import torch, os, runpy, sys
+torch.distributed.destroy_process_group = lambda group=None: None
+runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+os._exit(0)
+"""
+TRL = [f"trl.trainer.{name}_trainer" for name in OPTIONS]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _warm(warm_imports):
+    variables = {"HF_HUB_OFFLINE": "1", "HF_DATASETS_CACHE": "cache"}  # offline: no telemetry
+    with mock.patch.dict(os.environ, variables), warm_imports(*FRAMEWORKS), warm_imports(*TRL):
+        yield
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory, _warm):
+    folder = tmp_path_factory.mktemp("trl")
+    (folder / "train.py").write_text((HERE / "trl_inputs.py").read_text())
+    with start_python(folder) as process:
+        assert process.wait() == 0
+    return folder
+
+
+def prepared(folder):
+    folder.mkdir()
+    (folder / "rewards.py").write_text(REWARDS)
+    return folder
+
+
+def result(folder):
+    """The weights, and the log without its timings."""
+    (weights,) = (folder / "output").glob("*.safetensors")
+    state = json.loads((folder / f"output/checkpoint-{STEPS}/trainer_state.json").read_text())
+    log = [
+        {key: value for key, value in entry.items() if not key.endswith(("time", "second"))}
+        for entry in state["log_history"]
+    ]
+    return weights.read_bytes(), log
+
+
+def under_torchrun(folder, command):
+    (folder / "run_module.py").write_text(RUN_MODULE)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
+    torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+    done = subprocess.run(
+        [*torchrun, "--no-python", sys.executable, "-P", "run_module.py", *command],
+        cwd=folder,
+        env=server_environment(dict(os.environ), 1),
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return result(folder)
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name):
+    command = [f"trl.scripts.{name}", *COMMON.split(), *OPTIONS[name].split()]
+    command += [f"--model_name_or_path={inputs / 'model'}", f"--dataset_name={inputs / name}"]
+    weights, log = under_torchrun(prepared(tmp_path / "plain"), command)
+    tokens = [entry["num_tokens"] for entry in log if "num_tokens" in entry]
+    assert 0 < tokens[0] < tokens[-1]
+
+    kills = KILLS.get(name, (7,))
+    schedule = ",".join(f"{{kind:sigkill,at_step:{step},rank:1}}" for step in kills)
+    options = ["--attach", "--nproc-per-node=2", "launch.threads_per_rank=1"]
+    options += ["snapshot.every_steps=1", f"faults.schedule=[{schedule}]"]
+    command.append("--run_name")  # takes the name of a script, which launched() appends
+    with launched(prepared(tmp_path / "killed"), "", *options, "-m", *command) as launch:
+        assert launch.wait(280) == 0
+        incidents = [e for e in rows(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
+        assert [one["restore"]["level"] for one in incidents] == ["memory"] * len(kills)
+        assert {one["check"] for one in incidents} <= {"exact", "unchecked"}
+        for complaint in ("no snapshot", "may differ"):
+            assert complaint not in launch.shown
+        found_weights, found_log = result(tmp_path / "killed")
+        assert found_log == log
+        assert found_weights == weights
