@@ -112,7 +112,7 @@ def _watch_main(adapter: TrainerAdapter) -> None:
             _watch_class(kind, adapter.method)
         return kind
 
-    builtins.__build_class__ = build_class  # type: ignore[assignment]
+    builtins.__build_class__ = build_class
 
 
 def _watch_class(base: Any, method: str) -> None:

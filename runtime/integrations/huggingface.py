@@ -49,20 +49,16 @@ class HuggingFaceAdapter:
         self._no_update = Patches()  # at the end of a skipped step
         _require_supported(trainer, self._module.Trainer)
 
-    def __call__(
-        self, train: _Call, resume_from_checkpoint: Any = None, *more: Any, **named: Any
-    ) -> Any:
+    def __call__(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:
         """Run ``trainer.train()``."""
         trainer, driver = self._trainer, self._driver
         driver.require_unused("train")
         _require_supported(trainer, self._module.Trainer)
-        if named.get("trial", more[0] if more else None) is not None:
+        if named.get("trial", arguments[1] if len(arguments) > 1 else None) is not None:
             raise SessionError(
                 "hyperparameter_search() is not supported: start each trial with its own "
                 "`ftrain launch --run-dir DIR`"
             )
-        if driver.will_resume():  # the checkpoint may be half written, or deleted by now
-            resume_from_checkpoint = None
         with self._patches as patches:
             patches.callback(driver.close)
             patches.callback(self._no_update.close)
@@ -73,9 +69,23 @@ class HuggingFaceAdapter:
             patches.wrap(trainer, "_save_checkpoint", driver.checked)
             patches.wrap(trainer, "_run_epoch", self._run_epoch)
             patches.wrap(trainer, "_finalize_training", self._finalize_training)
-            if more or resume_from_checkpoint is not None:
-                return train(resume_from_checkpoint, *more, **named)
-            return train(**named)
+            if not driver.will_resume():
+                return train(*arguments, **named)
+            self._ignore_checkpoint_of_subclass(patches)
+            return _without_checkpoint(train, *arguments, **named)
+
+    def _ignore_checkpoint_of_subclass(self, patches: Patches) -> None:
+        """An override of ``train()`` may choose a checkpoint itself, and pass it to ``super()``."""
+        base = self._module.Trainer
+        original = base.train
+
+        def train(trainer: Any, /, *arguments: Any, **named: Any) -> Any:
+            if trainer is self._trainer:
+                return _without_checkpoint(original.__get__(trainer), *arguments, **named)
+            return original(trainer, *arguments, **named)
+
+        patches.callback(setattr, base, "train", original)
+        base.train = train
 
     def _on_train_begin(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
         trainer, driver = self._trainer, self._driver
@@ -279,6 +289,16 @@ class _Draws:
 
     def __next__(self) -> Any:
         return self._driver.next_batch()
+
+
+def _without_checkpoint(train: _Call, /, *arguments: Any, **named: Any) -> Any:
+    """Call ``train`` without Trainer's checkpoint, which may be half written or deleted by now."""
+    name = "resume_from_checkpoint"
+    if name in named:
+        named[name] = None
+    elif arguments and next(iter(inspect.signature(train).parameters), "") == name:
+        arguments = (None, *arguments[1:])
+    return train(*arguments, **named)
 
 
 def _create_collator_generator(trainer: Any) -> None:

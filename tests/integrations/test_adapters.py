@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 from acme_package import install_acme, install_entry_point
+from framework_runs import FRAMEWORKS
 
 import ftrain
 from ftrain.adapters import TrainerAdapter
@@ -49,6 +50,36 @@ def test_an_adapter_that_loses_state_does_not(program_folder):
     adapter.write_text(adapter.read_text().replace("trainer=trainer,", ""))
     with pytest.raises(AssertionError, match=r"differs from torchrun's.*not restore all state"):
         assert_adapter_conforms(program_folder / "acme_trainer.py")
+
+
+# As transformers' examples do, it continues from the newest checkpoint in its output directory.
+HUGGING_FACE = """
+import sys, torch, transformers
+from transformers.trainer_utils import get_last_checkpoint
+
+class Net(torch.nn.Sequential):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+class Resuming(transformers.Trainer):
+    def train(self):
+        return super().train(resume_from_checkpoint=get_last_checkpoint(self.args.output_dir))
+
+transformers.set_seed(0)
+arguments = transformers.TrainingArguments(
+    sys.argv[1], use_cpu=True, num_train_epochs=4, save_steps=4, learning_rate=0.01,
+    per_device_train_batch_size=2, report_to="none", disable_tqdm=True,
+)
+model, rows = Net(torch.nn.Dropout(0.1), torch.nn.Linear(4, 1)), torch.randn(6, 4)
+Resuming(model, arguments, train_dataset=[{"x": row} for row in rows]).train()
+"""
+
+
+@pytest.mark.slow
+def test_the_adapter_for_hugging_face_conforms(program_folder, warm_imports):
+    (program_folder / "train.py").write_text(HUGGING_FACE)
+    with warm_imports(*FRAMEWORKS):
+        assert_adapter_conforms(program_folder / "train.py", "{output}")
 
 
 def test_the_manual_shows_the_example():
