@@ -1,4 +1,4 @@
-"""Hugging Face Trainer with LoRA, dropout, accumulation and bfloat16."""
+"""A Trainer subclass with state of its own, LoRA, dropout, accumulation and bfloat16."""
 
 import peft
 import torch
@@ -12,6 +12,22 @@ import ftrain
 class Watch(TrainerCallback):
     def on_pre_optimizer_step(self, args, state, control, **_):
         probe.in_step(state.global_step)
+
+
+class Subclass(Trainer):
+    def __init__(self, *arguments, **named):
+        super().__init__(*arguments, **named)
+        self.constant, self.average = (torch.nn.LayerNorm(4).to(self.args.device) for _ in "ab")
+        self.recent, self.count = None, 0
+
+    def compute_loss(self, model, inputs, **named):
+        loss = super().compute_loss(model, inputs, **named)
+        if self.count % 6 == 0:
+            self.recent = {"ids": inputs["input_ids"][:, : 1 + self.count % 5]}
+        self.count += 1
+        self.average.bias.data.mul_(0.5).add_(loss.detach())
+        scale = self.average.bias.detach().sum() + self.constant.weight.detach().sum()
+        return loss * (scale + self.recent["ids"].float().mean()) / 50
 
 
 transformers.set_seed(0)
@@ -35,7 +51,7 @@ arguments = TrainingArguments(
     disable_tqdm=True,
 )
 samples = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 8))]
-trainer = Trainer(model, arguments, train_dataset=samples, callbacks=[Watch()])
+trainer = Subclass(model, arguments, train_dataset=samples, callbacks=[Watch()])
 if WITH_FTRAIN:
     ftrain.attach(trainer)
 probe = Probe("lora")
