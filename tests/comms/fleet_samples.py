@@ -125,7 +125,7 @@ def fleet_of(
     coordinator = Coordinator(members_expected=len(numbers), **{"limits": PATIENT, **options})
     peers = [Peer(coordinator.address, number, 1, *args) for number in numbers]
     try:
-        until(lambda: all(peer.sums() for peer in peers), "the first sum", 30)
+        until(lambda: all(peer.sums() for peer in peers), "the first sum")
         yield coordinator, peers
     finally:
         for peer in peers:

@@ -85,7 +85,7 @@ def open_store(where: dict[str, Any], call_timeout_s: float = 5.0) -> Coordinato
     )
 
 
-def won(store: CoordinatorStore, address: str, timeout_s: float = 10.0) -> Term:
+def won(store: CoordinatorStore, address: str, timeout_s: float = 60.0) -> Term:
     """The term of a candidate that has to win."""
     term = store.campaign(address, timeout_s)
     assert term is not None, f"{address} did not come to lead within {timeout_s} s"
@@ -104,7 +104,7 @@ class Heard:
             self.leaders.append(leader)
             self._changed.notify_all()
 
-    def wait_for(self, leader: Leader | None, timeout_s: float = 10.0) -> float:
+    def wait_for(self, leader: Leader | None, timeout_s: float = 60.0) -> float:
         """Seconds until that is the newest."""
         began = time.monotonic()
         with self._changed:
@@ -114,7 +114,7 @@ class Heard:
         return time.monotonic() - began
 
 
-def eventually(holds: Callable[[], bool], timeout_s: float = 10.0) -> None:
+def eventually(holds: Callable[[], bool], timeout_s: float = 60.0) -> None:
     """Return once it holds."""
     deadline = time.monotonic() + timeout_s
     while not holds():

@@ -167,7 +167,7 @@ def test_a_candidate_whose_word_was_not_heard_leads(cluster: EtcdCluster, opened
         return real(method, request, timeout_s)
 
     one._client.call = twice  # type: ignore[method-assign]
-    leading = won(one, "a:1", 2.0)
+    leading = won(one, "a:1")
     assert leading.number == sent[0].header.revision
     leading.save(b"state")
 

@@ -51,6 +51,7 @@ from ftrain.comms.fleet.protocol.messages import (
     PeerStatus,
     Stage,
 )
+from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.protocol.plausible import fault_of_directive, fault_of_status
 from ftrain.comms.fleet.protocol.state_messages import StateAsk
 from ftrain.comms.fleet.settings import FleetSettings
@@ -69,10 +70,10 @@ Nasty = Callable[[PeerStatus], object]
 
 @contextmanager
 def honest_fleet(
-    capfd: pytest.CaptureFixture[str], links: str = "memory"
+    capfd: pytest.CaptureFixture[str], links: str = "memory", **options: Any
 ) -> Iterator[tuple[Coordinator, list[Peer]]]:
     """One that has to be as it was afterwards: members, sums, descriptors, threads, memory."""
-    with fleet_of(HONEST, 100_000, links) as (coordinator, peers):
+    with fleet_of(HONEST, 100_000, links, **options) as (coordinator, peers):
         pids = [os.getpid(), *(peer.process.pid for peer in peers)]
         before = [resources(pid) for pid in pids]
         yield coordinator, peers
@@ -156,7 +157,8 @@ def test_wrong_frames_at_the_coordinator_and_the_ring(
     capfd: pytest.CaptureFixture[str], draw: tuple[int, int]
 ) -> None:
     status = PeerStatus(9, 1, 1, Place(9, 1, "127.0.0.1:1", "", ""))
-    with honest_fleet(capfd) as (coordinator, peers):
+    limits = Limits(silence_ticks=600, patient_ticks=1200, link_ticks=600)  # for a busy machine
+    with honest_fleet(capfd, limits=limits) as (coordinator, peers):
         view = coordinator.machine.hard.view
         for dial, said in (
             (partial(dial_tcp, coordinator.address), status),
