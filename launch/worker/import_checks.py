@@ -23,8 +23,10 @@ _RANK_KEEPERS = {
     "lightning_fabric.utilities.rank_zero": "RANK",
     "torchmetrics.utilities.prints": "LOCAL_RANK",
 }
-# Modules that go through all variables, but keep none of a rank's.
-_ENVIRONMENT_SCANNERS = frozenset({"subprocess", "platform", "fsspec.config"})
+# Modules that go through all variables, but use none of a rank's.
+_ENVIRONMENT_SCANNERS = frozenset(
+    {"subprocess", "platform", "fsspec.config", "networkx.utils.backends", "wsgiref.handlers"}
+)
 _RANDOM_DOCSTRINGS = "scipy.stats._distribution_infrastructure"  # draws samples for its examples
 _GO_BETWEENS = frozenset({"os", "collections.abc", "random", "ftrain.comms.environment", __name__})
 # No file position that ranks would share. NVML, which is safe to fork, keeps /dev/nvidia* open.

@@ -21,6 +21,8 @@ from ftrain.launch.worker.messages import FileStamp, stamp_file
 ANY_VARIABLE = "*"  # stands for a name that is computed at run time
 
 _LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
+# Under ``-m`` these count as libraries too.  Their ``__init__`` has a call that would end the scan.
+_LIBRARY_PROGRAMS = frozenset({"torchtitan"})
 # Calls and decorators that definitions may use, by the last part of their name.
 _HARMLESS_CALLS = frozenset(
     {
@@ -114,6 +116,10 @@ class _Scanner:
     def follow_main_module(self, name: str) -> None:
         """As ``python -m name`` runs it: its packages first."""
         specs = list(_find_specs(f"{name}.__main__"))
+        if self._own_package in _LIBRARY_PROGRAMS:
+            package, self._own_package = self._own_package, ""
+            self._follow_import(Import(package))
+            specs = specs[-1:]
         for spec in specs:
             self._follow_spec(spec, "__main__" if spec is specs[-1] else spec.name)
 

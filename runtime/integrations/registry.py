@@ -32,6 +32,12 @@ BUILT_IN = (
         )
         for package in ("lightning.pytorch", "pytorch_lightning")
     ),
+    TrainerAdapter(
+        trainer="torchtitan.trainer:Trainer",
+        method="train",
+        connect="ftrain.runtime.integrations.torchtitan:TitanAdapter",
+        versions=[requirement("torchtitan")],
+    ),
 )
 
 

@@ -16,6 +16,7 @@ SUPPORTED = {
     "deepspeed": ((0, 19), (0, 21)),
     "lightning": ((2, 5), (3,)),
     "pytorch_lightning": ((2, 5), (3,)),
+    "torchtitan": ((0, 4), (0, 5)),
 }
 """By package: the first version that is supported, and the first later one that is not tested."""
 

@@ -87,6 +87,15 @@ def test_scan_reads_own_modules_in_execution_order(scan):
     assert "pack" not in sys.modules
 
 
+def test_scan_takes_an_installed_torchtitan_for_a_library(scan):
+    files = {
+        "@torchtitan/__init__.py": "apply_patches()",
+        "@torchtitan/train.py": "from torchtitan.trainer import Trainer\nTrainer().train()",
+    }
+    found = scan(files, module="torchtitan.train")
+    assert found.statements == [Import("torchtitan"), Import("torchtitan.trainer", ("Trainer",))]
+
+
 PRELOAD = """
     import json, os, sys
     from ftrain.launch.worker.messages import Preload
@@ -153,6 +162,21 @@ def test_import_that_ranks_cannot_inherit_is_found(tmp_path, source):
     started, problem = preload(tmp_path, files)
     assert started == ["import safe", "import library"]
     assert problem.startswith(UNSAFE[source])
+
+
+@pytest.mark.usefixtures("warm")
+@pytest.mark.slow
+def test_libraries_that_only_scan_the_environment_are_preloaded(tmp_path):
+    files = {
+        "train.py": "import library",
+        "@library.py": """
+            import sys
+            for name in [n for n in sys.modules if n.startswith(("networkx", "wsgiref"))]:
+                del sys.modules[name]
+            import networkx, wsgiref.handlers
+        """,
+    }
+    assert preload(tmp_path, files) == (["import library"], "")
 
 
 @pytest.mark.usefixtures("warm")

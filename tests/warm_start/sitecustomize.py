@@ -42,6 +42,8 @@ def _layers(command):
         return libraries if _imports_torch(command) else []
     if command[1] == "torch.distributed.run":
         return [libraries[0], command[1]]
+    if command[1] == "torchtitan.train":
+        return libraries
     own = [_PROCESSES[command[1]]] if command[1] in _PROCESSES else []
     return [*libraries, *own] if command[1] == _FORK_SERVER else own
 

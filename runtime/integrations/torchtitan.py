@@ -1,0 +1,183 @@
+"""Connects torchtitan's ``Trainer`` to a Session.
+
+A step ends when the loop next calls ``should_continue_training()``, so it includes the checkpoint
+and the validation that follow its update.  The data loader saves its own position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+from ftrain.comms.errors import SessionError, StateError
+from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.integrations.interface import Attachment
+from ftrain.runtime.integrations.patching import Patches
+from ftrain.runtime.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.session import driven
+from ftrain.runtime.state.kept import KEPT
+
+# Of the objects in torchtitan's checkpoints, those that the Session gets in another form.
+_OWN_STATES = frozenset({"model", "optimizer", "lr_scheduler", "train_state", "dataloader", "ema"})
+# Buffers of expert routers.  Each update either zeroes or ignores them, so they need no saving.
+_STEP_COUNTS = ("tokens_per_expert_E", "required_bias_histogram_EB", "_cumulative_expert_counts_E")
+
+
+class TitanAdapter:
+    """One ``train()`` call."""
+
+    def __init__(self, trainer: Any, attachment: Attachment) -> None:
+        self._trainer, self._attachment = trainer, attachment
+        self._engine = _part(trainer, "engine")
+        self._optim = _part(self._engine, "optim")
+        self._checkpointer = getattr(self._engine, "checkpointer", None)
+        self._lifecycle: StepLifecycle | None = None
+        self._after_update = ExitStack()
+        self._step_done = False  # train_step() has returned
+        self._stop: SystemExit | None = None
+
+    def __call__(self, train: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        """Call ``train`` with the hooks in place."""
+        if self._lifecycle is not None:
+            raise SessionError(
+                "trainer.train() was called a second time, and would resume the first call's run: "
+                "train each phase in its own `ftrain launch --run-dir DIR`"
+            )
+        with Patches() as patches, self._after_update:
+            patches.wrap(self._trainer, "should_continue_training", self._should_continue)
+            patches.wrap(self._trainer, "train_step", self._train_step)
+            try:
+                if self._attachment.will_resume():
+                    if self._checkpointer is not None:
+                        patches.wrap(self._checkpointer, "load", lambda *_, **__: True)
+                    self._open()  # train() reads the step number first
+                result = train(*arguments, **named)
+                if self._stop is not None:  # train() is under @record, which swallows exit code 0
+                    raise self._stop
+                self._finish()  # the data may have run out
+            except SystemExit:  # torchtitan's main() would not wait for its checkpoint or its logs
+                self._trainer.close()
+                raise
+        return result
+
+    def _open(self) -> StepLifecycle:
+        """Create the Session.  A new run counts on from torchtitan's own checkpoint."""
+        engine, optim = self._engine, self._optim
+        parts = _part(engine, "model_parts")
+        states = getattr(self._checkpointer, "states", {})
+        further = {name: one for name, one in states.items() if name not in _OWN_STATES}
+        session = self._attachment.session(
+            model=parts[0] if len(parts) == 1 else {str(n): part for n, part in enumerate(parts)},
+            optimizer=list(_part(optim, "optimizers")),  # the container's state_dict() is flattened
+            scheduler=_part(optim, "lr_schedulers"),
+            total_steps=self._trainer.config.training.steps,
+            train_state=engine,
+            dataloader=_LoaderState(_part(self._trainer, "dataloader")),
+            model_ema=_part(optim, "ema"),
+            **further,
+        )
+        modules = (module for part in parts for module in part.modules())
+        KEPT.names.update((id(module), name) for module in modules for name in _STEP_COUNTS)
+        self._lifecycle = lifecycle = driven(session)
+        lifecycle.enters_skips = True
+        lifecycle.skips.batches_of = lambda step: self._microbatches
+        if lifecycle.run.random is None:  # a new run, or imported weights
+            lifecycle.start_counting_at(engine.state_dict()["step"])
+        return lifecycle
+
+    @property
+    def _microbatches(self) -> int:
+        """Of one step, on this rank."""
+        return int(self._trainer.gradient_accumulation_steps * self._trainer.num_pp_microbatches)
+
+    def _should_continue(self, original: Callable[[], bool]) -> bool:
+        lifecycle = self._lifecycle or self._open()
+        try:
+            self._end_step(lifecycle)
+            if not original():
+                self._finish()
+                return False
+            if lifecycle.run.finished:  # a subclass trains beyond training.steps
+                lifecycle.run.total_steps = None
+            return lifecycle.begin_step(lambda: None)
+        except SystemExit as stop:
+            self._stop = stop
+            raise
+
+    def _train_step(self, original: Callable[..., Any], batches: Iterator[Any]) -> Any:
+        lifecycle, result = self._lifecycle, None
+        if lifecycle is None or lifecycle.stage is not Stage.IN_STEP:
+            raise _bypassed()
+        if lifecycle.skipping:
+            self._skip(batches, lifecycle.run.step + 1)
+        else:
+            result = original(batches)
+            self._log_loss(lifecycle)
+        self._step_done = True
+        self._after_update.enter_context(lifecycle.in_phase(Phase.DECLARED))
+        return result
+
+    def _skip(self, batches: Iterator[Any], step: int) -> None:
+        """Discard a step's batches.  The schedule goes on, since it is a function of the step."""
+        for _ in range(self._microbatches):
+            next(batches)
+        self._optim.lr_schedulers.step()
+        self._engine.load_state_dict({**self._engine.state_dict(), "step": step})
+
+    def _log_loss(self, lifecycle: StepLifecycle) -> None:
+        """This rank's loss is divided by the tokens of all ranks, and only last stages have one."""
+        engine = self._engine
+        if engine.pp_has_last_stage:
+            mesh = engine.parallelism_context.get_optional_mesh("loss")
+            lifecycle.logged["loss"] = engine.loss.detach() * (1 if mesh is None else mesh.size())
+
+    def _end_step(self, lifecycle: StepLifecycle) -> None:
+        self._after_update.close()  # hangs are detected again
+        if self._step_done:
+            self._step_done = False
+            lifecycle.end_step()
+        lifecycle.abandon_step()
+
+    def _finish(self) -> None:
+        if (lifecycle := self._lifecycle) is None:
+            raise _bypassed()
+        self._end_step(lifecycle)
+        lifecycle.start()  # a restart after the last step begins none
+        lifecycle.finish()
+
+
+class _LoaderState:
+    """The loader's state, which belongs to one data-parallel rank."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def state_dict(self) -> Any:
+        return self._loader.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        try:
+            self._loader.load_state_dict(state)
+        except ValueError as error:
+            raise StateError(
+                f"torchtitan's data loader can't continue from the saved position ({error}): "
+                "launch with the saved run's dataset and degrees of parallelism, or start from "
+                "torchtitan's own checkpoint with a new --run-dir"
+            ) from error
+
+
+def _part(owner: Any, name: str) -> Any:
+    if not hasattr(owner, name):
+        raise SessionError(
+            f"torchtitan's {type(owner).__name__} has no {name}, which ftrain needs: this version "
+            "of torchtitan is not supported, so install an earlier one"
+        )
+    return getattr(owner, name)
+
+
+def _bypassed() -> SessionError:
+    return SessionError(
+        "the trainer's loop does not call should_continue_training() before each train_step(), "
+        "which ftrain needs: call the inherited train(), or use ftrain.Session in that loop"
+    )

@@ -1,0 +1,181 @@
+"""``ftrain launch --attach -m torchtitan.train``: after a SIGKILL, the bits of torchrun's run."""
+
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from launching import Launch
+from resume_runs import DELAYS, PATIENT, TIMEOUT_S, events, kill_all
+from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.distributed.checkpoint import FileSystemReader
+from torch.distributed.checkpoint.format_utils import _EmptyStateDictLoadPlanner, _load_state_dict
+
+from ftrain.launch.agent.rank_environment import server_environment
+
+pytestmark = pytest.mark.timeout(900)
+
+SITE = Path(__file__).with_name("torchtitan_site")
+PACKAGES = Path(sys.prefix, "torchtitan", "site-packages")  # .ci/torchtitan-setup installs them
+STEPS, OWN_CHECKPOINT, TOKENS = 6, 3, 16  # as in the recipes
+
+
+def variables():
+    """torch's FSDP imports one of the packages if it can, so no other test has them on its path."""
+    assert PACKAGES.is_dir(), "torchtitan is not installed: run .ci/torchtitan-setup"
+    paths = os.pathsep.join(filter(None, [str(SITE), os.environ.get("PYTHONPATH"), str(PACKAGES)]))
+    found = {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1"}
+    if "WARM_START_PATH" in os.environ:
+        libraries = "torchtitan.trainer torchtitan.models.qwen3"
+        libraries = f"{os.environ['WARM_START_LIBRARIES']} {libraries}"
+        found |= {"WARM_START_PATH": paths, "WARM_START_LIBRARIES": libraries}
+    return found
+
+
+def prepare(folder):
+    """Write a tokenizer and texts."""
+    (folder / "tokenizer").mkdir(parents=True)
+    words = [f"w{number}" for number in range(30)]
+    vocabulary = {word: number for number, word in enumerate(["<s>", "</s>", *words])}
+    tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="w0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.save(str(folder / "tokenizer" / "tokenizer.json"))
+    special = {"bos_token": "<s>", "eos_token": "</s>"}
+    (folder / "tokenizer" / "tokenizer_config.json").write_text(json.dumps(special))
+    draw = random.Random(0)
+    texts = (" ".join(draw.choices(words, k=draw.randint(3, 30))) for _ in range(8))
+    (folder / "text.jsonl").write_text("".join(json.dumps({"text": one}) + "\n" for one in texts))
+
+
+def program(recipe):
+    return ["-m", "torchtitan.train", "--module", "titan_recipes", "--config", recipe]
+
+
+def torchrun(folder, recipe, ranks):
+    """What it printed. The ranks get a fork server's options and variables, to share its image."""
+    prepare(folder)
+    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
+    command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+    own = server_environment(variables(), 1)
+    command += ["--no-python", "env", *(f"{name}={value}" for name, value in own.items())]
+    command += [sys.executable, "-P", *program(recipe)]
+    with (
+        (folder / "torchrun.log").open("w") as log,
+        subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as process,
+    ):
+        try:
+            assert process.wait(TIMEOUT_S) == 0, (folder / "torchrun.log").read_text()
+        finally:
+            process.terminate()
+    return (folder / "torchrun.log").read_text()
+
+
+@contextmanager
+def attached(folder, recipe, ranks, *tokens):
+    *arguments, last = program(recipe)
+    options = (f"--nproc-per-node={ranks}", "launch.threads_per_rank=1", *PATIENT, *tokens)
+    with mock.patch.dict(os.environ, variables() | DELAYS):
+        launch = Launch(folder, "--attach", *options, *arguments, script=last)
+    try:
+        yield launch
+    except BaseException as error:
+        error.add_note(f"the launch showed:\n{launch.shown}")
+        raise
+    finally:
+        kill_all(launch)
+
+
+def kill_at(step, rank=1):
+    return f"faults.schedule=[{{kind:sigkill,at_step:{step},rank:{rank}}}]"
+
+
+def finish(launch):
+    """The launch must end well, after one restart that restored ftrain's state."""
+    assert launch.wait(TIMEOUT_S) == 0
+    plans = [event["formation"]["restore"] for event in events(launch, "formation")]
+    assert [plan["version"] is not None for plan in plans] == [False, True]
+    assert {incident["check"] for incident in events(launch, "incident")} <= {"exact", "unchecked"}
+    for complaint in ("carry over", "may differ", "is not saved", "may keep different state"):
+        assert complaint not in launch.shown
+
+
+def own_checkpoint(folder, step):
+    return folder / "outputs" / "checkpoint" / f"step-{step}"
+
+
+def saved(folder, step=STEPS):
+    """torchtitan's checkpoint: weights, optimizers, EMA, schedule, loader, step and token count."""
+    state = {}
+    reader = FileSystemReader(own_checkpoint(folder, step))
+    _load_state_dict(state, reader, planner=_EmptyStateDictLoadPlanner(), no_dist=True)
+    assert {"optimizer", "ema", "dataloader", "train_state", "lm_head.weight"} <= state.keys()
+    return plain(state)
+
+
+def plain(value):
+    if isinstance(value, dict):
+        return {key: plain(one) for key, one in value.items()}
+    return value.tolist() if isinstance(value, torch.Tensor) else value
+
+
+def metrics(text):
+    """The losses and gradient norms in a log, also of validation."""
+    return set(re.findall(r"(?:validate )?step: +\d+ +loss: +\S+(?: +grad_norm: +\S+)?", text))
+
+
+def rank_logs(launch):
+    return "".join(path.read_text() for path in sorted(launch.run_dir.glob("logs/*/*/*/*.log")))
+
+
+@pytest.mark.gpus(4)
+def test_fsdp_with_tensor_and_expert_parallelism_ends_as_under_torchrun(tmp_path):
+    printed = torchrun(tmp_path / "plain", "fsdp_tp_ep", 4)
+    prepare(tmp_path)
+    with attached(tmp_path, "fsdp_tp_ep", 4, kill_at(5)) as launch:
+        finish(launch)
+    assert saved(tmp_path) == saved(tmp_path / "plain")
+    assert saved(tmp_path, OWN_CHECKPOINT) == saved(tmp_path / "plain", OWN_CHECKPOINT)
+    assert metrics(rank_logs(launch)) == metrics(printed)
+    assert len(metrics(printed)) == STEPS + 3  # validation follows steps 1, 3 and 6
+    assert "Loading the checkpoint" not in rank_logs(launch)  # ftrain's state wins
+
+
+@pytest.mark.gpus(2)
+def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchrun(tmp_path):
+    printed = torchrun(tmp_path / "plain", "pipeline", 2)
+    prepare(tmp_path)
+    start = own_checkpoint(tmp_path / "plain", OWN_CHECKPOINT)
+    shutil.copytree(start, own_checkpoint(tmp_path, OWN_CHECKPOINT))
+    with attached(tmp_path, "pipeline", 2, kill_at(5)) as launch:
+        finish(launch)
+    assert saved(tmp_path) == saved(tmp_path / "plain")
+    later = {one for one in metrics(printed) if int(re.search(r"\d+", one)[0]) > OWN_CHECKPOINT}
+    assert metrics(rank_logs(launch)) == later
+    assert rank_logs(launch).count("Loading the checkpoint") == 2  # once on each rank
+
+
+def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path):
+    torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
+    prepare(tmp_path)
+    with attached(tmp_path, "cuda_graphs", 1, kill_at(5, rank=0)) as launch:
+        finish(launch)
+    assert saved(tmp_path) == saved(tmp_path / "plain")
+
+    rollback = ["checkpoints", "rollback", "run", f"--step={STEPS}", f"--skip={STEPS}:{STEPS + 1}"]
+    subprocess.run([sys.executable, "-m", "ftrain.launch.cli", *rollback], cwd=tmp_path, check=True)
+    with attached(tmp_path, "cuda_graphs_longer", 1) as launch:
+        assert launch.wait(TIMEOUT_S) == 0
+    found, unskipped = saved(tmp_path, STEPS + 2), saved(tmp_path / "plain", STEPS + 2)
+    for key in ("dataloader", "lr_scheduler"):
+        assert found[key] == unskipped[key]
+    assert found["train_state"] == {"step": STEPS + 2, "ntokens_seen": TOKENS * (STEPS + 1)}
+    updates = {count for key, count in found["optimizer"].items() if key.endswith(".step")}
+    assert updates == {STEPS + 1}

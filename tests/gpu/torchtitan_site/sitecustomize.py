@@ -1,0 +1,27 @@
+"""Lets torchtitan 0.4 be imported beside torch 2.14. titan_stand_ins.py lets it train."""
+
+import os
+import sys
+from importlib.machinery import PathFinder
+
+
+class _BeforeTorchtitan:
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        if name != "torchtitan":
+            return
+        from unittest.mock import MagicMock
+
+        from torch.distributed import pipelining
+
+        # From torch 2.15. Only Dist-MoE, a library of GPU kernels, uses them.
+        pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = None
+        # Only chat templates use this package, and it needs OpenAI's SDK.
+        sys.modules["renderers"] = sys.modules["renderers.configs"] = MagicMock()
+
+
+sys.meta_path.insert(0, _BeforeTorchtitan)
+
+_later = sys.path[sys.path.index(os.path.dirname(__file__)) + 1 :]
+if _hidden := PathFinder.find_spec("sitecustomize", _later):  # of warm starts, or the emulator
+    exec(_hidden.loader.get_code("sitecustomize"), {"__file__": _hidden.origin})

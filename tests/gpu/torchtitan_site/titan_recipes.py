@@ -1,0 +1,114 @@
+"""torchtitan recipes for tiny Qwen3 models. The data and tokenizer are in the folder."""
+
+from dataclasses import replace
+
+from grain import ReadOptions
+from titan_stand_ins import CausalAttention
+from torchtitan.components import data, optim
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.data.text_datasets import TextProcessor
+from torchtitan.components.loss import CrossEntropyLoss
+from torchtitan.components.validator import Validator
+from torchtitan.config import TrainingConfig
+from torchtitan.config.configs import DebugConfig
+from torchtitan.config.parallelism import ParallelismConfig
+from torchtitan.models.common import CosSinRoPE
+from torchtitan.models.qwen3 import flavors
+from torchtitan.observability.metrics import MetricsProcessor
+from torchtitan.trainer import Trainer
+
+STEPS, DIM, VOCABULARY, CONTEXT = 6, 16, 32, 16
+
+
+def _model(parallelism, layers, experts):
+    model = flavors.build_model_config("debugmodel_moe", parallelism=parallelism, seq_len=CONTEXT)
+    shared = {"n_layers": layers, "dim": DIM, "n_heads": 2, "n_kv_heads": 2, "head_dim": 8}
+    shared |= {"attn_backend": "varlen", "enable_sp": parallelism.enable_sequence_parallel}
+    shared["rope"] = CosSinRoPE.Config(dim=8, max_context_length=CONTEXT)
+    if experts:
+        sharded = parallelism.expert_parallel_degree > 1
+        blocks = flavors._build_qwen3_moe_layers(
+            **shared, moe_hidden_dim=DIM, num_experts=experts, top_k=2, enable_ep=sharded
+        )
+    else:
+        blocks = flavors._build_qwen3_layers(**shared, hidden_dim=DIM)
+    for block in blocks:
+        sharding = block.attention.inner_attention.sharding_config
+        block.attention.inner_attention = CausalAttention.Config(sharding_config=sharding)
+        if experts:
+            block.feed_forward.load_balance_coeff = 0.01  # an optimizer hook updates a buffer
+    return replace(
+        model,
+        dim=DIM,
+        vocab_size=VOCABULARY,
+        layers=blocks,
+        norm=replace(model.norm, normalized_shape=DIM),
+        tok_embeddings=replace(model.tok_embeddings, num_embeddings=VOCABULARY, embedding_dim=DIM),
+        lm_head=replace(model.lm_head, in_features=DIM, out_features=VOCABULARY),
+        local_compile_regions=[],
+    )
+
+
+def _loader():
+    source = data.IndexedJsonlSource.Config(patterns=("text.jsonl",))
+    texts = data.SingleDatasetConfig(source=source, processor=TextProcessor.Config())
+    return data.GrainDataLoader.Config(
+        dataset=data.ConcatThenSplitPackingConfig(dataset=texts),
+        read_options=ReadOptions(num_threads=1, prefetch_buffer_size=2),
+    )
+
+
+def _recipe(layers=1, experts=4, **degrees):
+    parallelism = ParallelismConfig(**degrees)
+    optimizers = [optim.AdamW.Config(pattern=".", lr=0.01)]
+    if parallelism.pipeline_parallel_degree == 1:  # each stage would need a match
+        optimizers.insert(0, optim.AdamW.Config(pattern="norm", lr=0.02))
+    return Trainer.Config(
+        model=_model(parallelism, layers, experts),
+        parallelism=parallelism,
+        hf_assets_path="tokenizer",
+        dataloader=_loader(),
+        loss=CrossEntropyLoss.Config(global_vocab_size=VOCABULARY),
+        optim=optim.Optim.Config(
+            optimizer=optim.OptimizersContainer.Config(optimizers=optimizers),
+            lr_scheduler=optim.LRSchedulersContainer.Config(warmup_steps=2, total_steps=STEPS + 2),
+            ema=optim.EMA.Config(decays=[0.5], buffer_patterns=["expert_bias"]),
+        ),
+        training=TrainingConfig(
+            num_tokens_per_microbatch_per_dp_rank=CONTEXT,
+            max_context_length=CONTEXT,
+            steps=STEPS,
+            disable_cuda_graphs=True,
+            mixed_precision_param="float32",
+        ),
+        validator=Validator.Config(freq=3, steps=1, dataloader=_loader()),
+        checkpointer=CheckpointManager.Config(interval=3, last_save_model_only=False),
+        metrics=MetricsProcessor.Config(log_freq=1, disable_color_printing=True),
+        activation_remat=None,
+        debug=DebugConfig(seed=1),
+    )
+
+
+def fsdp_tp_ep():
+    return _recipe(data_parallel_shard_degree=2, tensor_parallel_degree=2, expert_parallel_degree=2)
+
+
+def pipeline():
+    """Two stages on each rank."""
+    schedule = {"pipeline_parallel_schedule": "Interleaved1F1B", "num_pp_microbatches": 2}
+    return _recipe(layers=2, pipeline_parallel_degree=2, **schedule)
+
+
+def cuda_graphs():
+    """The forward and backward passes are in one graph, and the update is in another."""
+    config = _recipe(experts=0)
+    config.training.disable_cuda_graphs = False
+    config.optim.enable_cuda_graph = True
+    config.validator = None
+    return config
+
+
+def cuda_graphs_longer():
+    config = cuda_graphs()
+    config.training.steps += 2
+    return config
