@@ -13,6 +13,7 @@ from torch import nn
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import Changes
+from ftrain.runtime.integrations import trl
 from ftrain.runtime.state.nested import Extraction, Insertion, Root
 from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
 
@@ -163,6 +164,17 @@ def test_another_batch_size_drops_buffers_and_keeps_the_rest():
     assert (own.buffer, own.center.tolist(), own.count) == ([], [1, 1], 1)
     assert "Own.buffer held each rank's batches" in second.warnings
     assert "Own.center, Own.count continue" in second.warnings
+
+
+def test_generation_with_vllm_is_named_and_its_weights_are_sent_again(monkeypatch):
+    notices = []
+    monkeypatch.setattr(trl, "notice", notices.append)
+    trainer = type("GRPOTrainer", (), {"__module__": "trl.trainer.grpo_trainer"})()
+    vars(trainer).update(args=None, use_vllm=True, _last_loaded_step=-1, _step=0)
+    attributes = TrainerAttributes(trl.subclass_of(trainer), [], print)
+    trainer._last_loaded_step = trainer._step = 2
+    assert list(attributes.save(2, replicas_equal=True)["values"]) == ["GRPOTrainer._step"]
+    assert "vLLM samples with a generator of its own" in notices[-1]
 
 
 def test_a_checkpoint_without_attributes_loads_with_a_warning():

@@ -14,6 +14,7 @@ from ftrain.launch.agent.rank_environment import server_environment
 pytestmark = pytest.mark.slow
 
 STEPS = 12
+THREADS = "launch.threads_per_rank=1"
 COMMON = f"""--use_cpu --bf16 false --ddp_backend gloo --dtype float32 --output_dir output
     --max_steps {STEPS} --learning_rate 0.01 --per_device_train_batch_size 2
     --per_device_eval_batch_size 2 --logging_steps 4
@@ -26,10 +27,10 @@ GENERATION = "--reward_funcs rewards.letters --num_generations 2 --max_completio
 OPTIONS = {
     "sft": f"{LORA} {EVALUATION} --packing --max_length 24 --gradient_accumulation_steps 2",
     "dpo": f"{SYNC} {EVALUATION} --gradient_accumulation_steps 2",
-    "kto": f"--precompute_ref_log_probs {EVALUATION}",
+    "kto": f"--precompute_ref_log_probs {LORA} {EVALUATION}",
     "grpo": f"""{GENERATION} {SYNC} --beta 0.1 --num_iterations 2 --steps_per_generation 4
         --gradient_accumulation_steps 2 --logging_steps 3 --log_completions""",
-    "rloo": f"{GENERATION} {LORA} {EVALUATION} --num_iterations 2 --steps_per_generation 2",
+    "rloo": f"{GENERATION} {EVALUATION} --beta 0.1 --num_iterations 2 --steps_per_generation 2",
 }
 KILLS = {"grpo": (7, 11)}  # the second is in the next epoch
 REWARDS = """
@@ -104,7 +105,7 @@ def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name):
 
     kills = KILLS.get(name, (7,))
     schedule = ",".join(f"{{kind:sigkill,at_step:{step},rank:1}}" for step in kills)
-    options = ["--attach", "--nproc-per-node=2", "launch.threads_per_rank=1"]
+    options = ["--attach", "--nproc-per-node=2", THREADS]
     options += ["snapshot.every_steps=1", f"faults.schedule=[{schedule}]"]
     command.append("--run_name")  # takes the name of a script, which launched() appends
     with launched(prepared(tmp_path / "killed"), "", *options, "-m", *command) as launch:
@@ -117,3 +118,12 @@ def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name):
         found_weights, found_log = result(tmp_path / "killed")
         assert found_log == log
         assert found_weights == weights
+        files = [one for one in (launch.run_dir / "checkpoints").rglob("*") if one.is_file()]
+        has_reference = any(b"ref_model.transformer" in one.read_bytes() for one in files)
+        assert has_reference == (SYNC in OPTIONS[name])  # RLOO's is constant
+    if name == "grpo":
+        one_rank = ["--attach", "--nproc-per-node=1", THREADS]
+        command[-1:-1] = [f"--max_steps={STEPS + 2}"]
+        with launched(tmp_path / "killed", "", *one_rank, "-m", *command) as launch:
+            assert launch.wait(280) == 0
+            assert "GRPOTrainer._buffered_inputs held each rank's batches" in launch.shown
