@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
@@ -27,8 +28,9 @@ _UPDATES_MIN = 8
 _KILLS = 3
 _LOG_LINES = 25
 _STOP_S = 5.0
-# Equal in both runs, because sums and the order of sets depend on them.
-_VARIABLES = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
+# torchrun's workers get what launched ranks get: sums and the order of sets depend on these.
+_ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
+_DEFAULTS = {"PYTHONHASHSEED": "0", "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
 
 
 def assert_adapter_conforms(*command: str | os.PathLike[str], timeout_s: float = 600.0) -> None:
@@ -51,7 +53,7 @@ def assert_adapter_conforms(*command: str | os.PathLike[str], timeout_s: float =
     __tracebackhide__ = True  # pytest shows the caller's line
     request = parse_launch([os.fspath(word) for word in command])
     config = resolve(request.overrides, request.user_config)
-    config = replace(config, launch=replace(config.launch, attach=True))
+    config = replace(config, launch=replace(config.launch, attach=True, threads_per_rank=1))
     check_scratch_launch("verify", request, config)
     if config.launch.local_nodes:
         raise UsageError("the conformance test runs on one node: leave out --local-nodes")
@@ -125,9 +127,14 @@ class _Run:
         probe = Path(__file__).parents[1] / "worker" / "update_probe.py"
         ranks = f"--nproc-per-node={self.config.launch.nproc_per_node}"
         program = [*["-m"] * self.request.module, *self._argv()]
-        worker = [*python_command(), str(probe), str(self.folder), *program]
-        command = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", ranks]
-        if code := self._execute([*command, "--no-python", *worker]):
+        given = inherited_environment()
+        variables = {name: given.get(name, value) for name, value in _DEFAULTS.items()}
+        worker = ["env", *map("=".join, (variables | _ONE_THREAD).items()), *python_command()]
+        worker += [str(probe), str(self.folder), *program]
+        options = ["--standalone", "--local-addr=127.0.0.1", ranks, "--no-python"]
+        if code := self._execute(
+            [sys.executable, "-m", "torch.distributed.run", *options, *worker]
+        ):
             raise self.failure(f"under torchrun, the program ended with exit code {code}")
 
     def launch(self, max_restarts: int) -> int:
@@ -139,7 +146,7 @@ class _Run:
         )
         request = replace(self.request, argv=self._argv())
         arguments = scratch_arguments(request, config, self.folder / "run")
-        return self._execute(["ftrain.launch.cli", "launch", *arguments])
+        return self._execute([*python_command(), "-m", "ftrain.launch.cli", "launch", *arguments])
 
     def updates(self) -> list[list[str]]:
         """By rank, the digests of the weights.  An update that was repeated exactly counts once."""
@@ -160,8 +167,8 @@ class _Run:
     def _execute(self, command: Sequence[str]) -> int:
         with (self.folder / "log").open("ab") as log:
             process = subprocess.Popen(
-                [*python_command(), "-m", *command],
-                env=inherited_environment() | _VARIABLES,
+                command,
+                env=inherited_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -169,7 +176,7 @@ class _Run:
         try:
             return process.wait(self.timeout_s)
         except subprocess.TimeoutExpired:
-            raise self.failure(f"{command[0]} did not end in {self.timeout_s:g} s") from None
+            raise self.failure(f"a run did not end in {self.timeout_s:g} s") from None
         finally:
             process.terminate()
             with suppress(subprocess.TimeoutExpired):

@@ -50,7 +50,7 @@ def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
         if not name:
             return request  # and the usual error
         refuse_launcher([name, *arguments])
-        if not check_program(name)[1]:
+        if not (check_program(name)[1] or _is_wrapped_script(name)):
             raise UsageError(
                 f"--attach needs a script for {sys.executable}, and {name} is none: launch the "
                 "Python script or module (-m) that it starts, with the ftrain of its environment"
@@ -70,6 +70,13 @@ def changed_arguments(request: LaunchRequest, run_dir: Path) -> list[str]:
                 "run this one continues: for a new experiment, give another --run-dir"
             ]
     return []
+
+
+def _is_wrapped_script(path: str) -> bool:
+    """pip and uv start this Python through sh if its path is too long for a ``#!`` line."""
+    with open(path, "rb") as file:
+        is_wrapped = file.read(32).startswith(b"#!/bin/sh\n'''exec'")
+    return is_wrapped and os.path.dirname(path) == os.path.dirname(sys.executable)
 
 
 def _trl_script(request: LaunchRequest, command: str, *arguments: str) -> LaunchRequest:

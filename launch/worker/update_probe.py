@@ -19,6 +19,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ftrain.comms.environment import rank_environment
+from ftrain.launch.worker.shutdown import exit_process
 from ftrain.runtime.monitor.step_trace import digest
 from ftrain.runtime.session import linger
 
@@ -64,3 +65,4 @@ register_optimizer_step_post_hook(_record)
 if __name__ == "__main__":
     _directory = Path(sys.argv[1])
     _run(sys.argv[2:])
+    exit_process(0)  # as a launched rank: gloo's threads may abort an interpreter that finalizes

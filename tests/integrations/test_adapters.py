@@ -1,11 +1,9 @@
 """The interface for adapters, how they are found, and the conformance test."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
-from unittest import mock
 
 import pytest
 from acme_package import install_acme, install_entry_point
@@ -13,7 +11,6 @@ from framework_runs import FRAMEWORKS
 
 import ftrain
 from ftrain.adapters import TrainerAdapter
-from ftrain.launch.agent.rank_environment import server_environment
 from ftrain.runtime.integrations import notices
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
 from ftrain.runtime.integrations.versions import check_version
@@ -30,26 +27,19 @@ def _fresh(monkeypatch):
     all_adapters.cache_clear()
 
 
-@pytest.fixture
-def program_folder(tmp_path):
-    """With a fork server's variables, so that torchrun's workers share its warm image."""
-    with mock.patch.dict(os.environ, server_environment(dict(os.environ), 1)):
-        yield tmp_path
+@pytest.mark.slow
+def test_the_example_conforms(tmp_path):
+    install_acme(tmp_path)
+    assert_adapter_conforms("--nproc-per-node=2", tmp_path / "acme_trainer.py")
 
 
 @pytest.mark.slow
-def test_the_example_conforms(program_folder):
-    install_acme(program_folder)
-    assert_adapter_conforms("--nproc-per-node=2", program_folder / "acme_trainer.py")
-
-
-@pytest.mark.slow
-def test_an_adapter_that_loses_state_does_not(program_folder):
-    install_acme(program_folder)
-    adapter = program_folder / "acme_adapter.py"
+def test_an_adapter_that_loses_state_does_not(tmp_path):
+    install_acme(tmp_path)
+    adapter = tmp_path / "acme_adapter.py"
     adapter.write_text(adapter.read_text().replace("trainer=trainer,", ""))
     with pytest.raises(AssertionError, match=r"differs from torchrun's.*not restore all state"):
-        assert_adapter_conforms(program_folder / "acme_trainer.py")
+        assert_adapter_conforms(tmp_path / "acme_trainer.py")
 
 
 # As transformers' examples do, it continues from the newest checkpoint in its output directory.
@@ -76,10 +66,10 @@ Resuming(model, arguments, train_dataset=[{"x": row} for row in rows]).train()
 
 
 @pytest.mark.slow
-def test_the_adapter_for_hugging_face_conforms(program_folder, warm_imports):
-    (program_folder / "train.py").write_text(HUGGING_FACE)
+def test_the_adapter_for_hugging_face_conforms(tmp_path, warm_imports):
+    (tmp_path / "train.py").write_text(HUGGING_FACE)
     with warm_imports(*FRAMEWORKS):
-        assert_adapter_conforms(program_folder / "train.py", "{output}")
+        assert_adapter_conforms(tmp_path / "train.py", "{output}")
 
 
 def test_the_manual_shows_the_example():

@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+from types import SimpleNamespace
 
 import pytest
 from acme_package import install_acme
@@ -10,9 +11,11 @@ from framework_runs import FRAMEWORKS, launched, rows
 from launching import Launch
 
 import ftrain
+from ftrain.launch.cli.verify import _compare
 from ftrain.launch.common.launchers import refuse_launcher
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import with_command
+from ftrain.recovery.protocol.divergence import TraceRecord
 from ftrain.runtime.config.resolve import resolve
 from ftrain.testing import verify
 
@@ -132,6 +135,15 @@ def test_verify_of_a_module(tmp_path, monkeypatch):
     assert result.exact, result
 
 
+def test_verify_notices_a_program_that_resumes_from_an_earlier_runs_output():
+    def launch(number):
+        return [TraceRecord(step, 0, 0, True, 0, 0, ()) for step in range(4 * (number - 1), 9)]
+
+    result = _compare(SimpleNamespace(launch=launch))
+    assert result.verdict == "inconclusive"
+    assert "resumes by itself from its output directory" in result.remedy
+
+
 NO_TRAINER = """
 import os, subprocess, sys, torch, ftrain
 from accelerate.commands.launch import launch_command, launch_command_parser
@@ -236,6 +248,15 @@ def test_a_command_of_trl_runs_its_script():
 def test_a_program_that_cannot_be_attached_is_refused(command, text):
     with pytest.raises(ftrain.UsageError, match=re.escape(text)):
         program(*command.split())
+
+
+def test_a_command_that_pip_has_wrapped_in_sh_is_a_script(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    command = tmp_path / "acme-train"
+    command.write_text(f"#!/bin/sh\n'''exec' {sys.executable} \"$0\" \"$@\"\n' '''\n")
+    command.chmod(0o755)
+    (tmp_path / "python").touch()
+    assert program("acme-train", "-x") == [str(command), "-x"]
 
 
 def test_other_commands_are_no_launchers():
