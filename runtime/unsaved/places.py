@@ -140,7 +140,7 @@ class Search:
             self._kinds[kind] = self._kind_of_class(kind)
         return self._kinds[kind]
 
-    def _kind_of_class(self, kind: type) -> Kind | None:
+    def _kind_of_class(self, kind: Any) -> Kind | None:
         packages = {module_of(one).partition(".")[0] for one in classes(kind)}
         if issubclass(kind, Module):
             return Kind.TENSORS
