@@ -24,13 +24,13 @@ from ftrain.launch.agent.rank_environment import server_environment
 pytestmark = pytest.mark.timeout(900)
 
 SITE = Path(__file__).with_name("torchtitan_site")
-PACKAGES = Path(sys.prefix, "torchtitan", "site-packages")  # .ci/torchtitan-setup installs them
+PACKAGES = Path(sys.prefix, "torchtitan", "site-packages")  # .ci/gpu-setup installs them
 STEPS, OWN_CHECKPOINT, TOKENS = 6, 3, 16  # as in the recipes
 
 
 def variables():
     """torch's FSDP imports one of the packages if it can, so no other test has them on its path."""
-    assert PACKAGES.is_dir(), "torchtitan is not installed: run .ci/torchtitan-setup"
+    assert PACKAGES.is_dir(), "torchtitan is not installed: run .ci/gpu-setup"
     paths = os.pathsep.join(filter(None, [str(SITE), os.environ.get("PYTHONPATH"), str(PACKAGES)]))
     found = {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1"}
     if "WARM_START_PATH" in os.environ:
