@@ -33,12 +33,14 @@ def coordinate(pipe: Connection, namespace: str, host: str, members: int) -> Non
     """The fleet's coordinator, until it is told to end."""
     enter(namespace)
     from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
+    from ftrain.comms.fleet.protocol.peers import Limits
     from ftrain.comms.fleet.protocol.topology import Topology
     from ftrain.comms.fleet.server import FleetServer
 
     news: list[str] = []
+    limits = Limits(silence_ticks=400, patient_ticks=400, link_ticks=400)  # nothing fails here
     server = FleetServer(
-        FleetCoordinator(members_expected=members),
+        FleetCoordinator(members_expected=members, limits=limits),
         "run",
         SECRET,
         save=lambda state: None,

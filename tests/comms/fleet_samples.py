@@ -23,7 +23,8 @@ from ftrain.comms.protocol.messages import Notice
 
 SECRET = bytes(32)
 SCRIPT = Path(__file__).with_name("fleet_process.py")
-PATIENT = Limits(silence_ticks=50, patient_ticks=100)  # with a process that gets no core for 2 s
+# For a process that gets no core for 2 s.
+PATIENT = Limits(silence_ticks=50, patient_ticks=100, link_ticks=50)
 
 
 class Coordinator:
@@ -34,7 +35,7 @@ class Coordinator:
     ) -> None:
         self.address = address
         self.run_id = options.pop("run_id", "run")
-        self.options = options
+        self.options = {"limits": PATIENT, **options}
         self.state = state
         self.notices: list[Notice] = []
         self.broken: FtrainError | None = None  # that the store raises
@@ -122,7 +123,7 @@ def fleet_of(
     numbers: Sequence[int], *args: object, **options: Any
 ) -> Iterator[tuple[Coordinator, list[Peer]]]:
     """A coordinator and peers, of which all have finished a sum together."""
-    coordinator = Coordinator(members_expected=len(numbers), **{"limits": PATIENT, **options})
+    coordinator = Coordinator(members_expected=len(numbers), **options)
     peers = [Peer(coordinator.address, number, 1, *args) for number in numbers]
     try:
         until(lambda: all(peer.sums() for peer in peers), "the first sum")

@@ -17,6 +17,7 @@ from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FleetLeftError, FtrainError, UsageError
 from ftrain.comms.fleet.collectives import all_reduce, memory
 from ftrain.comms.fleet.fleet import Fleet
+from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.protocol.ring import Kind
 
@@ -24,8 +25,10 @@ TCP = RingSettings(share_memory=False)
 
 
 @contextmanager
-def fleets(count: int, ring: RingSettings = TCP) -> Iterator[tuple[Coordinator, list[Fleet]]]:
-    coordinator = Coordinator(members_expected=count)
+def fleets(
+    count: int, ring: RingSettings = TCP, **options
+) -> Iterator[tuple[Coordinator, list[Fleet]]]:
+    coordinator = Coordinator(members_expected=count, **options)
     settings = FleetSettings(ring=ring)
     made = [
         Fleet(coordinator.address, "run", SECRET, peer, 1, settings=settings)
@@ -63,7 +66,7 @@ def test_one_that_ends_in_a_sum_has_its_input_back_and_the_others_have_theirs_ri
 def test_a_pause_between_two_parts_of_an_operation_is_no_fault() -> None:
     how = Arithmetic(Reduction.SUM, torch.float32)
     tensors = [[torch.ones(8), torch.ones(8)] for _ in range(2)]
-    with fleets(2) as (_, made):
+    with fleets(2, limits=Limits()) as (_, made):  # the product's, which the pause exceeds
         ops = [fleet.open() for fleet in made]
         for number in range(2):
             for fleet, op, tensor in zip(made, ops, tensors, strict=True):
