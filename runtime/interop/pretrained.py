@@ -11,6 +11,8 @@ from ftrain.comms.errors import StateError
 from ftrain.runtime.interop.outline import Item, description_of, model_items
 from ftrain.runtime.interop.whole import WholeVersion
 
+_NAMES_MAX = 4  # in a warning
+
 
 @dataclass(frozen=True, slots=True)
 class Folder:
@@ -20,7 +22,7 @@ class Folder:
         weights: go into ``model.safetensors`` or its shards.
         adapters: the tensors of further files.
         texts: the configuration files.
-        note: for the user, if configuration files are missing.
+        note: for the user, if configuration files or tensors are missing.
     """
 
     weights: Sequence[Item] = ()
@@ -60,8 +62,9 @@ def pretrained_folder(version: WholeVersion, model: str = "") -> Folder:
         problem = "each rank has its own weights"
     if problem:
         raise StateError(f"from_pretrained can't load this model's export: {problem}")
+    note = _left_out(items, prefix)
     if "adapters" in files:
-        return _adapters(files["adapters"], inside)
+        return replace(_adapters(files["adapters"], inside), note=note)
     retied = set(files["retied"])
     weights = [
         replace(item, path=(name,), tied_to="")
@@ -69,7 +72,24 @@ def pretrained_folder(version: WholeVersion, model: str = "") -> Folder:
         if not (name in retied and item.tied_to and item.tied_to.removeprefix(prefix) in retied)
     ]
     texts = {f"{key}.json": files[key] for key in ("config", "generation_config") if files[key]}
-    return Folder(weights, texts=texts)
+    return Folder(weights, texts=texts, note=note)
+
+
+def _left_out(items: Sequence[Item], prefix: str) -> str:
+    """A warning that names the tensors which are not in the module at ``prefix``, or ""."""
+    exported = {item.tied_to or item.name for item in items if item.name.startswith(prefix)}
+    names = [
+        item.name
+        for item in items
+        if item.is_tensor and (item.tied_to or item.name) not in exported
+    ]
+    if not names:
+        return ""
+    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+    return (
+        f"warning: only the module {prefix.removesuffix('.')} is exported, without "
+        f"{', '.join(names[:_NAMES_MAX])}{more}: --to safetensors exports all tensors"
+    )
 
 
 def safetensors_folder(version: WholeVersion, model: str = "") -> Folder:

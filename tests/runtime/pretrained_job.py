@@ -78,7 +78,10 @@ def inside_another_module_and_tied_by_the_script():
     model.lm_head.weight = model.transformer.wte.weight
     model.transformer.h[0] = checkpoint_wrapper(model.transformer.h[0])
     train("inner", model, torch.nn.ModuleDict({"net": model, "other": torch.nn.Linear(2, 2)}))
-    assert_same(hf.AutoModelForCausalLM.from_pretrained(export("inner", "huggingface")), model)
+    with contextlib.redirect_stdout(io.StringIO()) as said:
+        folder = export("inner", "huggingface")
+    assert "only the module net is exported, without other.weight, other.bias:" in said.getvalue()
+    assert_same(hf.AutoModelForCausalLM.from_pretrained(folder), model)
     assert os.listdir(export("inner", "safetensors")) == ["model.safetensors"]
 
 
