@@ -129,6 +129,8 @@ class Search:
         if isinstance(value, torch.Tensor):
             trained = isinstance(value, torch.nn.Parameter) or value.requires_grad
             return Kind.TENSORS if trained and value.is_leaf else Kind.VALUE
+        if isinstance(value, DataLoader):  # Accelerate's are loaders only by their __class__
+            return None
         if kind in (dict, list, tuple):
             inside = (
                 (value.values() if kind is dict else value) if len(value) <= _OBJECTS_MAX else ()
@@ -144,7 +146,7 @@ class Search:
         packages = {module_of(one).partition(".")[0] for one in classes(kind)}
         if issubclass(kind, Module):
             return Kind.TENSORS
-        if issubclass(kind, Dataset | DataLoader | Sampler) or "datasets" in packages:
+        if issubclass(kind, Dataset | Sampler) or "datasets" in packages:
             return None
         if defines(kind, "__next__"):
             return None

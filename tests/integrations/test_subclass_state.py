@@ -86,6 +86,14 @@ def test_constants_are_not_saved_so_new_settings_take_effect():
     assert second.step() == {"Own.count"}  # also while it does not change
 
 
+def test_a_prepared_loader_is_left_out_without_a_warning():
+    from accelerate.data_loader import DataLoaderShard
+
+    trainer = Trainer(loader=DataLoaderShard(range(8)))
+    next(iter(trainer.own.loader))
+    assert (trainer.step(), trainer.reports) == (set(), [])
+
+
 @pytest.mark.parametrize("make", [lambda n: [0.0] * n, np.zeros, torch.zeros])
 def test_one_changed_element_of_a_large_value_is_found(make):
     trainer = Trainer(weights=make(200_000))
