@@ -49,6 +49,11 @@ def attach(
             "an instance of a trainer that has an adapter, such as Hugging Face's or Lightning's "
             "Trainer, or use ftrain.Session in your own loop"
         )
+    if adapter.accepts is not None and not adapter.accepts(trainer):
+        raise SessionError(
+            f"the adapter for {adapter.trainer} does not accept this {type(trainer).__name__}: "
+            "pass ftrain.attach() the one that trains"
+        )
     if is_attached(trainer):
         raise SessionError(
             "ftrain.attach() was called twice for this trainer, or after --attach had attached it: "

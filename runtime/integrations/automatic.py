@@ -153,6 +153,8 @@ def _attach_if_first(trainer: Any, method: str) -> Callable[..., Any] | None:
     adapter = adapter_for(type(trainer), all_adapters())
     if adapter is None or adapter.method != method or is_attached(trainer):
         return None
+    if adapter.accepts is not None and not adapter.accepts(trainer):
+        return None
     if not is_protected():
         return _attach(trainer, adapter)
     other = f"an attached {attached_class()}" if attached_class() else "a Session"

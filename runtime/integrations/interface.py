@@ -32,12 +32,15 @@ class TrainerAdapter:
             trainer's own.  Either may raise SessionError to refuse the trainer's settings.
         versions: the tested ranges of packages, each like ``"acme>=1.2,<2"``.  An older version is
             refused, and a newer one gets a warning.
+        accepts: for a class whose objects don't all train: whether this one does.  ``--attach``
+            leaves the others alone, and ``ftrain.attach`` refuses them.
     """
 
     trainer: str
     method: str
     connect: str | Callable[[Any, Attachment], Callable[..., Any]]
     versions: Sequence[str] = ()
+    accepts: Callable[[Any], bool] | None = None
 
     def __post_init__(self) -> None:
         lazy = {} if callable(self.connect) else {"connect": self.connect}
@@ -46,6 +49,8 @@ class TrainerAdapter:
                 raise SessionError(f"TrainerAdapter({field}={value!r}): write 'module:name'")
         if not isinstance(self.method, str) or not self.method.isidentifier():
             raise SessionError(f"TrainerAdapter(method={self.method!r}): give the method's name")
+        if not (self.accepts is None or callable(self.accepts)):
+            raise SessionError(f"TrainerAdapter(accepts={self.accepts!r}): give a function")
         if isinstance(self.versions, str):
             raise SessionError(f"TrainerAdapter(versions={self.versions!r}): give a list")
         for requirement in self.versions:

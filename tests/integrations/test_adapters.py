@@ -11,7 +11,7 @@ from framework_runs import FRAMEWORKS
 
 import ftrain
 from ftrain.adapters import TrainerAdapter
-from ftrain.runtime.integrations import notices
+from ftrain.runtime.integrations import attach, automatic, notices
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
 from ftrain.runtime.integrations.versions import check_version
 from ftrain.testing import assert_adapter_conforms
@@ -113,11 +113,40 @@ def test_the_adapter_of_the_nearest_class_is_chosen(monkeypatch):
     assert adapter_for(dict, adapters) is None
 
 
+def test_an_object_that_the_adapter_does_not_accept_is_left_alone(monkeypatch, capsys):
+    class Engine:
+        def __init__(self, trains):
+            self.trains = trains
+
+        def run(self):
+            return "own"
+
+    module = ModuleType("engines")
+    module.Engine = Engine
+    monkeypatch.setitem(sys.modules, "engines", module)
+    adapter = TrainerAdapter(
+        trainer="engines:Engine",
+        method="run",
+        connect=lambda trainer, attachment: lambda run: "attached",
+        accepts=lambda engine: engine.trains,
+    )
+    for user in (attach, automatic):
+        monkeypatch.setattr(user, "all_adapters", lambda: [adapter])
+    monkeypatch.setattr(attach, "_first", "")
+    monkeypatch.setattr(automatic, "has_session", lambda: False)
+    automatic._watch_module(adapter, module)
+    assert [Engine(trains).run() for trains in (False, True, False)] == ["own", "attached", "own"]
+    assert "not attached" not in capsys.readouterr().err
+    with pytest.raises(ftrain.SessionError, match="does not accept this Engine"):
+        ftrain.attach(Engine(False))
+
+
 @pytest.mark.parametrize(
     ("wrong", "text"),
     [
         ({"trainer": "acme.Trainer"}, "module:name"),
         ({"connect": None}, "module:name"),
+        ({"accepts": True}, "give a function"),
         ({"method": "fit()"}, "the method's name"),
         ({"versions": "acme>=1,<2"}, "give a list"),
         ({"versions": ["acme"]}, "not a range of versions"),
