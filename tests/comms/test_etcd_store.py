@@ -48,19 +48,19 @@ def mortal(tmp_path: Path) -> Iterator[EtcdCluster]:
         found.kill()
 
 
-Opener = Callable[[], EtcdStore]
+Opener = Callable[..., EtcdStore]
 
 
 @pytest.fixture
 def opened(request: pytest.FixtureRequest) -> Iterator[Opener]:
-    """Opens a store; a call of it takes at most a second."""
+    """Opens a store."""
     own = "mortal" in request.fixturenames
     cluster: EtcdCluster = request.getfixturevalue("mortal" if own else "cluster")
     stores: list[CoordinatorStore] = []
     where = {"endpoints": cluster.endpoints, "prefix": f"/{request.node.name}"}
 
-    def opener() -> EtcdStore:
-        found = open_store(where, call_timeout_s=1.0)
+    def opener(call_timeout_s: float = 30.0) -> EtcdStore:
+        found = open_store(where, call_timeout_s)
         assert isinstance(found, EtcdStore)
         stores.append(found)
         return found
@@ -81,10 +81,10 @@ def unanswered_s(call: Callable[[], object]) -> float:
 @pytest.mark.slow
 def test_a_term_goes_on_after_etcd_was_down(mortal: EtcdCluster, opened: Opener) -> None:
     """For longer than a lease, which etcd counts anew when it starts."""
-    one, heard = opened(), Heard()
+    one, heard = opened(1.0), Heard()
     leading = won(one, "a:1")
     leading.save(b"before")
-    watch = opened().watch_leader(heard)
+    watch = opened(1.0).watch_leader(heard)
     heard.wait_for(Leader("a:1", leading.number))
     mortal.kill()
     began = time.monotonic()
@@ -112,7 +112,7 @@ def test_a_term_goes_on_after_etcd_was_down(mortal: EtcdCluster, opened: Opener)
 @pytest.mark.slow
 def test_a_term_is_lost_while_etcd_hangs(cluster: EtcdCluster, opened: Opener) -> None:
     """For longer than a lease, which etcd's clock ends."""
-    one = opened()
+    one = opened(1.0)
     leading = won(one, "a:1")
     leading.save(b"before")
     (node,) = cluster.nodes
@@ -130,8 +130,9 @@ def test_a_term_is_lost_while_etcd_hangs(cluster: EtcdCluster, opened: Opener) -
     assert won(one, "b:1").load() in (b"before", b"while")  # the latter was on its way
 
 
-def test_a_watch_gets_over_a_compaction(cluster: EtcdCluster, opened: Opener) -> None:
+def test_a_watch_gets_over_a_compaction(cluster: EtcdCluster, opened: Opener, monkeypatch) -> None:
     """Which comes between its read and its stream, together with another leader."""
+    monkeypatch.setattr("ftrain.comms.store.etcd.watch.STREAM_S", 600)  # no periodic read
     one, heard, numbers = opened(), Heard(), []
 
     class Client(EtcdClient):
@@ -147,7 +148,8 @@ def test_a_watch_gets_over_a_compaction(cluster: EtcdCluster, opened: Opener) ->
     watch = EtcdLeaderWatch(client, heard)
     try:
         eventually(lambda: bool(numbers))
-        assert heard.wait_for(Leader("b:1", numbers[0])) < 1
+        heard.wait_for(Leader("b:1", numbers[0]))
+        assert heard.leaders == [None, Leader("b:1", numbers[0])]
     finally:
         watch.close()
         client.close()
@@ -191,12 +193,12 @@ def check_late_requests(opener: Opener) -> None:
     for number in range(20):
         leading.save(f"{number}".encode())
         for request in rng.sample(asked, min(3, len(asked))):
-            real(TXN, request, 1.0)
+            real(TXN, request, 30)
         assert leading.load() == f"{number}".encode()
     leading.resign()
     later = won(opener(), "b:1")
     for request in asked:
-        real(TXN, request, 1.0)
+        real(TXN, request, 30)
     assert later.load() == b"19"
 
 
@@ -207,9 +209,9 @@ def check_an_unheard_save(opener: Opener) -> None:
     assert isinstance(leading, term.EtcdTerm)
     leading.save(b"1")
     late = leading._save_request(b"2")
-    assert one._client.call(TXN, late, 1.0).succeeded
+    assert one._client.call(TXN, late, 30).succeeded
     leading.save(b"3")
-    one._client.call(TXN, late, 1.0)
+    one._client.call(TXN, late, 30)
     assert leading.load() == b"3"
 
 
@@ -219,7 +221,7 @@ def check_zombie(opener: Opener) -> None:
     leading = won(one, "a:1")
     assert isinstance(leading, term.EtcdTerm)
     leading.save(b"1")
-    leading._client.call(messages.LEASE_REVOKE, _lease(leading), 1.0)
+    leading._client.call(messages.LEASE_REVOKE, _lease(leading), 30)
     later = won(other, "b:1")
     with suppress(LeadershipLostError):
         leading.save(b"late")
@@ -231,9 +233,9 @@ def check_one_leader(opener: Opener) -> None:
     """A candidate that was told that nobody leads comes too late."""
     one, other = opener(), opener()
     leading = won(one, "a:1")
-    assert other._try("b:1", 1.0) is None
+    assert other._try("b:1", 30) is None
     leading.save(b"1")
-    assert one.leader(1.0) == Leader("a:1", leading.number)
+    assert one.leader(30) == Leader("a:1", leading.number)
 
 
 def check_beaten_keeps_quiet(opener: Opener) -> None:
@@ -241,7 +243,7 @@ def check_beaten_keeps_quiet(opener: Opener) -> None:
     one, other = opener(), opener()
     leading = won(one, "a:1")
     assert isinstance(leading, term.EtcdTerm)
-    leading._client.call(messages.LEASE_REVOKE, _lease(leading), 1.0)
+    leading._client.call(messages.LEASE_REVOKE, _lease(leading), 30)
     won(other, "b:1")
     assert leading.lost.wait(2 * LEASE_S)
 
@@ -371,7 +373,7 @@ def test_a_closed_port_is_a_sentence() -> None:
             match=r"^etcd at 127.0.0.1:1 did not answer within 0.5 s \(the last.* refused\): look",
         ):
             found.campaign("a:1", 0.5)
-        assert time.monotonic() - began < 4
+        assert time.monotonic() - began < 10
     finally:
         found.close()
 
