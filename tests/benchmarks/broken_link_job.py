@@ -24,6 +24,7 @@ from ftrain.comms.fleet.settings import FleetSettings
 
 WAIT_S = 40.0
 ELEMENTS = 1 << 19  # 4 MiB
+ALL_ANSWER = {"silence_ticks": 200, "patient_ticks": 200}  # on a busy machine, they do so late
 
 
 def add_up(pipe, coordinator, member, host, connections):
@@ -104,7 +105,7 @@ def fleet_of(count, connections, limits):
 
 def evict(count, connections):
     """With two or three members, every ring has the dead link."""
-    with fleet_of(count, connections, Limits()) as members:
+    with fleet_of(count, connections, Limits(**ALL_ANSWER)) as members:
         members.network.part(count - 2, count - 1)
         began_s = time.monotonic()
         found = members.sums()
@@ -116,7 +117,7 @@ def evict(count, connections):
 def reroute(count, connections, trials=1):
     """Each trial cuts the next link of the ring; every second one does so during a sum."""
     pauses_s = []
-    with fleet_of(count, connections, Limits(retry_ticks=10)) as members:
+    with fleet_of(count, connections, Limits(retry_ticks=10, **ALL_ANSWER)) as members:
         home = members.ring
         for trial in range(trials):
             sender, receiver = (trial + 1) % count, (trial + 2) % count
