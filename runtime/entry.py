@@ -61,7 +61,7 @@ def has_session() -> bool:
         return False
     from ftrain.runtime import session
 
-    return session._current is not None
+    return session.was_created()
 
 
 def stop_requested() -> bool:

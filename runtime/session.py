@@ -550,6 +550,11 @@ def failed_update(step: int | None) -> tuple[int, FailedUpdate | None]:
     return -1 if update is None else lifecycle.run.step, update
 
 
+def was_created() -> bool:
+    """Whether this process has created a Session."""
+    return _current is not None
+
+
 def linger(error: BaseException | None, wait_s: float = 5.0) -> None:
     """Called when the script fails: complete the snapshot in progress first.
 

@@ -25,7 +25,8 @@ def launched(tmp_path, monkeypatch):
         optimizer = torch.optim.SGD(model.parameters())
         session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=4)
         generation = session._lifecycle.generation
-        context = SimpleNamespace(smp_socket="there", formation=SimpleNamespace(snapshots=True))
+        formation = SimpleNamespace(snapshots=True)
+        context = SimpleNamespace(smp_socket="there", step_holds=False, formation=formation)
         generation.environment = SimpleNamespace(
             context=context, config=generation.environment.config
         )

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 NOT_TORCH = ("config", "integrations", "libraries")  # folders that deal with other packages
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_chooses_tags _get_layout
-    _make _init_group _inst _ns"""
+    _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module"""
 OPTIONAL = "_dump_nccl_trace_json"  # of nccl_counts(), which is empty without it
 ALL = [
     pytest.param(
