@@ -50,7 +50,7 @@ def test_who_comes_between_synchronise_and_all_reduce_waits_for_the_next_round()
 
 
 def test_who_comes_does_not_interrupt_an_operation_however_long_it_takes() -> None:
-    coordinator = Coordinator(members_expected=2, limits=Limits(change_ticks=5))
+    coordinator = Coordinator(members_expected=2, limits=Limits(silence_ticks=50, change_ticks=5))
     made = [Fleet(coordinator.address, "run", SECRET, peer, 1) for peer in range(2)]
     try:
         for fleet in made:

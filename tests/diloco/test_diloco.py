@@ -220,7 +220,8 @@ def test_kills_stops_and_joins_keep_the_outer_state_equal(tmp_path, seed):
     options = {"steps": 200, "pace_s": 0.05, "save_every": 7, "piece_s": 0.01}
     if seed % 7 == 6:
         options |= {"ranks": 2, "parallel": "ddp"}
-    with fleet_in(tmp_path, 2, limits=Limits(patient_ticks=16), diloco=config, **options) as fleet:
+    limits = Limits(silence_ticks=50, patient_ticks=50, link_ticks=50)  # 2.5 s
+    with fleet_in(tmp_path, 2, limits=limits, diloco=config, **options) as fleet:
 
         def training():
             """Restart the groups that were removed; the others, once they have made progress."""
@@ -249,7 +250,7 @@ def test_kills_stops_and_joins_keep_the_outer_state_equal(tmp_path, seed):
                 fleet.start(victim)
             elif process.is_alive():
                 os.kill(process.pid, signal.SIGSTOP)
-                time.sleep(rng.choice([0.2, 1.8]))  # shorter or longer than the fleet's timeout
+                time.sleep(rng.choice([0.2, 3.5]))  # shorter or longer than the fleet's timeout
                 marks[pid(victim)] = len(fleet.steps(victim)) + 9
                 os.kill(process.pid, signal.SIGCONT)
         wait_for(lambda: len(training()) == 3)

@@ -32,7 +32,7 @@ class GroupedFleet(Fleet):
 
 STEPS = ("--small", "--steps", "1000000", "--pause", "0.02")
 AWAY = "none can begin, come back or leave for now"
-SILENCE = ("fleet.silence_s=1",)
+SILENCE = ("fleet.silence_s=2",)
 LEASE = "store.lease_s=2"
 DOWN_S = 30.0
 RETURN_S_MAX = 20.0  # a pending change must not hang once etcd or the coordinator is back
