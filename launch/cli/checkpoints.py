@@ -7,7 +7,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from ftrain.launch.common.checkpoint_location import is_address
 from ftrain.launch.supervisor.options import Parser
 from ftrain.runtime.interop.target import discard
 
+_SIGNAL_POLL_S = 0.1
 _EXIT_INTERRUPTED = 130
 _SHOW_CURSOR = "\x1b[?25h"  # a progress bar hides it
 _EXAMPLES = """\
@@ -101,7 +102,10 @@ def run_interruptible(action: Callable[[], int], tidy: Callable[[], None]) -> in
     """
     with ThreadPoolExecutor(1, "ftrain-command") as worker:
         try:
-            return worker.submit(action).result()
+            working = worker.submit(action)
+            while not wait([working], _SIGNAL_POLL_S).done:
+                pass  # a signal that another thread receives does not wake this one
+            return working.result()
         except KeyboardInterrupt:
             tidy()
             if sys.stderr.isatty():

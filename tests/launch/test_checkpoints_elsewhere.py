@@ -298,6 +298,21 @@ def interrupt(process: subprocess.Popen[str]) -> None:
     assert process.returncode == 130
 
 
+def test_a_ctrl_c_that_the_kernel_gives_to_another_thread_ends_the_command():
+    script = """
+import signal, threading, time
+from ftrain.launch.cli.checkpoints import run_interruptible
+def action():
+    time.sleep(0.2)  # until the main thread waits
+    signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+    time.sleep(600)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+run_interruptible(action, lambda: print("removed", flush=True))
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=30)
+    assert (done.returncode, done.stdout) == (130, b"removed\n")
+
+
 @pytest.mark.slow
 def test_ctrl_c_ends_a_command_whose_store_does_not_answer(s3_credentials: None) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
