@@ -20,6 +20,7 @@ from small_runs import command, events, losses, node_file, wait_for
 from ftrain.checkpoint.formats.manifest import DurableVersion, open_files
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError
+from ftrain.comms.process import stat_fields
 from ftrain.launch.common.children import children_of
 
 KEEP = 3
@@ -29,6 +30,14 @@ OPTIONS = [
 ]
 VICTIMS = ("manager", "manager", "rank", "ranks", "coordinator", "manager and ranks", "everything")
 Key = tuple[int, int]
+
+
+def is_running(pid: int) -> bool:
+    """An orphan stays a zombie if an earlier test has made this process a subreaper."""
+    try:
+        return stat_fields(pid)[0] != "Z" or len(os.listdir(f"/proc/{pid}/task")) > 1
+    except OSError:
+        return False
 
 
 class Job:
@@ -60,7 +69,7 @@ class Job:
                 os.kill(pid, signal.SIGKILL)
         if victim == "everything":
             self.process.wait()
-            wait_for(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), 10)
+            wait_for(lambda: not any(map(is_running, pids)), 60)
             survey = self.store.survey()
             assert survey.problems == ()
             assert survey.versions[0].key >= told
