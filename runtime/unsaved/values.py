@@ -69,9 +69,8 @@ class Look:
     values: dict[tuple[Any, str], Any] = field(default_factory=dict)
     summaries: dict[tuple[Any, str], object] = field(default_factory=dict)
     saved: set[int] = field(default_factory=set)  # the ids of objects that a restore sets
-    covered: set[tuple[int, Any]] = field(
-        default_factory=set
-    )  # attributes of a trainer that it sets
+    # The attributes of a Trainer subclass that are saved automatically: holder's id, and name.
+    covered: set[tuple[int, Any]] = field(default_factory=set)
     models: set[str] = field(default_factory=set)  # names that hold a module
     sessions: set[str] = field(default_factory=set)  # names that hold the Session
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from fleet_samples import PATIENT, SECRET, Coordinator, Peer, until
+from fleet_samples import SECRET, Coordinator, Peer, until
 
 from ftrain.comms.collectives.meeting import RingSettings
 from ftrain.comms.errors import FtrainError
@@ -59,7 +59,7 @@ def sync_all(peers: Sequence[StatePeer], **options: Any) -> list[dict[str, Any]]
 @contextmanager
 def processes(numbers: Sequence[int]) -> Iterator[tuple[Coordinator, list[StatePeer]]]:
     """A coordinator and peers that are in; what is added to the list is ended as well."""
-    coordinator = Coordinator(members_expected=len(numbers), limits=PATIENT)
+    coordinator = Coordinator(members_expected=len(numbers))
     peers = [StatePeer(coordinator.address, number) for number in numbers]
     try:
         for peer in peers:

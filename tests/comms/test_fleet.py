@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from fleet_samples import PATIENT, SECRET, Coordinator, Peer, fleet_of, until
+from fleet_samples import SECRET, Coordinator, Peer, fleet_of, until
 
 from ftrain.comms.errors import FtrainError, StoreUnreachableError
 from ftrain.comms.fleet.collectives import all_reduce
@@ -177,14 +177,14 @@ def test_a_coordinator_that_may_lead_no_more_says_nothing() -> None:
 def test_peers_go_where_another_coordinator_leads(tmp_path: Path) -> None:
     """The one before hangs, and closes no connection."""
     place = tmp_path / "coordinator.json"
-    first = Coordinator(members_expected=2, limits=PATIENT)
+    first = Coordinator(members_expected=2)
     peers = [Peer(str(place), number, 1, 300_000, "memory") for number in range(2)]
     later = None
     try:
         write_leader(place, Leader(first.address, 1))
         until(lambda: all(peer.sums() for peer in peers), "the first sum", 30)
         until(lambda: first.machine.phase is Phase.STEADY, "rest")
-        later = Coordinator(state=first.state, limits=PATIENT)
+        later = Coordinator(state=first.state)
         write_leader(place, Leader(later.address, 2))
         until(lambda: later.notices, "both at the other one")
         assert later.machine.phase is Phase.STEADY

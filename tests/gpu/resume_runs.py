@@ -47,10 +47,14 @@ def torchrun(folder, script, cases, ranks=2, **options):
     return {case: results(folder, case, ranks) for case in cases}
 
 
-@contextmanager
 def launching(folder, script, *tokens):
-    with mock.patch.dict(os.environ, DELAYS):
-        launch = Launch(folder, *PATIENT, *tokens, script=str(HERE / script))
+    return launching_command(folder, *tokens, str(HERE / script))
+
+
+@contextmanager
+def launching_command(folder, *words, **variables):
+    with mock.patch.dict(os.environ, DELAYS | variables):
+        launch = Launch(folder, *PATIENT, *words[:-1], script=words[-1])
     try:
         yield launch
     except BaseException as error:

@@ -7,14 +7,11 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import contextmanager
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
-from launching import Launch
-from resume_runs import DELAYS, PATIENT, TIMEOUT_S, events, kill_all
+from resume_runs import TIMEOUT_S, events, launching_command
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.checkpoint.format_utils import _EmptyStateDictLoadPlanner, _load_state_dict
@@ -78,19 +75,9 @@ def torchrun(folder, recipe, ranks):
     return (folder / "torchrun.log").read_text()
 
 
-@contextmanager
 def attached(folder, recipe, ranks, *tokens):
-    *arguments, last = program(recipe)
-    options = (f"--nproc-per-node={ranks}", "launch.threads_per_rank=1", *PATIENT, *tokens)
-    with mock.patch.dict(os.environ, variables() | DELAYS):
-        launch = Launch(folder, "--attach", *options, *arguments, script=last)
-    try:
-        yield launch
-    except BaseException as error:
-        error.add_note(f"the launch showed:\n{launch.shown}")
-        raise
-    finally:
-        kill_all(launch)
+    options = ("--attach", f"--nproc-per-node={ranks}", "launch.threads_per_rank=1", *tokens)
+    return launching_command(folder, *options, *program(recipe), **variables())
 
 
 def kill_at(step, rank=1):
