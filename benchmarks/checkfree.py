@@ -4,9 +4,11 @@
 
     python benchmarks/checkfree.py time [--rounds 2] [--kills 2]
     python benchmarks/checkfree.py loss [--steps 1000] [--seeds 3]
+    python benchmarks/checkfree.py pretrained [--seeds 3]
 
 ``time`` launches four stages on four local nodes, times steps, and then kills the nodes of middle
-stages while spares wait.  ``loss`` runs in one process (checkfree_loss.py).
+stages while spares wait.  ``loss`` and ``pretrained`` run in one process (checkfree_loss.py,
+checkfree_pretrained.py); the second needs transformers, and downloads distilgpt2.
 """
 
 from __future__ import annotations
@@ -17,9 +19,10 @@ import itertools
 import tempfile
 from collections import defaultdict
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 import checkfree_loss
+import checkfree_pretrained
 from common import FTRAIN, TORCHRUN, LaunchError, Record, launched, print_table, write_results
 from summaries import condensed
 
@@ -109,6 +112,20 @@ def report_loss(runs: list[Record], steps: int, write: bool) -> None:
             print("no plot: matplotlib is not installed")
 
 
+def report_pretrained(records: list[Record], write: bool) -> None:
+    """For each lost stage and arm, the mean loss over the seeds, and its range at the end."""
+    rows = []
+    for stage, arm in dict.fromkeys((one["stage"], one["arm"]) for one in records):
+        runs = [one for one in records if (one["stage"], one["arm"]) == (stage, arm)]
+        rebuilt, end = ([one[key] for one in runs] for key in ("rebuilt", "retrained"))
+        losses = (f"{loss:.3f}" for loss in (mean(rebuilt), mean(end), min(end), max(end)))
+        rows.append([stage or "none", arm, *losses])
+    columns = ["lost stage", "arm", "rebuilt", "retrained", "lowest", "highest"]
+    print_table("Validation loss of distilgpt2", columns, rows)
+    if write:
+        write_results("checkfree-pretrained", {"records": records})
+
+
 def main() -> None:
     """Measure, print, write."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -121,9 +138,12 @@ def main() -> None:
     timing.add_argument("--length", type=int, default=48, help="tokens; sets the step time")
     loss.add_argument("--steps", type=int, default=1000)
     loss.add_argument("--seeds", type=int, default=3)
+    parts.add_parser("pretrained").add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
     if options.part == "time":
         measure_time(options)
+    elif options.part == "pretrained":
+        report_pretrained(checkfree_pretrained.study(options.seeds), not options.no_results)
     elif options.steps < 1 or options.steps % checkfree_loss.POINTS:
         parser.error(f"--steps must be a multiple of {checkfree_loss.POINTS}")
     else:

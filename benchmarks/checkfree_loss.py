@@ -24,18 +24,20 @@ from ftrain.runtime.pipeline.averaging import (
     neighbour_weights,
     swapped_order,
 )
+from ftrain.runtime.pipeline.skipping import skip
 
 sys.path.insert(0, str(EXAMPLE.parent))
-from train import Block, Llama, LlamaConfig, read_corpus
+from train import Llama, LlamaConfig, read_corpus
 
 STAGES = 4
-CONFIG = LlamaConfig(width=64, layers=STAGES, heads=4, hidden=176)
-BATCH, LENGTH, RATE = 16, 48, 3e-3
+CONFIG = LlamaConfig(width=32, layers=STAGES, heads=2, hidden=88)
+BATCH, LENGTH, RATE = 16, 24, 3e-3
 POINTS = 50  # validations of a run; the following times count in these
 FAILURES = (22, 28, 33, 37, 42)
 CHECKPOINT_EVERY = 5
 ENDS = "CheckFree+, first or last stage lost"
-ARMS = ("exact", "checkpoint rollback", "CheckFree", "CheckFree+", "copy", "random", ENDS)
+REBUILDS = ("average", "skip", "initial", "copy")
+ARMS = ("exact", "checkpoint rollback", *REBUILDS, "CheckFree+", ENDS)
 DISCRIMINATING_NATS = 0.1
 
 
@@ -52,6 +54,7 @@ class Run:
     def __init__(self, seed: int, swap: bool) -> None:
         torch.manual_seed(seed)
         self.model = model = Llama(CONFIG)
+        self.initial = copy.deepcopy(model.blocks)
         ends = torch.nn.ModuleList([model.embedding, model.norm, model.head])
         groups = [{"params": list(module.parameters())} for module in (*model.blocks, ends)]
         self.optimizer = torch.optim.AdamW(groups, RATE, weight_decay=0.1, fused=True)
@@ -80,17 +83,30 @@ class Run:
         return float(self.model(validation))
 
     def lose(self, stage: int, arm: str) -> None:
-        """Replace a stage; in every arm it gets fresh optimizer state and a higher rate."""
-        blocks = self.model.blocks
-        near = [s for s in (stage - 1, stage + 1) if 0 <= s < STAGES]
-        sources = [blocks[s] for s in near]
-        weights = neighbour_weights([self.norms[s] for s in near], 2.0)
-        if arm in ("copy", "random"):
-            sources, weights = [sources[0] if arm == "copy" else Block(CONFIG)], [1.0]
-        for name, target in blocks[stage].named_parameters():
-            average_into(target, [source.get_parameter(name) for source in sources], weights)
-            del self.optimizer.state[target]
-        self.optimizer.param_groups[stage]["lr"] = RATE * 1.1
+        """Replace a stage."""
+        rebuild(arm, self.model.blocks, stage, self.norms, self.initial[stage], self.optimizer)
+
+
+def rebuild(
+    how: str,
+    blocks: torch.nn.ModuleList,
+    stage: int,
+    norms: list[float],
+    initial: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+) -> None:
+    """Replace a stage of one block; it always gets fresh optimizer state and a higher rate."""
+    near = [s for s in (stage - 1, stage + 1) if 0 <= s < len(blocks)]
+    sources = [blocks[s] for s in near]
+    weights = neighbour_weights([norms[s] for s in near], 2.0)
+    if how in ("copy", "initial"):
+        sources, weights = [sources[0] if how == "copy" else initial], [1.0]
+    for name, target in blocks[stage].named_parameters():
+        average_into(target, [source.get_parameter(name) for source in sources], weights)
+        del optimizer.state[target]
+    if how == "skip":
+        skip(blocks[stage])
+    optimizer.param_groups[stage]["lr"] = optimizer.defaults["lr"] * 1.1
 
 
 def rolled_back(exact: list[float]) -> list[float]:
@@ -143,7 +159,7 @@ def summarise(runs: list[Record], steps: int) -> Record:
         for arm in ARMS
         if runs[0][arm]["rise"] is not None
     }
-    discriminating = rise["random"] >= DISCRIMINATING_NATS
+    discriminating = rise["skip"] >= DISCRIMINATING_NATS
     lower = {
         arm: [other for other in ARMS if all(map(float.__lt__, final[arm], final[other]))]
         for arm in ARMS

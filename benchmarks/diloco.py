@@ -2,10 +2,10 @@
 
 ::
 
-    python benchmarks/diloco.py [sweep loss link memory torchft plot] [--steps 600]
+    python benchmarks/diloco.py [loss link memory torchft plot] [--steps 2400]
 
 Two groups with one thread each train the LLaMA example's model.  Each part adds to the result
-file, and ``loss`` uses the outer settings that ``sweep`` found.  ``link`` needs root.
+file.  ``link`` needs root.
 """
 
 from __future__ import annotations
@@ -22,37 +22,32 @@ from common import RESULTS, Record, merged, print_table, write_results
 from diloco_groups import MODES, Job, run
 from wan_net import NotAllowedError, Quality, Wan
 
-SMALL, MEDIUM, LARGE = (48, 3, 3, 128), (128, 3, 4, 352), (768, 6, 12, 2048)
-OUTER = ((1.0, 0.0), (0.7, 0.5), (1.0, 0.5), (0.7, 0.9))  # learning rate, momentum
-ARMS = ("sync", *MODES, "lone")
+SMALL, MEDIUM, LARGE = (32, 2, 2, 88), (128, 3, 4, 352), (768, 6, 12, 2048)
+ARMS = {  # of ``loss``: the mode, and the settings that differ from its preset
+    "sync": ("sync",),
+    "default": ("default",),
+    "paper": ("default", "diloco.outer_momentum=0.9"),
+    "averaging": ("default", "diloco.outer_lr=1", "diloco.outer_momentum=0"),
+    "streaming": ("streaming",),
+    "async": ("async",),
+    "lone": ("lone",),
+}
 ROUND, FRAGMENTS = 30, 3  # of the presets
 
 
-def study(arm: str, options: Namespace, seed: int, outer: tuple[float, ...]) -> Record:
+def study(arm: str, steps: int, seed: int) -> Record:
     """The final validation loss of one run, and the bytes that a group sent."""
-    keys = ("diloco.outer_lr", "diloco.outer_momentum")
-    overrides = tuple(f"{key}={value}" for key, value in zip(keys, outer, strict=False))
-    steps = options.steps
-    if arm in MODES:
-        overrides += (f"diloco.inner_steps={options.inner_steps}",)
-    groups = run(Job(arm, SMALL, steps, 8, 32, seed, overrides, measures="loss"))
+    mode, *overrides = ARMS[arm]
+    groups = run(Job(mode, SMALL, steps, 8, 16, seed, tuple(overrides), measures="loss"))
     found = {key: groups[0][key] for key in ("parameters", "loss")}
     sent = max(group["sent"] for group in groups)
-    return {"arm": arm, "seed": seed, "outer": outer, "steps": steps, **found, "sent": sent}
-
-
-def sweep(options: Namespace) -> Iterator[Record]:
-    """Outer settings, on a seed that ``loss`` does not use."""
-    for mode, outer in product([mode for mode in MODES if mode in options.arms], OUTER):
-        yield study(mode, options, 0, outer)
+    return {"arm": arm, "seed": seed, "steps": steps, **found, "sent": sent}
 
 
 def loss(options: Namespace) -> Iterator[Record]:
     """All arms with the same steps and tokens per group."""
-    swept = [one for one in merged("diloco", [], "part") if one["part"] == "sweep"]
-    best = {one["arm"]: one["outer"] for one in sorted(swept, key=lambda one: -one["loss"])}
     for arm, seed in product(options.arms, (1, 2, 3)):
-        yield study(arm, options, seed, tuple(best.get(arm, ())))
+        yield study(arm, options.steps, seed)
 
 
 def timing(steps: list[Record]) -> tuple[float, float]:
@@ -121,7 +116,7 @@ def plot(records: list[Record], path: Path) -> None:
     figure = Figure(figsize=(6.4, 3.6), layout="constrained")
     axes = figure.subplots()
     runs = [one for one in records if one["part"] == "loss"]
-    for arm, marker in zip(("sync", *MODES), "os^x", strict=True):
+    for arm, marker in zip(("sync", "paper", "averaging", *MODES), "ov+s^x", strict=True):
         points = [(one["sent"] / 1e6, one["loss"]) for one in runs if one["arm"] == arm]
         axes.plot(*zip(*points, strict=True), marker, label=arm, fillstyle="none")
     lone = [one["loss"] for one in runs if one["arm"] == "lone"]
@@ -133,14 +128,13 @@ def plot(records: list[Record], path: Path) -> None:
 
 def main() -> None:
     """Measure, print, write."""
-    parts = {part.__name__: part for part in (sweep, loss, link, memory, torchft)}
+    parts = {part.__name__: part for part in (loss, link, memory, torchft)}
     parser = ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
         "parts", nargs="*", default=[*parts, "plot"], help=" ".join(parts) + " plot"
     )
-    parser.add_argument("--steps", type=int, default=600, help="of sweep and loss")
-    parser.add_argument("--inner-steps", type=int, default=ROUND, help="of sweep and loss")
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS, help="of sweep and loss")
+    parser.add_argument("--steps", type=int, default=80 * ROUND, help="of loss")
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS, help="of loss")
     parser.add_argument("--no-results", action="store_true")
     options = parser.parse_args()
     if unknown := {*options.parts} - {*parts, "plot"}:

@@ -3,6 +3,9 @@
 ::
 
     python benchmarks/restart.py [--presets 0.5m 10m 124m] [--kills 30]
+    python benchmarks/restart.py --setup [eager compiled failure move] [--trials 3]
+
+``--setup`` measures a script with a real set-up instead; restart_setup.py has its method.
 
 pause = (SIGKILL -> next completed step of the slowest rank) - median step. The next step counts
 from the new start of the ranks, whichever step that is; steps that had to be recomputed are told
@@ -27,6 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 
+import restart_setup
 from common import (
     EXAMPLE,
     FTRAIN,
@@ -281,12 +285,22 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--dir", help="where run directories are made; default: the temporary folder"
     )
+    setup = parser.add_argument_group("a script with a real set-up")
+    setup.add_argument("--setup", nargs="*", choices=restart_setup.CASES, help="the cases")
+    setup.add_argument("--trials", type=int, default=3, help="faults per case")
+    setup.add_argument(
+        "--settle-s", type=float, default=6, help="before each fault; three times that with a spare"
+    )
+    setup.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="for ftrain")
     return parser.parse_args()
 
 
 def main() -> None:
     """Each preset: launches of the arms in turn, then its table; at the end the JSON file."""
     args = parse_arguments()
+    if args.setup is not None:
+        restart_setup.main(args)
+        return
     cache = Path(tempfile.gettempdir()) / f"llama-corpus-{os.getuid()}"
     arms = [
         ftrain_arm(cache),

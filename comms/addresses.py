@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import fcntl
 import ipaddress
 import socket
+from contextlib import suppress
 
 from ftrain.comms.errors import UsageError
+
+_SIOCGIFADDR = 0x8915
 
 
 def parse_address(address: str) -> tuple[str, int]:
     """Host and port; :class:`UsageError` when it is not ``host:port``."""
     host, colon, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
-    if not (colon and host and port.isascii() and port.isdigit() and int(port) < 65536):
+    is_port = port.isascii() and port.isdigit() and int(port) < 65536
+    if not (colon and host and is_port) or "://" in host:
         raise UsageError(f"{address!r} is not an address: write host:port")
     return host, int(port)
 
@@ -53,6 +58,20 @@ def source_address(host: str, port: int) -> str:
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)
         return str(probe.getsockname()[0])
+
+
+def gloo_environment(host: str) -> dict[str, str]:
+    """gloo listens on the address of this machine's name. If that is a loopback address such as
+    127.0.1.1, it has to be told the interface of ``host``, at which other nodes reach this one."""
+    if is_loopback(host) or not loopback_behind(socket.gethostname()):
+        return {}
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):  # it has no address, or the host has none
+                answer = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+                if socket.inet_ntoa(answer[20:24]) == socket.gethostbyname(host):
+                    return {"GLOO_SOCKET_IFNAME": name}
+    return {}
 
 
 def check_bind(host: str, secret_given: bool) -> None:

@@ -2,17 +2,20 @@
 
 A rank learns its place from torchrun's variables, which ``ftrain launch`` and torchrun both set,
 and everything else from one JSON value in ``FTRAIN_CONTEXT``, which only ``ftrain launch`` sets.
+The job secret is in no variable: a rank gets it with the request that forks it.
 """
 
 from __future__ import annotations
 
 import base64
 import os
+import posix
+import re
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +31,11 @@ SECRET_CHARACTERS_MIN = 8
 ETCD_PASSWORD_VARIABLE = "FTRAIN_ETCD_PASSWORD"
 RACK_VARIABLE = "FTRAIN_RACK"
 VERIFY_VARIABLE = "FTRAIN_VERIFY"
+NOTIFY_URL_VARIABLE = "FTRAIN_NOTIFY_URL"
+NOTIFY_FD_VARIABLE = "FTRAIN_NOTIFY_FD"
+HIDDEN = "<hidden>"  # stands for a credential
+RELAYED_VARIABLE = "FTRAIN_RELAYED"
+TERMINAL_VARIABLE = "FTRAIN_TERMINAL"
 _COMPRESSED = "zlib:"
 _PLAIN_BYTES_MAX = 32 * 1024  # Linux starts no program with a variable of more than 128 KiB
 
@@ -49,6 +57,8 @@ _RANK_VARIABLES = frozenset(
 )
 _OWN_PREFIXES = ("TORCHELASTIC_", "FTRAIN_")
 
+_held_secret = ""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankContext:
@@ -63,7 +73,7 @@ class RankContext:
     run_dir: str  # absolute
     smp_socket: str  # path; "" without in-memory snapshots
     telemetry_fd: int  # -1: none
-    secret: str  # hex
+    secret: str = field(default="", repr=False)  # hex; see hold_secret()
     start_ns: int  # CLOCK_MONOTONIC: the rank was forked
     agent_socket: str = ""  # for rolling back in place
     step_holds: bool = False  # ranks wait for the fault injector at the steps that it lists
@@ -152,6 +162,12 @@ def launch_context() -> RankContext | None:
     return _context(os.environ)
 
 
+def hold_secret(secret: str) -> None:
+    """In a rank: keep the job secret for its context, out of sight of environment dumps."""
+    global _held_secret
+    _held_secret = secret
+
+
 def forget_launch_context() -> None:
     """Make the programs that this rank executes behave as under torchrun."""
     os.environ.pop(CONTEXT_VARIABLE, None)
@@ -168,7 +184,13 @@ def encode_context(context: RankContext) -> str:
 def inherited_environment() -> dict[str, str]:
     """The environment that children start from: this process's, without any rank's place and
     without ftrain's own variables (the secret among them), except for a verify plan."""
-    return {name: value for name, value in os.environ.items() if not is_rank_variable(name)}
+    # Slurm and sudo record their command lines, in SLURM_EXPORT_ENV and SUDO_COMMAND.
+    assignment = f"{SECRET_VARIABLE}={os.environ.get(SECRET_VARIABLE)}"
+    return {
+        name: value.replace(assignment, SECRET_VARIABLE)
+        for name, value in os.environ.items()
+        if not is_rank_variable(name)
+    }
 
 
 def is_rank_variable(name: str) -> bool:
@@ -180,6 +202,19 @@ def set_variable(name: str, value: str, *, overwrite: bool = True) -> None:
     """Set a variable of this process."""
     if overwrite or name not in os.environ:
         os.environ[name] = value
+
+
+@contextmanager
+def temporary_variable(name: str, value: str) -> Iterator[None]:
+    """Set a variable of this process for the block."""
+    before, os.environ[name] = os.environ.get(name), value
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = before
 
 
 @contextmanager
@@ -206,6 +241,16 @@ def watch_environment(on_access: Callable[[str | None, bool], None]) -> Iterator
     finally:
         for method, original in originals.items():
             setattr(kind, method, original)
+
+
+def environment_snapshot() -> dict[bytes, bytes]:
+    """All variables, for :func:`changed_variables`.  :func:`watch_environment` doesn't see this."""
+    return posix.environ.copy()  # os.environ keeps its values there
+
+
+def changed_variables(snapshot: dict[bytes, bytes]) -> set[str]:
+    """The variables that were set, changed or removed since then."""
+    return {os.fsdecode(name) for name, _ in snapshot.items() ^ environment_snapshot().items()}
 
 
 def replace_environment(environment: Mapping[str, str]) -> None:
@@ -235,6 +280,33 @@ def etcd_password_from_environment() -> str:
     return os.environ.get(ETCD_PASSWORD_VARIABLE, "")
 
 
+def notify_url_from_environment() -> str:
+    """The webhook in ``FTRAIN_NOTIFY_URL``; "" when there is none."""
+    return os.environ.get(NOTIFY_URL_VARIABLE, "")
+
+
+def hide_from_children(credential: str) -> None:
+    """Replace it in the inherited variables that hold it, alone or as ``NAME=credential``."""
+    pattern = re.compile(rf"(?:^|(?<==)){re.escape(credential)}(?=$|[\s,])")
+    for name, value in inherited_environment().items():
+        if pattern.search(value):
+            os.environ[name] = pattern.sub(HIDDEN, value)
+
+
+def notify_descriptor() -> int | None:
+    """The socket to the sender of the launch's notifications, if there is one."""
+    text = os.environ.get(NOTIFY_FD_VARIABLE, "")
+    return int(text) if text.isdecimal() else None
+
+
+def set_notify_descriptor(fd: int | None) -> None:
+    """Set what :func:`notify_descriptor` returns."""
+    if fd is None:
+        os.environ.pop(NOTIFY_FD_VARIABLE, None)
+    else:
+        os.environ[NOTIFY_FD_VARIABLE] = str(fd)
+
+
 def user_threads() -> int:
     """The user's ``OMP_NUM_THREADS`` (its first level); 0 if it is unset or no number."""
     value = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
@@ -244,6 +316,21 @@ def user_threads() -> int:
 def rack_from_environment() -> str:
     """What fails together with this node, by ``FTRAIN_RACK``; "" when that is not said."""
     return os.environ.get(RACK_VARIABLE, "")
+
+
+def relayed_outputs() -> set[int]:
+    """In an agent: its descriptors whose output the supervisor shows on a terminal."""
+    return {fd for fd in (1, 2) if str(fd) in os.environ.get(RELAYED_VARIABLE, "")}
+
+
+def debugger_terminal() -> str:
+    """In an agent or a rank: the path of the terminal that a debugger may use, or ""."""
+    return os.environ.get(TERMINAL_VARIABLE, "")
+
+
+def variable(name: str) -> str:
+    """The value of another library's variable; "" if it is not set."""
+    return os.environ.get(name, "")
 
 
 def default_run_dir(name: str) -> str:
@@ -293,7 +380,8 @@ def _context(variables: Mapping[str, str]) -> RankContext | None:
         data = text.encode()
         if text.startswith(_COMPRESSED):
             data = zlib.decompress(base64.b64decode(text.removeprefix(_COMPRESSED)))
-        return msgspec.json.decode(data, type=RankContext)
+        context = msgspec.json.decode(data, type=RankContext)
+        return replace(context, secret=context.secret or _held_secret)
     except (msgspec.DecodeError, ValueError, zlib.error) as error:
         raise ConfigError(
             f"{CONTEXT_VARIABLE} is not what `ftrain launch` sets for its ranks ({error}):"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -39,6 +39,7 @@ class EventLog:
     ) -> None:
         """Open or continue the log. Raises OSError when the file can't be made."""
         self.lost = 0
+        self.on_write: Callable[[str, Mapping[str, Any]], None] | None = None  # kind and fields
         self._path = Path(path)
         # While the younger half is copied both files exist: half + two thirds stay in the budget.
         self._bytes_full = bytes_max * 2 // 3
@@ -53,6 +54,8 @@ class EventLog:
     def write(self, kind: str, **fields: object) -> None:
         """Append one event: the time by both clocks, ``kind``, then ``fields`` (JSON values,
         dataclasses, paths)."""
+        if self.on_write is not None:
+            self.on_write(kind, fields)
         stamp = {
             "wall_s": self._clock.wall_s(),
             "monotonic_ns": self._clock.monotonic_ns(),

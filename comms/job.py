@@ -45,6 +45,11 @@ class JobSpec:
         return self.config.launch.local_nodes or self.config.launch.nnodes
 
     @property
+    def asks_for_help(self) -> bool:
+        """Whether the script is given an argument that usually makes it print its options."""
+        return not {"-h", "--help"}.isdisjoint(self.argv[1:])
+
+    @property
     def elastic(self) -> bool:
         """Whether the number of nodes may change."""
         return 0 < self.config.launch.min_nodes < self.nodes

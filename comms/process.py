@@ -184,12 +184,28 @@ def available_memory_bytes(root: Path = Path("/")) -> int:
     cache counts as free, because the kernel gives it back. ``root`` is for tests.
     """
     limits = [_meminfo_bytes(root / "proc/meminfo")]
-    for directory in _memory_cgroups(root):
+    for directory in _cgroups(root, "memory"):
         limit = _number(directory, "memory.max", "memory.limit_in_bytes")
         usage = _number(directory, "memory.current", "memory.usage_in_bytes")
         if limit is not None and usage is not None and limit < _UNLIMITED_BYTES:
             limits.append(max(0, limit - usage + _reclaimable_bytes(directory)))
     return min(limits)
+
+
+def usable_cores(root: Path = Path("/")) -> int:
+    """The cores that this process may run on, or the fewer that a cgroup's CPU quota (v1 or v2)
+    pays for: more busy threads than that are throttled. ``root`` is for tests."""
+    cores = len(os.sched_getaffinity(0))
+    for directory in _cgroups(root, "cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            try:
+                text = " ".join((directory / name).read_text() for name in names)
+                quota, period = map(int, text.split())
+            except (OSError, ValueError):  # not there, or "max"
+                continue
+            if quota > 0:
+                cores = min(cores, max(1, quota // period))
+    return cores
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,7 +227,7 @@ class OomKills:
 def oom_kills(root: Path = Path("/")) -> OomKills:
     """The present counts, to be compared with earlier ones."""
     own, host = 0, _keyed_number(root / "proc/vmstat", "oom_kill")
-    for number, directory in enumerate(_memory_cgroups(root)):
+    for number, directory in enumerate(_cgroups(root, "memory")):
         for name in ("memory.events", "memory.oom_control"):
             count = _keyed_number(directory / name, "oom_kill")
             own = count if number == 0 and count else own
@@ -278,16 +294,16 @@ def _meminfo_bytes(path: Path) -> int:
     return _keyed_number(path, "MemAvailable:") * 1024
 
 
-def _memory_cgroups(root: Path) -> Iterator[Path]:
-    """This process's memory cgroup and all that enclose it, where they can be seen."""
+def _cgroups(root: Path, controller: str) -> Iterator[Path]:
+    """This process's cgroup and all that enclose it, where they can be seen."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
         return
     for line in lines:
         _, controllers, name = line.split(":", 2)
-        if "memory" in controllers.split(","):
-            mount = root / "sys/fs/cgroup/memory"
+        if controller in controllers.split(","):
+            mount = root / "sys/fs/cgroup" / controller
         elif not controllers:
             mount = root / "sys/fs/cgroup"
         else:

@@ -87,7 +87,7 @@ class Word(IntEnum):
     GPU_STALLED_NS = 49  # for how long it has had work and passed no event
     GPU_PHASE = 50  # the Phase whose work it runs, plus one; 0 = the host's
     GPU_OPAQUE = 51  # 1 = it may be waiting in a collective that is not recorded
-    PARK = 52  # agent -> rank: 1 = PAUSE and STOP_AT are for a rollback in place
+    PARK = 52  # agent -> rank: a messages.Park, for which the rank parks instead of ending
     MANAGER_PROGRESS = 53  # reports that the snapshot manager's work for this rank advances
     COMMITTED_STEP = 54  # agent -> readers: the newest committed snapshot, plus one; 0 = none
     COMMITTED_NS = 55  # when the agent learned of it
@@ -104,6 +104,7 @@ class Word(IntEnum):
     EVERY_UPDATE = 69  # agent -> rank: 1 = take a snapshot after every update from now on
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71
+    REBUILD_STAGE = 74  # the stage that REBUILD_WEIGHT is of
     REPLICATED = 79  # 1 = the committed snapshot survives the loss of a node without parity
     FAULT_DURATION_NS = 80  # injector -> rank: how long the armed fault lasts
     SLOW_STEP_DELAY_NS = 81  # injected faults that last; 81 to 88 outlive clear()
@@ -115,6 +116,12 @@ class Word(IntEnum):
     FLIPPED_ELEMENT = 87
     FLIPPED_BIT = 88
     FAULTS_POSTED_NS = 89  # injector -> rank: the files of the numerical faults have changed
+    MAIN_SAMPLED_NS = 100  # 100 to 104: the main thread in any phase, sampled every few seconds
+    MAIN_WHERE = 101
+    MAIN_STACK = 102  # a hash of its Python stack
+    MAIN_COLLECTIVES = 103  # enqueued so far in the default group
+    MAIN_USES_GPU = 104
+    IDLE_ALLOWED = 105  # the number of open ftrain.allow_idle() blocks
 
 
 _OUTLIVING = (

@@ -10,6 +10,7 @@ defaults:
   - faults: none
   - events: default
   - metrics: default
+  - notify: default
   - fleet: default
   - diloco: default
   - store: default

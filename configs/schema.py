@@ -31,6 +31,7 @@ class LaunchConfig:
     nnodes: int = 1
     min_nodes: int = 0  # > 0: the job is elastic, and nnodes or local_nodes is its maximum
     last_call_s: float = 10.0  # how long an elastic job waits for more nodes before it resizes
+    global_accumulation: int = 0  # > 0: accumulation steps times the world size, at every size
     nproc_per_node: int = 1
     node_rank: int = 0
     local_nodes: int = 0  # > 0: this many nodes on this machine, each with its own agent
@@ -60,6 +61,18 @@ class LaunchConfig:
     numa_binding: str = ""  # torch's affinity mode for the ranks; "": none
     duplicate_stdout_filters: tuple[str, ...] = ()  # matching lines also go to filtered_stdout.log
     duplicate_stderr_filters: tuple[str, ...] = ()
+
+    @property
+    def node_range(self) -> range:
+        """The numbers of nodes that were asked for."""
+        most = self.local_nodes or self.nnodes
+        return range(self.min_nodes or most, most + 1)
+
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """Those at which every rank has an equal share of ``global_accumulation``."""
+        total = self.global_accumulation
+        return tuple(n for n in self.node_range if not total % (n * self.nproc_per_node))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,11 +156,14 @@ class CheckpointConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryConfig:
-    """``recovery``: the restart check, and the opt-in approximate recovery of pipeline stages."""
+    """``recovery``: the restart check, recovery in place, and CheckFree for pipeline stages."""
 
     check: str = "warn"  # if a repeated step differs from its first run: warn | stop | off
+    skip_init: bool = True  # a restart doesn't initialize the weights that it restores
+    in_place: bool = False  # surviving ranks keep their processes
     checkfree: bool = False  # rebuild a lost stage from its neighbours
     plus: bool = False  # CheckFree+: also the first and the last stage
+    rebuild: str = "average"  # a lost stage's new weights: average | skip | initial
     norm_power: float = 2.0  # a neighbour's weight is its gradient norm to this power
     lr_scale: float = 1.1  # of a rebuilt stage
     rollback_steps_max: int = 0  # an exact copy wins if it is at most this many steps older
@@ -245,11 +261,22 @@ class MetricsConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NotifyConfig:
+    """``notify``: who is told of incidents, long waits and the end of the run."""
+
+    url: str = field(default="", repr=False)  # of a webhook; default: FTRAIN_NOTIFY_URL
+    format: str = "auto"  # of the webhook's body: json | slack | auto (by the URL's host)
+    command: str = ""  # runs without a shell, with the JSON on its standard input
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FleetConfig:
     """``fleet``: replica groups that train together, and come and go."""
 
     groups: int = 0  # that are started on this machine (--replica-groups); 0: none
     groups_min: int = 1  # with fewer of them training waits
+    replicas: str = ""  # sync or diloco, for a trainer whose script does not say
+    epoch_groups: int = 0  # that share a trainer's epoch; 0: `groups`, or 1 with --join
     coordinator: str = ""  # "host:port" of a fleet that runs already (--join), or a file with it
     group: int = -1  # number of this replica group in it; of several, that of the first
     directory: str = ""  # of the launch that started this group, which sets it
@@ -326,6 +353,7 @@ class FtrainConfig:
     faults: FaultsConfig = field(default_factory=FaultsConfig)
     events: EventsConfig = field(default_factory=EventsConfig)
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
+    notify: NotifyConfig = field(default_factory=NotifyConfig)
     fleet: FleetConfig = field(default_factory=FleetConfig)
     diloco: DilocoConfig = field(default_factory=DilocoConfig)
     store: StoreConfig = field(default_factory=StoreConfig)

@@ -30,7 +30,10 @@ from ftrain.comms.errors import (
 )
 
 if TYPE_CHECKING:
+    from ftrain.runtime.attempts import attempt
+    from ftrain.runtime.cache.cached import cached
     from ftrain.runtime.integrations.attach import attach
+    from ftrain.runtime.monitor.allow_idle import allow_idle
     from ftrain.runtime.pipeline.module import Pipeline
     from ftrain.runtime.replicas.identity import replica_group
     from ftrain.runtime.session import Session
@@ -56,7 +59,10 @@ __all__ = [
     "SuspectError",
     "UsageError",
     "__version__",
+    "allow_idle",
     "attach",
+    "attempt",
+    "cached",
     "keep",
     "replica_group",
 ]
@@ -70,10 +76,22 @@ def __getattr__(name: str) -> Any:
         from ftrain.runtime.session import Session
 
         return Session
+    if name == "allow_idle":
+        from ftrain.runtime.monitor.allow_idle import allow_idle
+
+        return allow_idle
     if name == "attach":
         from ftrain.runtime.integrations.attach import attach
 
         return attach
+    if name == "attempt":
+        from ftrain.runtime.attempts import attempt
+
+        return attempt
+    if name == "cached":
+        from ftrain.runtime.cache.cached import cached
+
+        return cached
     if name == "keep":
         from ftrain.runtime.state.kept import keep
 

@@ -16,10 +16,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest, StalledRank, StepTimes
+from ftrain.comms.protocol.diagnosis_messages import (
+    QuietRank,
+    ReplicaDigest,
+    StalledRank,
+    StepTimes,
+)
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.comms.telemetry import FILE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.idleness import IdleTracker
+from ftrain.recovery.process_usage import usage_of
+from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.recovery.protocol.watchdog import WARN, RankSample, Verdict, Watchdog
 from ftrain.recovery.stalls import StallTracker
 
@@ -43,12 +51,14 @@ class Observer:
         self._watchdog = Watchdog(config, ranks)
         self._watched: dict[int, _Watched] = {}
         self.stalled: tuple[StalledRank, ...] = ()  # at the newest poll
+        self.quiet: tuple[QuietRank, ...] = ()  # likewise
+        self._idle_interval_s = idle_interval_s(config)
         self.step_s = 0.0  # the longest median step
 
     def add(self, rank: int, pid: int, page: TelemetryPage) -> None:
         """Watch ``rank``; its page stays the caller's. ProcessLookupError: it is gone already."""
         self.remove(rank)
-        self._watched[rank] = _Watched(rank, pid, page)
+        self._watched[rank] = _Watched(rank, pid, page, self._idle_interval_s)
 
     def remove(self, rank: int) -> None:
         """Watch it no longer."""
@@ -82,11 +92,13 @@ class Observer:
         samples = [watched.sample() for watched in self._watched.values()]
         verdicts = self._watchdog.observe(now_ns, [*samples, *remote])
         self._follow_stalls(samples)
+        self._follow_idleness(now_ns, samples)
         local = [verdict for verdict in verdicts if verdict.rank in self._watched]
         for verdict in local:
             if verdict.action == WARN:
                 watched = self._watched[verdict.rank]
                 watched.page[Word.STALL_WARNED_NS] = now_ns
+                self.expect_stack(verdict.rank)
                 request_stack(watched.pid)
         return local
 
@@ -98,6 +110,19 @@ class Observer:
         )
         self.stalled = tuple(state for state in states if state is not None)
         self.step_s = max((sample.step_median_ns for sample in samples), default=0) / 1e9
+
+    def _follow_idleness(self, clock_ns: int, samples: Sequence[RankSample]) -> None:
+        states = [
+            watched.idleness.update(self._watchdog.now_ns, clock_ns, sample)
+            for watched, sample in zip(self._watched.values(), samples, strict=True)
+        ]
+        quiet = tuple(filter(None, states))
+        self.quiet = () if all(state.exited for state in quiet) else quiet
+
+    def expect_stack(self, rank: int) -> None:
+        """The rank is about to be asked for its stack; writing that is no sign of work."""
+        if rank in self._watched:
+            self._watched[rank].idleness.expect_stack()
 
     def new_records(self) -> tuple[tuple[StepTimes, ...], tuple[ReplicaDigest, ...]]:
         """The step times and digests that the ranks have recorded since the previous call."""
@@ -177,11 +202,12 @@ class _Vitals(NamedTuple):
 class _Watched:
     """One local rank: descriptors of its /proc files, which stay its own if the pid is reused."""
 
-    def __init__(self, rank: int, pid: int, page: TelemetryPage) -> None:
+    def __init__(self, rank: int, pid: int, page: TelemetryPage, idle_interval_s: float) -> None:
         self.rank = rank
         self.pid = pid
         self.page = page
         self.stalls = StallTracker(page)
+        self.idleness = IdleTracker(page, lambda: usage_of(pid), idle_interval_s)
         self._fds: list[int] = []
         try:
             for name in ("stat", f"task/{pid}/stat"):
@@ -218,6 +244,7 @@ class _Watched:
             pending=bool(self.stalls.tables.pending()),
             gpu_events=page[Word.GPU_EVENTS_PASSED],
             gpu_behind=bool(page[Word.GPU_STALLED_NS]) and not page[Word.GPU_OPAQUE],
+            idle_allowed=page[Word.IDLE_ALLOWED] > 0,
         )
 
     def children(self) -> tuple[int, int]:

@@ -38,7 +38,7 @@ class StallTracker:
         """
         loading_since = self._page[Word.LOADING_SINCE_NS]
         progress = self.tables.activity, sample.steps_done, sample.gpu_events
-        position = sample.step, sample.phase, loading_since, progress
+        position = sample.step, sample.phase, loading_since, progress, sample.idle_allowed
         if position != self._position:
             self._position, self._since_ns = position, now_ns
         if sample.gil_beat != self._beat:
@@ -49,7 +49,7 @@ class StallTracker:
         # A rank that waits for a disk counts as idle: that is how a hung file system looks.
         busy = moved or sample.state == "R" or self._io_bytes - before > _LOG_BYTES_MAX
         self._stillness.update(now_ns, sample.process_cpu_ns + cpu_ns, 0, "R" if busy else "S")
-        if now_ns - self._since_ns < after_ns or not sample.gil_beat:
+        if now_ns - self._since_ns < after_ns or not sample.gil_beat or sample.idle_allowed:
             return None
         frozen = sample.state in "Tt" or now_ns - self._beat_since_ns > _FROZEN_NS
         gpu_phase = self._page[Word.GPU_PHASE]

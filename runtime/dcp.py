@@ -68,6 +68,7 @@ from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import all_readable
 from ftrain.checkpoint.tensors import StateTensor, tensor_view
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError, UsageError
+from ftrain.comms.paths import require_local_path
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.runtime.interop.outline import DCP, all_items
@@ -78,6 +79,7 @@ from ftrain.runtime.torch_interfaces import DCP_READER, check
 _log = logging.getLogger("ftrain.dcp")
 _READERS = 2
 
+_LOCAL_ONLY = "only `ftrain launch` uses an object store, with checkpoint.remote=URI"
 CheckpointId = str | os.PathLike[str] | int | None
 
 
@@ -115,6 +117,7 @@ class FtrainWriter(StorageWriter):
         run_id: str = DCP,
         keep_last: int = 0,
     ) -> None:
+        require_local_path("FtrainWriter's directory", directory, _LOCAL_ONLY)
         self._store = DurableStore(directory)
         self._step = step
         self._run_id = run_id
@@ -264,6 +267,7 @@ class FtrainReader(StorageReader):
 
     def __init__(self, directory: str | os.PathLike[str], step: int | None = None) -> None:
         check([DCP_READER])
+        require_local_path("FtrainReader's directory", directory, _LOCAL_ONLY)
         self._store = DurableStore(directory)
         self._step = step
         self._version: DurableVersion | None = None

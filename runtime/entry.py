@@ -11,18 +11,23 @@ from typing import NoReturn, Protocol
 
 from ftrain.comms.environment import RankContext, RankEnvironment, rank_environment
 from ftrain.comms.errors import NumericsError
+from ftrain.comms.handoff import run_handoff
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.spikes import Spike
 
 
 class Launcher(Protocol):
-    """What the runtime asks of the launcher, mostly to roll back in place."""
+    """What the runtime asks of the launcher, mostly to recover in place."""
+
+    error_file: str  # in the rank's log directory
 
     def report(self, error: BaseException) -> bool: ...
     def report_spike(self, spike: Spike, update_steps: int) -> None: ...
     def report_audit(self, verdict: Verdict) -> None: ...
+    def report_dataset(self, text: str) -> None: ...
     def park(self, earliest_step: int) -> RankEnvironment: ...
+    def refuse(self, why: str) -> None: ...
     def restart(self, why: str) -> NoReturn: ...
     def fail(self, error: BaseException) -> NoReturn: ...
 
@@ -43,16 +48,31 @@ def mark_loaded() -> None:
 
 
 def before_script(context: RankContext | None, link: Launcher | None = None) -> None:
-    """Count the steps of a script without a Session, and protect its DataLoader workers."""
+    """Monitor a script that has no Session yet, and protect its DataLoader workers."""
     global _launcher
     _launcher = os.getpid(), link
     if _loaded:
+        from ftrain.runtime.compiler.caches import share_compile_caches
         from ftrain.runtime.data.worker_signals import protect_forked_workers
+        from ftrain.runtime.initial_weights import skipping
+        from ftrain.runtime.monitor.main_thread import start_sampling
         from ftrain.runtime.monitor.step_counter import start_counting
 
         if context is not None:
             start_counting(context, rank_environment().rank)
+            start_sampling(context)
+            share_compile_caches(run_handoff(context.config), rank_environment().rank)
+            if link is not None:
+                skipping.watch(context, rank_environment().rank, link.fail)
         protect_forked_workers()
+        if context is not None and link is not None and context.config.recovery.in_place:
+            from ftrain.runtime import torch_interfaces
+            from ftrain.runtime.in_place.rank import install
+
+            if not torch_interfaces.missing(torch_interfaces.IN_PLACE):  # else the Session warns
+                install(context, link)
+            elif context.formation.regroup:
+                link.restart("its version of torch is not supported")
 
 
 def has_session() -> bool:

@@ -13,8 +13,9 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.backends.snapshots import Backend, open_backend
+from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend, open_backend
 from ftrain.runtime.backends.standalone import Writing
+from ftrain.runtime.initial_weights import skipping
 from ftrain.runtime.monitor.heartbeat import Heartbeat, telemetry_page
 from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
 from ftrain.runtime.monitor.loss_watch import LossWatch
@@ -77,6 +78,7 @@ class Generation:
         run.loss = LossWatch.of(self.environment)
         with collector_paused():
             small = self.backend.restore(run.training)
+        skipping.close(run.training.named_parameters().values())
         if small is not None:
             run.load(small, note)
             with waiting():
@@ -84,10 +86,10 @@ class Generation:
                 run.training.all_ranks_loaded()
         return small
 
-    def start_heartbeat(self) -> None:
+    def start_heartbeat(self, poll: Callable[[], None] | None = None) -> None:
         """It runs until :meth:`close`: the watchdog takes a missing heartbeat for a hang."""
         if self.environment.context is not None:
-            self._heartbeat = Heartbeat(self.page, self.on_heartbeat)
+            self._heartbeat = Heartbeat(self.page, poll, self.on_heartbeat)
 
     def snapshot(self, boundary: Boundary, *, last: bool, step_s: float = 0.0) -> bool:
         """Offer a step boundary to the backend; returns whether the backend saves it."""
@@ -97,6 +99,12 @@ class Generation:
             self.page[Word.KEPT_STEP] = boundary.step
         _unsaved = self.backend.unsaved
         return kept
+
+    def discard(self) -> None:
+        """Complete no snapshot and write no record from now on; any thread may call it."""
+        self.records.discarding = True
+        if isinstance(self.backend, SnapshotBackend):
+            self.backend.stop_snapshots()
 
     def request_checkpoint(self, step: int) -> None:
         """Ask for a checkpoint of boundary ``step`` or a later one."""

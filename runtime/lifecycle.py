@@ -92,14 +92,16 @@ class StepLifecycle:
         self._warned: set[str] = set()
         self._batch_settings, self._replicas = batch, replicas
         self.rollback: Rollback = Rollback(self)
-        self._open(environment, first=True)
+        self._open(self.rollback.first_environment(environment), first=True)
         self._hooks = self._install_hooks(scaler)
         self._get_ready()
+        if self.rollback.warming_up:
+            self.discard_steps()
 
     # ---- generations
 
     def _open(self, environment: RankEnvironment, *, first: bool) -> None:
-        self.stage = Stage.STOPPED  # until the state is restored
+        self.stage, self.restoring = Stage.STOPPED, True  # until the state is restored
         self.batch: Any = None
         self.exit_code = 0  # for the script, after a stop
         self.logged: dict[str, Any] = {}
@@ -115,7 +117,8 @@ class StepLifecycle:
         self._skipped_to = -1  # the newest boundary after a skipped update
         self._checked_loss: tuple[int, float] | None = None
         self.generation: Generation = Generation(environment, self.run.total_steps or 0)
-        self._on = Events(standard_observers(self))
+        self.discarding = False  # steps are neither counted nor saved, until the next generation
+        self._on = self._observers = Events(standard_observers(self))
         self.set_phase(Phase.RESTORING)
         context = StrategyContext(
             self.run,
@@ -131,7 +134,7 @@ class StepLifecycle:
         self._restore(first)
         self._groups = self.strategy.groups
         self._plan_skips()
-        self.stage = Stage.NEW
+        self.stage, self.restoring = Stage.NEW, False
 
     def _plan_skips(self) -> None:
         plan, batch = self.generation.plan, self._batch_settings
@@ -149,7 +152,8 @@ class StepLifecycle:
         run = self.run
         for call in self._on.before_restore:
             call()
-        small = self.generation.restore(run, lambda: self.in_phase(Phase.UNTRACKED))
+        with self.rollback.restoring():
+            small = self.generation.restore(run, lambda: self.in_phase(Phase.UNTRACKED))
         if not first and (small is None or IMPORTED in small):
             raise RestoreError(
                 "there is no snapshot or checkpoint of this run to restore, and a process that has "
@@ -169,7 +173,7 @@ class StepLifecycle:
         for call in self._on.ready:
             call()
         self.set_phase(Phase.UNTRACKED)
-        self.generation.start_heartbeat()
+        self.generation.start_heartbeat(self.rollback.begin_generation())
 
     def close_generation(self) -> None:
         """Leave the current generation, with no further snapshot, and release all that it holds.
@@ -183,13 +187,21 @@ class StepLifecycle:
         self.strategy.close()
         self.generation.flush()
         self._close_observers()
-        self._on = Events(())
+        self._on = self._observers = Events(())
         self.generation.close()
+
+    def discard_steps(self) -> None:
+        """Collectives give wrong values from now on: let no step reach a snapshot, a record or an
+        observer in this generation.  Any thread may call it."""
+        self.discarding, self._on = True, Events(())
+        self.generation.discard()
+        for call in self._observers.discarding:
+            call()
 
     def open_generation(self, environment: RankEnvironment) -> None:
         """Restore what ``environment`` plans, over the live state; every rank has to call it.
 
-        The rank, the world size and the process group stay the same.  A loop over ``steps()``
+        The rank, the world size and the group objects stay the same.  A loop over ``steps()``
         continues at the restored step; one over ``epochs()`` has to be entered again.
 
         Raises:
@@ -234,13 +246,14 @@ class StepLifecycle:
                 for call in self._on.check_state:
                     call()
             except NumericsError as error:
+                self.rollback.leave()  # an aborted collective may be the cause
                 self._wait_for_origin(error)
                 raise
 
     def _rolled_back(self, *, last: bool, stopping: bool = False) -> bool:
         """Roll back if an observer finds the state bad; ``last``: no step follows."""
         for call in self._on.numerics_error:
-            if (error := call(last=last, stopping=stopping)) is not None:
+            if (error := call(last=last, stopping=stopping)) is not None and not self.discarding:
                 self.roll_back(error)
                 return True
         return False
@@ -256,7 +269,7 @@ class StepLifecycle:
         return self.generation.records
 
     def _close_observers(self) -> None:
-        for call in self._on.close:
+        for call in self._observers.close:
             call()
 
     # ---- steps
@@ -273,7 +286,7 @@ class StepLifecycle:
         self.run.hooks.start(self.warn)
         if notice := self.run.training.replication_notice():
             self.warn(notice)
-        if not self.captures:
+        if not self.captures or self.discarding:
             return
         if self.run.random is None:
             self._capture()
@@ -319,6 +332,7 @@ class StepLifecycle:
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
         self.start()
+        self.rollback.before_step()
         if not self.may_continue():
             return False
         try:
@@ -364,6 +378,10 @@ class StepLifecycle:
         if self.stage in (Stage.STOPPED, Stage.NEW):  # in the step, or by a new generation
             return
         self.skips.close_step()
+        if self.discarding:
+            self.stage, self.batch = Stage.BETWEEN_STEPS, None
+            self.run.step += 1  # the script may step its optimizer in some steps only
+            return
         self._count_update()  # of a CUDA graph, which calls no hook
         self.generation.records.await_values()  # of the previous step: the GPU has work queued
         self._check_loss()
@@ -572,7 +590,7 @@ class StepLifecycle:
         if complete:
             self.generation.backend.drain()
             self.strategy.finish()
-        if not (self.rollback.pending and self.rollback.in_loop):
+        if not (self.rollback.interrupted and self.rollback.in_loop):
             self.stage = Stage.FINISHED
             self.leave()
             KEPT.clear()
@@ -632,7 +650,11 @@ class StepLifecycle:
         return hooks
 
     def _dropped(self) -> bool:
-        return self.strategy.dropped or self.stage is Stage.STOPPED
+        return self.strategy.dropped or self._keeps_weights
+
+    @property
+    def _keeps_weights(self) -> bool:
+        return self.stage is Stage.STOPPED or (self.discarding and not self.rollback.warming_up)
 
     def _tell_strategy(self, optimizer: torch.optim.Optimizer | None) -> None:
         try:
@@ -675,12 +697,12 @@ class StepLifecycle:
 
     def _before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         self._tell_strategy(optimizer)
-        if self.stage is Stage.STOPPED:  # the weights stay those that were saved
+        if self._keeps_weights:  # they stay those that were saved
             optimizer.zero_grad(set_to_none=True)
             return
         self._pending = self.run.described = None
         self.graphed = self.graphed or in_cuda_graph()
-        (snapshot_wait,) = self._on.snapshot_wait
+        (snapshot_wait,) = self._observers.snapshot_wait
         with snapshot_wait():
             self.generation.backend.barrier()
         if self.stage is Stage.IN_STEP:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -11,6 +12,13 @@ import torch.distributed as dist
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, rank_gpu
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
+
+replacements: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # after a recovery in place
+
+
+def current_group(group: Any) -> Any:
+    """The process group that runs the collectives of the script's ``group``."""
+    return replacements.get(group, group)
 
 
 def backends(group: dist.ProcessGroup | None = None) -> dict[str, str]:

@@ -20,6 +20,7 @@ from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.adapters import adapters, first
+from ftrain.runtime.data.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.data.epochs import EpochLoop
 from ftrain.runtime.data.position import open_data
 from ftrain.runtime.entry import mark_loaded
@@ -125,6 +126,7 @@ class Session:
         _refuse_second_session(environment)
         rank, world_size = environment.rank, environment.world_size
         _check_total_updates(total_updates, replicas)
+        passes = accumulation_of(environment, accumulate)
         models = _unwrapped_models(model, objects)
         use_devices_of(_named_tensors(models))
         used = features_of(
@@ -154,11 +156,14 @@ class Session:
         self._run = RunState(training, position, total_steps, None, data_stage, total_updates)
         batch = Batch.of(batch_policy, accumulate)
         self._lifecycle = StepLifecycle(environment, self._run, batch, replicas, scaler)
+        self._accumulate = accumulate
+        self._batches = StepBatches(self._lifecycle, passes) if passes else None
         self._iterating = False  # steps() is running
         self._epochs: EpochLoop | None = None  # while epochs() is running
         self._at_end_step: object = None  # _fingerprint() then
         _current = weakref.ref(self._lifecycle)
         _directories.add(checkpoint_directory(environment))
+        _note_if_complete(environment, self._run)
 
     # ---- loops
 
@@ -176,7 +181,9 @@ class Session:
         try:
             with lifecycle.rollback.loop(in_epoch=self._epochs is not None):
                 while not lifecycle.closed and self._next_step():
-                    yield self.step, lifecycle.batch
+                    yield self.step, self.batch
+                    while self._batches is not None and self._batches.next_pass():
+                        yield self.step, self.batch
                     if not lifecycle.closed:
                         lifecycle.end_step()
         except GeneratorExit:  # a break, or an exception in the body
@@ -225,6 +232,8 @@ class Session:
         complete, or if the run has :attr:`stopped`.
         """
         self._check_manual_call("begin_step")
+        if self._batches is not None and self._batches.resume():
+            return True
         self._check_no_open_step("begin_step")
         before, self._at_end_step = self._at_end_step, None
         restored = self._lifecycle.stage is Stage.NEW
@@ -246,6 +255,8 @@ class Session:
                 "session.end_step() was called outside a step: call it once after each "
                 "session.begin_step() that returned True"
             )
+        if self._batches is not None and self._batches.suspend():
+            return True
         self._lifecycle.end_step()
         self._at_end_step = self._fingerprint()
         return self._lifecycle.may_continue()
@@ -279,7 +290,8 @@ class Session:
 
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Declare work that may take long ("evaluate"), so that it is not taken for a hang."""
+        """Declare work that may take long ("evaluate"), so that it is not taken for a hang.  A long
+        idle wait that blocks other ranks needs :func:`allow_idle`."""
         self._lifecycle.generation.records.note(f"phase {name} begins")
         with self._lifecycle.in_phase(Phase.DECLARED):
             yield
@@ -290,6 +302,7 @@ class Session:
         if not callable(callback):
             raise SessionError(f"on_membership_change() needs a function, not {callback!r}")
         self._lifecycle.on_membership_change.append(callback)
+        self._lifecycle.rollback.position_read = True
         if self._lifecycle.generation.backend.resumed:
             callback()
 
@@ -300,7 +313,7 @@ class Session:
     @property
     def step(self) -> int:
         """Number of completed steps."""
-        return self._run.step
+        return self._position.step
 
     @property
     def updates(self) -> int:
@@ -309,7 +322,7 @@ class Session:
         An update that a GradScaler skips counts, and a step that ftrain skips does not.  Raises
         StateError in a run that version 0.1.0 has started.
         """
-        return self._run.known_updates()
+        return self._position.known_updates()
 
     @property
     def batch(self) -> Any:
@@ -318,23 +331,25 @@ class Session:
             raise SessionError(
                 "session.batch exists only inside a step, after begin_step() has returned True"
             )
-        return self._lifecycle.batch
+        batch = self._lifecycle.batch
+        return batch if self._batches is None else batch[self._batches.index]
 
     @property
     def epoch(self) -> int:
         """The epoch of the data, from 0."""
-        return self._run.data.epoch
+        return self._position.data.epoch
 
     @property
     def batch_index(self) -> int:
         """Batches completed in this epoch; inside a step that is the index of its batch."""
-        return self._run.data.index - (self._lifecycle.stage is Stage.IN_STEP)
+        ahead = 1 if self._batches is None else 1 + self._batches.left
+        return self._position.data.index - ahead * (self._lifecycle.stage is Stage.IN_STEP)
 
     @property
     def state(self) -> dict[str, Any]:
         """This rank's own values, saved with every step: counters, a best loss, a prefetched
         batch.  It is restored by the constructor, so initialise it with ``setdefault``."""
-        return self._run.user
+        return self._position.user
 
     @property
     def stopping(self) -> bool:
@@ -347,10 +362,28 @@ class Session:
         return self._lifecycle.stage is Stage.STOPPED
 
     @property
+    def discarding(self) -> bool:
+        """Whether this step's values are wrong and will be discarded: write nothing then.
+
+        Only with ``recovery.in_place``.  Ask after reading the values, since any collective may
+        change the answer.
+        """
+        return self._lifecycle.discarding
+
+    @property
     def exit_code(self) -> int:
         """What a script that has :attr:`stopped` should exit with.  Under plain python 75, or 1 if
         the checkpoint failed; under ``ftrain launch`` 0, and the launcher exits with 75."""
         return self._lifecycle.exit_code
+
+    @property
+    def accumulate(self) -> int:
+        """Backward passes per optimizer step: the constructor's argument, or this rank's share of
+        ``launch.global_accumulation``.  Divide the loss by it."""
+        if self._batches is None:
+            return self._accumulate
+        self._batches.count_was_read = True
+        return self._batches.count
 
     @property
     def accumulating(self) -> bool:
@@ -359,6 +392,8 @@ class Session:
         Before ``backward``: whether DDP may defer its average (``no_sync``).  After it: whether to
         leave ``optimizer.step()`` to a later pass.
         """
+        if self._batches is not None:
+            return self._batches.left > 0
         return self._lifecycle.strategy.accumulating
 
     @property
@@ -373,17 +408,22 @@ class Session:
 
     # ---- details
 
+    @property
+    def _position(self) -> RunState:
+        self._lifecycle.rollback.position_read = True
+        return self._run
+
     def _next_step(self) -> bool:
         rollback = self._lifecycle.rollback
         while not self._begin_step():
-            if not rollback.pending:
+            if not rollback.interrupted:
                 return False
             rollback.at_boundary(last=True)
         return True
 
     def _begin_step(self) -> bool:
         if self._epochs is not None:
-            return self._epochs.begin_step()
+            return self._epochs.begin_step(self._draw_in_epoch)
         if self._lifecycle.begin_step(self._draw):
             return True
         self._lifecycle.finish()
@@ -391,10 +431,13 @@ class Session:
 
     def _draw(self) -> Any:
         if self._run.has_limit:
-            return self._run.data.next()
+            return self._run.data.next(self._draw_in_epoch)
         if self._run.data.epoch:
             raise StopIteration
-        return self._run.data.next_in_epoch()
+        return self._draw_in_epoch()
+
+    def _draw_in_epoch(self) -> Any:
+        return self._run.data.next_in_epoch() if self._batches is None else self._batches.draw()
 
     def _close(self, error: BaseException | None) -> None:
         lifecycle = self._lifecycle
@@ -504,6 +547,17 @@ def checkpoint_directory(environment: RankEnvironment) -> str:
     """Where the run's checkpoints are."""
     directory = environment.config.checkpoint.dir or f"{environment.run_dir}/checkpoints"
     return os.path.realpath(directory)
+
+
+def _note_if_complete(environment: RankEnvironment, run: RunState) -> None:
+    """Under the launcher, the coordinator says this."""
+    is_complete = 0 < (run.total_steps or 0) <= run.step
+    if is_complete and environment.context is None and environment.rank == 0:
+        key = "checkpoint.dir" if environment.config.checkpoint.dir else "launch.run_dir"
+        note(
+            f"already complete at step {run.step} (total_steps); nothing to do; to start a new run,"
+            f' give another directory: Session(config=["{key}=DIR"])'
+        )
 
 
 def _named_tensors(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:

@@ -22,6 +22,7 @@ def features_of(
 ) -> Iterator[private.Feature]:
     """The features that a Session with these arguments uses."""
     yield from (private.SESSION, private.WRAPPER_NAMES, private.OPTIMIZER_SIZE)
+    yield private.DYNAMIC_SHAPES
     if has_data:
         yield from (private.DATA_LOADER, private.STATEFUL_LOADER)
     if has_replicas:
@@ -37,6 +38,10 @@ def features_of(
     if environment.context is None:
         return
     yield private.WORKER_SIGNALS
+    if environment.config.recovery.skip_init:
+        yield private.SKIP_INIT
+    if environment.config.recovery.in_place:
+        yield private.IN_PLACE
     detection = environment.config.detection
     if detection.enabled and environment.world_size > 1:
         yield private.BACKWARD_FRAME

@@ -48,8 +48,10 @@ _JOIN = "torch.distributed.algorithms.join"
 _ENGINE = "deepspeed.runtime.engine:DeepSpeedEngine"
 _ZERO = "deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
 _BF16 = "deepspeed.runtime.bf16_optimizer:BF16_Optimizer"
+_C10D = "torch.distributed.distributed_c10d"
 _CALLBACKS = "torch.autograd:Variable._execution_engine.queue_callback"
 _SEQUENCE = "torch.distributed:ProcessGroup._get_sequence_number_for_group"
+_CODECACHE = "torch._inductor.codecache"
 _END_COALESCING = "torch.distributed:ProcessGroup._end_coalescing"
 
 SESSION = Feature(
@@ -136,6 +138,7 @@ WRAPPER_NAMES = Feature(
     "recognizing module wrappers",
     (
         "torch._dynamo.eval_frame:OptimizedModule#_orig_mod",
+        "torch.nn:Module#_compiled_call_impl",
         "torch.distributed.fsdp._common_utils:#_fsdp_wrapped_module",
         "torch.distributed.algorithms._checkpoint.checkpoint_wrapper:#_checkpoint_wrapped_module",
     ),
@@ -170,12 +173,27 @@ DIAGNOSIS = Feature(
         *_each("torch:ops.c10d.", "reduce_scatter_ _reduce_scatter_base_ broadcast_ reduce_"),
         *_each("torch:ops.c10d.", "reduce_scatter_tensor_coalesced_ gather_ scatter_ barrier"),
         *_each("torch:ops.c10d.", "alltoall_ alltoall_base_ send recv_ recv_any_source_"),
+        "torch:ops.c10d.monitored_barrier_",
         *_each("torch:", "ops._c10d_functional.wait_tensor library.Library._destroy"),
         _CALLBACKS,
         "torch.distributed:ProcessGroup._start_coalescing",
         _END_COALESCING,
     ),
     "slow ranks and hangs across nodes are not diagnosed",
+)
+IN_PLACE = Feature(
+    "recovery.in_place",
+    (
+        *DIAGNOSIS.interfaces,
+        *_each(f"{_C10D}:", "_new_process_group_helper _store_based_barrier"),
+        *_each(f"{_C10D}:", "_get_default_group _tensor_to_object _world"),
+        *_each("torch.distributed:ProcessGroup.", "_register_backend _set_default_backend"),
+        *_each("torch._C:_distributed_c10d.", "FakeProcessGroup._create_internal"),
+        "torch._C:_distributed_c10d._create_work_from_future",
+        "torch.distributed.utils:_sync_params_and_buffers",
+        *_each("torch.serialization:", "_open_zipfile_writer _save"),
+    ),
+    "all ranks restart after a failure",
 )
 SPIKE_VALUES = Feature(
     "reading the unscaled loss and the gradient norm",
@@ -189,6 +207,45 @@ WORKER_SIGNALS = Feature(
     "protecting DataLoader workers from stop signals",
     ("torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",),
     "a signal to all processes ends the workers of loaders that the Session was not given",
+)
+DYNAMIC_SHAPES = Feature(
+    "saving torch.compile's dynamic sizes",
+    (
+        *_each("torch._dynamo.pgo:", "update_automatic_dynamic FrameStateSizeEntry InferStride"),
+        *_each("torch._dynamo.pgo:", "auto_dynamic auto_unset"),
+        *_each("torch._dynamo.output_graph:OutputGraph#", "root_tx compile_id dynamo_compile_id"),
+    ),
+    "after a restart, a function whose input sizes vary may get kernels that round differently",
+    if_imported=True,
+)
+COMPILE_CACHES = Feature(
+    "sharing torch.compile's caches",
+    (
+        *_each(f"{_CODECACHE}:GuardedCache.", "iterate_over_candidates _get_tmp_dir_for_key"),
+        *_each(f"{_CODECACHE}:", "CppCodeCache._load_library sha256_hash cache_dir"),
+        *_each(f"{_CODECACHE}:CppBuilder", ".build .get_target_file_path #_output"),
+        "torch._inductor.cpu_vec_isa:VecISA._probe_load",
+        "torch._inductor.remote_cache:LocalCacheBackend._get",
+        "torch._inductor.runtime.autotune_cache:AutotuneCacheArtifact.encode",
+        "torch.compiler._cache:CacheArtifactManager.record_artifact",
+    ),
+    "a spare compiles anew, and a kill can leave a damaged library in Inductor's cache",
+)
+SKIP_INIT = Feature(
+    "skipping the initialization of weights",
+    (
+        *_each("torch._C:", "_len_torch_function_stack _len_torch_dispatch_stack _is_cow_tensor"),
+        *_each("torch._C:", "_pop_torch_function_stack _push_on_torch_function_stack"),
+        *_each("torch._C:", "_get_function_stack_at _DisableTorchDispatch DisableTorchFunction"),
+        *_each("torch:", "_lazy_clone _has_compatible_shallow_copy_type"),
+        *_each("torch._C:", "_get_tracing_state _set_tracing_state _DisableFuncTorch"),
+        "torch._C:_are_functorch_transforms_active",
+        *_each("torch:", "nn.init._no_grad_trunc_normal_ nn.Module._call_impl"),
+        "torch.distributed:_broadcast_coalesced",
+        "torch.autograd.profiler:_is_profiler_enabled",
+        "torch._dynamo.eval_frame:_callback_from_stance",
+    ),
+    "a restart initializes the weights that it then restores",
 )
 
 FEATURES = tuple(value for value in tuple(globals().values()) if isinstance(value, Feature))

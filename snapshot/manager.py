@@ -101,6 +101,7 @@ class Manager:
             slots=setup.slots,
             memory_share_max=setup.memory_share_max,
             taken_bytes=sum(os.fstat(fd).st_size for fd in fds),
+            handoff_dir=setup.handoff_dir,
         )
         self._slots = ParitySlots(setup.run_id, self._store.budget, self._hold_parity)
         self._adopt(fds)
@@ -249,9 +250,11 @@ class Manager:
         server = await serve(self._listener, self._identity, self._secret, self._from_node)
         self._ranks.listen(self._setup.socket_path)
         self._link.post(ManagerStarted(self._address, *self._inventory()))
+        preparing = self._loop.create_task(self._store.spare.prepare_while_idle())
         try:
             await self._over.wait()
         finally:
+            preparing.cancel()
             self._ranks.close()
             self._scrubber.close()
             self._chunks.close()
@@ -283,6 +286,7 @@ class Manager:
             self._trouble(f"the snapshot manager can't obey a {type(message).__name__}: {error}")
 
     def _set_group(self, group: SetGroup) -> None:
+        self._store.spare.stop()
         custody = self._store.custody
         new_epoch, self._parity = group.epoch > custody.epoch, group.parity
         ranks = range(group.first_rank, group.first_rank + group.local_world)
@@ -374,8 +378,9 @@ class Manager:
     def _state_memory(self) -> None:
         nbytes = self._store.memory_bytes + self._slots.memory_bytes
         slots = max(map(len, map(self._store.allocated, self._store.custody.ranks())), default=0)
-        if slots == 1:
-            return  # a rebuilt snapshot; the ranks have yet to reserve their slots
+        if slots <= 1:
+            return  # a frozen block or a rebuilt snapshot: the ranks have yet to reserve slots
+        self._store.growth_settled()
         ranks = len(self._store.custody.local_ranks)
         text = (
             f"node {self._setup.node}: snapshots take {-(-nbytes >> 20)} MiB of memory, "

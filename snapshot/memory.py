@@ -168,6 +168,7 @@ class Budget:
         self._share_max = share_max
         self._slots = slots
         self._taken_bytes = taken_bytes
+        self.spare_bytes = 0  # allocated for slots that no rank has yet
         self._available_bytes = available_memory_bytes() + taken_bytes
         self._lock = threading.Lock()  # slots of parity are made in another thread
 
@@ -179,7 +180,7 @@ class Budget:
     def room_bytes(self) -> int:
         """How much more may be taken now."""
         limit = int(self._available_bytes * self._share_max)
-        return min(limit - self._taken_bytes, available_memory_bytes())
+        return min(limit - self._taken_bytes, available_memory_bytes() + self.spare_bytes)
 
     def take(self, rank: int, nbytes: int, *, all_bytes: int = 0, slots: int = 0) -> None:
         """Count ``nbytes`` more for ``rank``'s slots; MemoryShortError when that is too much.
@@ -195,7 +196,7 @@ class Budget:
     def _take(self, rank: int, nbytes: int, all_bytes: int, slots: int) -> None:
         limit = int(self._available_bytes * self._share_max)
         total = self._taken_bytes + nbytes
-        free = available_memory_bytes()
+        free = available_memory_bytes() + self.spare_bytes
         if total > limit or nbytes > free:
             fewer = "lower snapshot.slots, "
             if slots <= LEAN_SLOTS:

@@ -19,6 +19,7 @@ from ftrain.snapshot.memory import Budget, Region, allocate
 from ftrain.snapshot.progress import Progress
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS, Custody, Grant, SlotEvent, SlotState
 from ftrain.snapshot.protocol.takeover import Takeover
+from ftrain.snapshot.spare_slots import SpareSlots
 
 _SMALLS_BYTES_MAX = 6 * 1024 * 1024  # in one gossip message, below the frame limit
 _SMALL_VERSIONS_KEPT = 4
@@ -44,12 +45,19 @@ class SlotStore:
     """The memory of one node. Used from the manager's event loop only, except :meth:`allocate`."""
 
     def __init__(
-        self, *, run_id: str, slots: int, memory_share_max: float, taken_bytes: int = 0
+        self,
+        *,
+        run_id: str,
+        slots: int,
+        memory_share_max: float,
+        taken_bytes: int = 0,
+        handoff_dir: str = "",
     ) -> None:
         self.run_id = run_id
         self.custody = Custody(slots)
         self.takeover = Takeover(self.custody, self.share_keys)
         self.budget = Budget(share_max=memory_share_max, slots=slots, taken_bytes=taken_bytes)
+        self.spare = SpareSlots(handoff_dir, self.budget)
         self.blocks = FrozenBlocks()
         self.progress = Progress()
         self.numa_nodes: dict[int, int] = {}  # by rank; -1: it is not bound to one
@@ -153,10 +161,9 @@ class SlotStore:
     def allocate(self, rank: int, slot: int, nbytes: int) -> int:
         """Allocate a slot's memory; returns its descriptor. Takes long: run it in a thread."""
         region = self._regions.get((rank, slot))
-        if region is None:
+        fd = self.spare.take(nbytes) if region is None else os.dup(region.fd)
+        if fd is None:
             fd = os.memfd_create(f"ftrain-rank{rank}-slot{slot}", os.MFD_CLOEXEC)
-        else:
-            fd = os.dup(region.fd)
         try:
             allocate(fd, nbytes, self.progress.advance, self.numa_nodes.get(rank, -1))
         except (MemoryShortError, OSError):
@@ -182,6 +189,14 @@ class SlotStore:
     def memory_bytes(self) -> int:
         """What all slots and frozen blocks take."""
         return sum(region.nbytes for region in self._regions.values()) + self.blocks.memory_bytes
+
+    def growth_settled(self) -> None:
+        """Free the spare's slots that the ranks did not need; tell other spares rank 0's sizes."""
+        ranks = self.custody.local_ranks
+        if ranks and all(len(self.allocated(rank)) > 1 for rank in ranks):
+            self.spare.release()
+        if 0 in ranks:
+            self.spare.announce([region.nbytes for region in self._regions.values()])
 
     def growth_failed(self, nbytes: int) -> None:
         """``nbytes`` of what :meth:`plan_growth` counted were not allocated."""

@@ -29,6 +29,11 @@ SESSION_VARIABLE = "PYTEST_OF_FTRAIN_SESSION"  # FTRAIN_… is not handed down
 SESSION = f"{os.getpid()}-{uuid.uuid4()}"
 os.environ[SESSION_VARIABLE] = SESSION
 
+# Trackers contact nobody, also when a trainer finds them installed and starts them by itself.
+os.environ.update(
+    WANDB_MODE="offline", WANDB_ERROR_REPORTING="false", MLFLOW_DISABLE_TELEMETRY="true"
+)
+
 GRACE_S = 2.0  # a killed process takes a moment to go
 
 # A shell starts background commands with SIGINT ignored, and child processes inherit that. The
@@ -108,23 +113,34 @@ def _is_ours(pid: int) -> bool:
     return f"{SESSION_VARIABLE}={SESSION}".encode() in environment.split(b"\0")
 
 
+def _is_foreign(pid: int) -> bool:
+    """Whether a process has an environment, which it lacks during an exec, and not ours."""
+    try:
+        environment = Path(f"/proc/{pid}/environ").read_bytes()
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return False
+    return bool(environment) and SESSION.encode() not in environment
+
+
 def _listed() -> set[tuple[str, int]]:
     """Names in /proc, with inodes: a pid that is used again has another one."""
     with os.scandir("/proc") as entries:
         return {(entry.name, entry.inode()) for entry in entries}
 
 
-_BEFORE = _listed()  # none of ours, and most of what there is: not read twice for every test
+_FOREIGN = _listed()  # known not to be ours, and so not read twice for every test
 
 
 def processes() -> set[str]:
     """Living processes of this session besides pytest itself."""
     found = set()
-    for entry, _ in _listed() - _BEFORE:
+    for entry, inode in _listed() - _FOREIGN:
         if not entry.isdigit() or int(entry) == os.getpid():
             continue
         parent = _parent(int(entry))
-        if parent and (parent == os.getpid() or _is_ours(int(entry))):
+        if parent and parent != os.getpid() and _is_foreign(int(entry)):
+            _FOREIGN.add((entry, inode))
+        elif parent and (parent == os.getpid() or _is_ours(int(entry))):
             try:
                 command = Path(f"/proc/{entry}/cmdline").read_bytes().replace(b"\0", b" ")
             except (FileNotFoundError, ProcessLookupError):

@@ -86,14 +86,17 @@ def clean_python(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def git_python(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def zip_python(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """From a zip archive of the repository, whose links pip unpacks as text files."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     identity = ("-c", "user.name=test", "-c", "user.email=test@example.invalid")
     run("git", "init", cwd=source)
     run("git", "add", ".", cwd=source)
     run("git", *identity, "commit", "--no-gpg-sign", "-m", "Test", cwd=source)
-    return install(f"git+{source.as_uri()}", tmp_path_factory.mktemp("from_git"))
+    archive = tmp_path_factory.mktemp("archive") / "ftrain.zip"
+    run("git", "archive", "--format=zip", "--prefix=ftrain-main/", "-o", archive, "@", cwd=source)
+    return install(archive, tmp_path_factory.mktemp("from_zip"))
 
 
 def source_files() -> set[Path]:
@@ -103,7 +106,7 @@ def source_files() -> set[Path]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fixture", ["clean_python", "git_python"], ids=["wheel", "git"])
+@pytest.mark.parametrize("fixture", ["clean_python", "zip_python"], ids=["wheel", "zip"])
 def test_an_install_trains_through_a_sigkill(
     fixture: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -111,21 +114,31 @@ def test_an_install_trains_through_a_sigkill(
     found = run(python, "-c", "import ftrain; print(*ftrain.__path__)", cwd=tmp_path)
     package = Path(found.strip())
     assert package.is_relative_to(python.parents[1])
-    assert {path.relative_to(package) for path in package.rglob("*.py")} == source_files()
+    examples = {path.relative_to(ROOT) for path in (ROOT / "examples").rglob("*.py")}
+    installed = {path.relative_to(package) for path in package.rglob("*.py")}
+    assert installed == source_files() | examples
 
-    shutil.copytree(ROOT / "examples" / "llama", tmp_path, dirs_exist_ok=True)
-    shutil.copytree(ROOT / "examples" / "conf", tmp_path / "conf")
-    launch = "launch --nproc-per-node 2 --run-dir run faults=kill_rank faults.at_step=5"
+    ftrain = python.with_name("ftrain")
     if fixture == "clean_python":
-        launch = "launch --config-dir conf +experiment=drill --run-dir run"
-    script = "train.py --steps 30 --batch-size 4 --seq 64 --cache corpus"
-    output = run(python.with_name("ftrain"), *launch.split(), *script.split(), cwd=tmp_path)
-    events = map(json.loads, (tmp_path / "run/events.jsonl").read_text().splitlines())
+        launch = f"launch --config-dir {package}/examples/conf +experiment=drill"
+        launch += f" --run-dir ftrain-runs/train {package}/examples/llama/train.py"
+        launch += " --steps 30 --batch-size 4 --seq 32 --cache corpus"
+    else:  # the first steps in README.md
+        told = run(ftrain, "init", ".", "--slurm", "--kubernetes", "--monitoring", cwd=tmp_path)
+        for folder in ("starter", "clusters", "monitoring"):
+            for original in (ROOT / "examples" / folder).glob("*.*"):
+                (copy,) = tmp_path.rglob(original.name)
+                assert copy.read_bytes() == original.read_bytes()
+        launch = told.partition("&& ftrain ")[2].strip()
+        assert f"ftrain {launch}\n" in (ROOT / "README.md").read_text()
+    output = run(ftrain, *launch.split(), cwd=tmp_path)
+    events = map(json.loads, (tmp_path / "ftrain-runs/train/events.jsonl").read_text().splitlines())
     (incident,) = (event for event in events if event["kind"] == "incident")
     assert "SIGKILL" in incident["text"]
     assert incident["restore"]["level"] == "memory"
-    losses = dict(re.findall(r"step (\d+): validation loss ([\d.]+)", output))
-    assert float(losses["30"]) < float(losses["0"]) - 1.0
+    losses = re.findall(r"step \d+: (?:validation|training) loss ([\d.]+)", output)
+    assert "SIGKILL" in run(ftrain, "report", cwd=tmp_path)
+    assert float(losses[-1]) < float(losses[0]) - 1.0
 
 
 @pytest.mark.slow
@@ -175,7 +188,10 @@ def test_wheel_and_sdist_hold_the_data_files(dist: Path) -> None:
     (sdist,) = dist.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
         members = {name.partition("/")[2] for name in archive.getnames()}
-    assert wanted | {"ftrain/py.typed", "pyproject.toml", "README.md", "LICENSE"} <= members
+    assert (
+        wanted | {"ftrain/py.typed", "pyproject.toml", "docs/cli.md", "README.md", "LICENSE"}
+        <= members
+    )
 
 
 def test_no_cuda_packages_without_an_accelerator() -> None:
@@ -189,7 +205,7 @@ def test_no_cuda_packages_without_an_accelerator() -> None:
     assert len(cuda) == 0, cuda
 
 
-@pytest.mark.slow
+@pytest.mark.soak  # .ci/run has a step for it
 @pytest.mark.timeout(600)
 def test_mypy_strict() -> None:
     """Types hold (options in pyproject.toml)."""
@@ -205,7 +221,7 @@ def test_pyright() -> None:
     run(sys.executable, "-m", "basedpyright", "--level", "error", cwd=ROOT)
 
 
-@pytest.mark.slow
+@pytest.mark.soak  # .ci/run has steps for it
 def test_ruff() -> None:
     """Style holds (options in pyproject.toml)."""
     run(sys.executable, "-m", "ruff", "check", ".", cwd=ROOT)

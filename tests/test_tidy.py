@@ -28,10 +28,11 @@ FUNCTION_LINES_MAX = 70
 
 # What each package of launch/ may import besides itself: processes don't share each other's code.
 LAUNCH_ROLES = {
-    "cli": {"exploration", "selftest", "supervisor", "reporting", "common"},
+    "cli": {"exploration", "selftest", "supervisor", "reporting", "notify", "common"},
     "selftest": {"supervisor", "common"},
     "exploration": {"supervisor", "reporting", "common"},
-    "supervisor": {"reporting", "common"},
+    "supervisor": {"reporting", "notify", "common"},
+    "notify": {"common"},
     "coordinator": {"reporting", "common"},
     "exporter": {"reporting", "common"},
     "agent": {"worker", "common"},
@@ -40,14 +41,14 @@ LAUNCH_ROLES = {
     "common": set(),
 }
 
-# What protocol modules may use of the standard library: values and arithmetic, nothing that can
+# What protocol modules may use of other libraries: values and arithmetic, nothing that can
 # differ between two runs with the same inputs.
 PURE_MODULES = frozenset(
     re.findall(
         r"\w+",
-        """__future__ abc base64 binascii bisect collections contextlib copy dataclasses enum
-        fractions functools hashlib heapq hmac itertools json math operator re statistics string
-        struct textwrap types typing zlib""",
+        """__future__ abc base64 binascii bisect collections contextlib copy cryptography
+        dataclasses enum fractions functools hashlib heapq hmac itertools json math operator re
+        statistics string struct textwrap types typing zlib""",
     )
 )
 PURE_FTRAIN_MODULES = frozenset({"ftrain.comms.errors", "ftrain.configs.schema", "ftrain._compat"})

@@ -15,6 +15,9 @@ import json, os, random, signal, threading, time
 import numpy
 import torch
 
+unflushed = open("unflushed", "w")
+unflushed.write("written at exit")
+
 thread = threading.Thread(target=torch.ones(8).sum)
 thread.start()
 thread.join()
@@ -40,6 +43,7 @@ def run(folder):
         seen = json.loads(process.stdout.readline())
         process.send_signal(signal.SIGINT)
     assert process.returncode == 7
+    assert (folder / "unflushed").read_text() == "written at exit"
     return seen
 
 

@@ -176,7 +176,7 @@ class CaptureEngine:
         self._copier = ChunkCopier(local_ranks)
         self._launched: StreamEvents | None = None  # after the newest copies from GPUs
         self._checksums = BoundaryChecksums(())
-        self._closing = False
+        self._closing = self._stopped = False
         self._statistics = CaptureStatistics()
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._thread = threading.Thread(target=self._run, name="ftrain-capture", daemon=True)
@@ -228,7 +228,7 @@ class CaptureEngine:
             self._live = self._copied_version = None
             filling = self._filling
         finite = self._copier.finite
-        if finite is not None and finite.alarm is not None:
+        if self._stopped or (finite is not None and finite.alarm is not None):
             return
         if filling:  # its copy may still land in the slot that this version would get
             self._skip("the copy of an abandoned snapshot has not ended yet")
@@ -292,6 +292,13 @@ class CaptureEngine:
         """Wait until nothing is being captured, without letting the tensors change."""
         with self._lock:
             return self._lock.wait_for(lambda: self._job is None, min(wait_s, _WAIT_S_MAX))
+
+    def stop(self) -> None:
+        """The tensors are about to get wrong values: complete no snapshot from now on.
+
+        It takes no lock, whose holder may be waiting for a GPU that is stuck in a collective.
+        """
+        self._stopped = True
 
     def close(self) -> None:
         """End the thread; what it was capturing stays unsealed."""
@@ -435,7 +442,7 @@ class CaptureEngine:
         else:
             self._fill_from_host(job)
         with self._lock:
-            if self._job is not job:
+            if not self._is_wanted(job):
                 return
             try:
                 self.on_complete(job.version.step, writer)
@@ -451,6 +458,11 @@ class CaptureEngine:
         if self._frozen is not None and not job.has_block:
             self._frozen.sealed(writer)
         self._slots.sealed(job.version, writer.held())
+
+    def _is_wanted(self, job: _Job) -> bool:
+        if self._stopped:
+            self._abandon(job, "")
+        return self._job is job
 
     def _plan_for(
         self, tensors: tuple[StateTensor, ...], small: SmallState, *, verify: bool
@@ -533,7 +545,7 @@ class CaptureEngine:
             job.ready.synchronize()
         small = None if job.late is None else bytes(job.late)
         with self._lock:
-            if self._job is not job:
+            if not self._is_wanted(job):
                 return False
             if small is not None:
                 job.writer.put_small(small)
@@ -566,9 +578,10 @@ class CaptureEngine:
                         self._copier.fill_missing(
                             writer, tensors, None if live is None else live.ready, program
                         )
-                        writer.seal()
-                        held = writer.held()
-                        self._statistics.finished_for_others += 1
+                        if not self._stopped:
+                            writer.seal()
+                            held = writer.held()
+                            self._statistics.finished_for_others += 1
                 except (FtrainError, OSError, RuntimeError) as error:
                     self._note(f"can't finish rank {request.rank}'s capture: {error}")
         try:

@@ -17,6 +17,7 @@ import msgspec
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
+from ftrain.checkpoint.protocol.rank_sets import ranks_of
 from ftrain.comms.errors import IncompleteError
 from ftrain.comms.protocol.messages import Share
 
@@ -108,11 +109,14 @@ def summarise(
 
 
 def require_complete(summaries: Iterable[Summary], where: str, lost: Collection[str] = ()) -> None:
-    """Raise ``IncompleteError`` unless these files hold all of every share but the ``lost``."""
+    """Raise ``IncompleteError`` unless these files hold all of every share but the ``lost``,
+    which include the shares of some of their ranks."""
+    gone = [set(ranks_of(key)) for key in lost]
     stripes: dict[tuple[str, int, int, str], list[PartRow]] = defaultdict(list)
     for summary in summaries:
-        for row in (row for row in summary.parts if row.key not in lost):
-            stripes[row.key, row.parts, row.part, row.layout].append(row)
+        for row in summary.parts:
+            if not any(ranks.issuperset(ranks_of(row.key)) for ranks in gone):
+                stripes[row.key, row.parts, row.part, row.layout].append(row)
     held: dict[tuple[str, int], set[int]] = defaultdict(set)
     for (key, parts, part, layout), rows in stripes.items():
         end = 0

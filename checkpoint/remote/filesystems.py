@@ -9,14 +9,17 @@ from urllib.parse import parse_qsl, unquote, urlsplit, urlunsplit
 
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.trouble import explained
+from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import ConfigError
 
 _EXAMPLES = "s3://bucket/prefix, gs://bucket/prefix, hdfs://host:port/path or file:///path"
-_S3_OPTIONS = frozenset({"endpoint_override", "scheme", "region", "tls_ca_file_path"})
+_VIRTUAL = "force_virtual_addressing"
+_S3_OPTIONS = frozenset({"endpoint_override", "scheme", "region", "tls_ca_file_path", _VIRTUAL})
 _BUCKETS = frozenset({"s3", "gs", "gcs"})
 _SCHEMES = _BUCKETS | {"hdfs", "viewfs", "file"}
 _USER_OF_URI = re.compile(r"(?<=://).*@", re.DOTALL)
 _BUCKET_REGION = re.compile(r"bucket is located in '([a-z0-9-]{1,64})'")
+_ENDPOINT_URL = re.compile(r"(?:(https?)://)?([\w.:\[\]-]*[\w\]](?:/[\w.-]+)*)/?", re.IGNORECASE)
 _SDK_ATTEMPTS = 3  # of one request; the whole operation is tried again as well
 
 
@@ -92,11 +95,17 @@ def _s3(uri: str, limits: Limits, region: str) -> Filesystem:
     from pyarrow import fs
 
     parts = urlsplit(uri)
-    options = dict(parse_qsl(parts.query))
+    options: dict[str, Any] = dict(parse_qsl(parts.query))
     unknown = sorted(options.keys() - _S3_OPTIONS)
     if unknown:
         known = ", ".join(sorted(_S3_OPTIONS))
         raise ConfigError(f"{place_name(uri)}: no option is called {unknown[0]}, use {known}")
+    virtual = options.get(_VIRTUAL, "false").lower()
+    if virtual not in ("true", "1", "false", "0"):
+        raise ConfigError(f"{place_name(uri)}: {_VIRTUAL} is true or false, not '{virtual}'")
+    options[_VIRTUAL] = virtual in ("true", "1")
+    if "endpoint_override" not in options:
+        options = _configured_endpoint() | options
     if region:
         options["region"] = region
     if parts.username and parts.password:
@@ -112,6 +121,20 @@ def _s3(uri: str, limits: Limits, region: str) -> Filesystem:
     )
     bucket = parts.netloc.rpartition("@")[2]
     return Filesystem(filesystem, (bucket + unquote(parts.path)).rstrip("/"), is_bucket=True)
+
+
+def _configured_endpoint() -> dict[str, str]:
+    """The options for the server that AWS's standard variables name, if they name one."""
+    variables = inherited_environment()
+    if variables.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "").lower() == "true":
+        return {}
+    for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"):
+        if url := variables.get(name, "").strip():
+            found = _ENDPOINT_URL.fullmatch(url)
+            if found is None:
+                raise ConfigError(f"{name} is no URL of a server: write https://host[:port]")
+            return {"scheme": (found[1] or "https").lower(), "endpoint_override": found[2]}
+    return {}
 
 
 def _with_option(uri: str, name: str, value: str) -> str:

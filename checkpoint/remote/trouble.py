@@ -100,6 +100,8 @@ def sentence(place: str, error: BaseException) -> ObjectStoreError:
         return StoreRefusedError(f"{place} refuses access ({detail}): {_give_access(place)}")
     if _UNREACHABLE.search(text):
         advice = "look at the network, and at the URI's endpoint"
+        if place.startswith("s3:"):
+            advice += " or AWS_ENDPOINT_URL"
         if _PLAIN_HTTP in text:
             advice = "if it has no TLS, write scheme=http into the URI"
         return StoreUnreachableError(f"{place} can't be reached ({detail}): {advice}")

@@ -99,6 +99,22 @@ class StalledRank:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class QuietRank:
+    """A rank, in any phase, that has shown no sign of work for a while."""
+
+    rank: int
+    phase: Phase = Phase.STARTING
+    step: int = 0
+    exited: bool = False
+    idle_s: float = 0.0  # without CPU time, I/O or network traffic, in it and its descendants
+    waiting_s: float = 0.0  # in one collective or rendezvous
+    blocked_s: float = 0.0  # in one call, if it uses a GPU, for which it may be waiting
+    collectives: int = 0  # enqueued in the default group
+    waits_for_disk: bool = False
+    idle_allowed: bool = False  # inside ftrain.allow_idle()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TelemetryReport:
     """What an agent has seen of its ranks since its previous report."""
 
@@ -112,6 +128,7 @@ class TelemetryReport:
     steps: tuple[StepTimes, ...] = ()
     digests: tuple[ReplicaDigest, ...] = ()
     stalled: tuple[StalledRank, ...] = ()
+    quiet: tuple[QuietRank, ...] = ()
     findings: tuple[RankFailure, ...] = ()  # of the node's own watchdog
 
 

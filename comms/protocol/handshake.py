@@ -13,6 +13,11 @@ run, both identities and both fresh nonces. Each side's proof has a label of its
 its author it is worth nothing. The server proves nothing to a client that has not proved itself.
 Each direction of the session then has its own key, derived from secret and transcript.
 
+Those values would let anyone who records a connection test guesses of a short secret. So with one,
+the nonces on the wire are ephemeral X25519 public keys, and the secret is replaced by HKDF-Extract
+(RFC 5869) of their shared value and the secret. This is no PAKE: a false server takes part in the
+exchange, and can test guesses against the client's proof.
+
 Every message: magic, version u16, kind u8, body bytes u16, body of at most 512 bytes. The prefix
 keeps its layout in all versions, so that a peer of another version can be told so.
 """
@@ -32,6 +37,7 @@ from ftrain.comms.errors import (
     LocalProtocolError,
     RemoteProtocolError,
 )
+from ftrain.comms.protocol.key_exchange import KeyExchange, is_short
 
 PROTOCOL_VERSION = 4  # raise it in a release that changes a message: peers can't decode each other
 NONCE_BYTES = 32
@@ -103,7 +109,9 @@ class Handshake(ABC):
             raise LocalProtocolError("a handshake needs a secret and a fresh nonce of 32 bytes")
         self._identity = identity
         self._secret = secret
-        self._hello = _message(_HELLO, nonce + _pack_identity(identity))
+        self._exchange = KeyExchange(nonce) if is_short(secret) else None
+        public = self._exchange.public if self._exchange else nonce
+        self._hello = _message(_HELLO, public + _pack_identity(identity))
         self._transcript = b""
         self._gathered = b""
         self._peer: Identity | None = None
@@ -163,6 +171,10 @@ class Handshake(ABC):
             return self._refuse(_WHY_RUN, f"the peer belongs to run {peer.run_id!r}, not to ours")
         if _message(_HELLO, body) == self._hello:
             return self._refuse(_WHY_SECRET, "the peer sent our own greeting back")
+        if self._exchange is not None:
+            if (shared := self._exchange.shared(body[:NONCE_BYTES])) is None:
+                return self._refuse(_WHY_SECRET, "the peer sent an invalid public key")
+            self._secret = hmac.digest(shared, self._secret, hashlib.sha256)
         self._peer = peer
         return b""
 

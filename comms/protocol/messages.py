@@ -8,7 +8,7 @@ message costs nothing but time; ``sequence`` orders the reports of one incarnati
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 
 
 class NodeState(StrEnum):
@@ -33,6 +33,15 @@ class Order(StrEnum):
     FLUSH = "flush"  # write version `flush` to the durable level, then say prepared
     LEAVE = "leave"  # the job no longer needs this draining node: exit with `exit_code`
     FINISH = "finish"  # the job is over: exit with `exit_code`
+
+
+class Park(IntEnum):
+    """Why ranks wait for the next generation instead of ending."""
+
+    NO = 0
+    ROLLBACK = 1  # their state is bad
+    MOVE = 2  # some move to spares, so all take a snapshot first
+    ABORT = 3  # some have failed: the others abort their collectives, and discard the step
 
 
 class RestoreLevel(StrEnum):
@@ -192,6 +201,7 @@ class RankFailure:
     job_wide: bool = False  # `cause` is a verdict that names the ranks itself
     origin: bool = False  # a NumericsError: the bad values arose on this rank, and not on a peer
     update: FailedUpdate | None = None  # if the batch of `step` may be the cause
+    restarts_max: int | None = None  # an error in imports or arguments: how many restarts may help
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +216,7 @@ class Phases:
     restored_ns: int = 0  # the last rank had its state back
     stepped_ns: int = 0  # the last rank completed its first step
     began_step: int = 0  # boundary from which they train
-    rebuild_weights: tuple[tuple[int, float], ...] = ()  # CheckFree: rank, first source's weight
+    rebuild_weights: tuple[tuple[int, float], ...] = ()  # CheckFree: stage, first source's weight
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,6 +228,15 @@ class ProtectionCost:
     step_overhead: float = 0.0  # the part of it that longer intervals would not save
     snapshot_steps: int = 0  # the interval; 0: only for checkpoints, or no snapshots
     parity_steps: int = 0  # 0: no parity
+
+
+@dataclass(frozen=True, slots=True)
+class StandbyState:
+    """A spare's ranks have run the set-up for a generation, or have failed to."""
+
+    epoch: int
+    first_rank: int
+    problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,6 +286,10 @@ class NodeReport:
     check: RestartCheck | None = None  # the newest
     protection: ProtectionCost = ProtectionCost()  # in `epoch`
     recorded_update: int = -1  # STOPPED: first step of the newest update with a fingerprint
+    awaits_fleet: bool = False  # a rank has been waiting for other replica groups for seconds
+    lost_ranks: tuple[int, ...] = ()  # PARKED: those without a process
+    obstacle: str = ""  # why a rank of `epoch` can't take part in a recovery in place
+    standby: StandbyState | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,6 +303,11 @@ class NodePlace:
     host: str
     smp_address: str
     rack: str = ""
+
+    @property
+    def ranks(self) -> range:
+        """The node's global ranks."""
+        return range(self.first_rank, self.first_rank + self.local_world)
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,13 +391,23 @@ class Formation:
     restarts: int  # formations of this job before this one
     donors: tuple[NodePlace, ...] = ()  # nodes without ranks that hold a part of `restore`
     snapshots: bool = True  # False: they did not fit in memory, so the ranks write checkpoints
-    in_place: bool = False  # the parked ranks of the generation before continue, with its store
+    in_place: bool = False  # the parked ranks of the generation before continue
     seed: int = 0  # the run's, from which each rank's generators start
+    cause: str = ""  # why the generation before ended, in words
+    regroup: bool = False  # in place, with a new store and new process groups
+    new_ranks: tuple[int, ...] = ()  # regroup: these have new processes, whose set-up runs alone
+    standby: bool = False  # it is only expected: `new_ranks` park after their set-up
+    fallback: str = ""  # why it is not in place despite recovery.in_place
 
     @property
     def world_size(self) -> int:
         """Number of ranks in the group."""
         return sum(place.local_world for place in self.places)
+
+    def keeps_ranks_of(self, node: int) -> bool:
+        """Whether parked ranks of ``node`` continue."""
+        ranks = (rank for place in self.places if place.node == node for rank in place.ranks)
+        return self.in_place and not set(ranks).issubset(self.new_ranks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,8 +439,9 @@ class Directive:
     task: WriteTask | None = None  # FLUSH: write these files instead of the local ranks'
     full_copies: bool = False  # FLUSH: write all replicated state, not only this node's stripe
     term: int = 0  # of the elected coordinator that sends it; 0 without an election
-    park: bool = False  # PAUSE, STOP_AT: the ranks park at that boundary instead of ending
+    park: Park = Park.NO  # PAUSE, STOP_AT, STOP: the ranks park instead of ending
     every_update: bool = False  # RUN, FLUSH: a node is about to leave, so snapshot every update
+    standby: Formation | None = None  # STOP: a spare runs the set-up of its ranks in it
 
 
 @dataclass(frozen=True, slots=True)

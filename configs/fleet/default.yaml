@@ -1,5 +1,7 @@
 groups: 0
 groups_min: 1
+replicas: ""
+epoch_groups: 0
 coordinator: ""
 group: -1
 directory: ""  # set by --replica-groups for the groups that it starts

@@ -1,6 +1,7 @@
 nnodes: 1
 min_nodes: 0  # > 0: the job is elastic, and nnodes or local_nodes is its maximum
 last_call_s: 10.0  # how long an elastic job waits for more nodes before it resizes
+global_accumulation: 0  # > 0: accumulation steps times the world size, at every size
 nproc_per_node: 1
 node_rank: 0
 local_nodes: 0  # > 0: this many nodes on this machine

@@ -2,7 +2,7 @@
 # It needs your image, a ReadWriteMany claim named "shared", and a secret:
 #
 #   kubectl create secret generic ftrain --from-literal=secret="$(openssl rand -hex 32)"
-#   kubectl apply -f indexed_job.yaml
+#   kubectl apply -f dead_hosts.yaml -f indexed_job.yaml
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +24,7 @@ spec:
   podReplacementPolicy: Failed # a drained pod keeps its node rank until it has exited
   backoffLimitPerIndex: 3
   maxFailedIndexes: 0
-  podFailurePolicy: # these pods are replaced without counting as failures
+  podFailurePolicy: # ignored failures are replaced without counting towards the limit
     rules:
       - action: Ignore
         onPodConditions:
@@ -35,14 +35,27 @@ spec:
           containerName: node
           operator: In
           values: [75]
+      - action: FailJob
+        onExitCodes: # a wrong command line or configuration, which a retry can't fix
+          containerName: node
+          operator: In
+          values: [2]
   successPolicy: # don't wait for a replacement pod that came too late
     rules:
       - succeededIndexes: "0"
   template:
+    metadata:
+      labels:
+        ftrain-node: "true" # for dead_hosts.yaml
     spec:
       subdomain: train
       restartPolicy: Never
       terminationGracePeriodSeconds: 130 # a little more than launch.stop_grace_s
+      tolerations: # leave a dead host after one minute instead of five
+        - key: node.kubernetes.io/unreachable
+          operator: Exists
+          effect: NoExecute
+          tolerationSeconds: 60
       containers:
         - name: node
           image: registry.example.com/my-training:latest
@@ -56,12 +69,15 @@ spec:
             - --rdzv-endpoint=train-0.train:29400
             - launch.drain=true
             - launch.stop_grace_s=120
+            - launch.join_timeout_s=12h # the first pod may wait for its back-off and for a host
           args: [train.py]
           env:
             - name: FTRAIN_SECRET
               valueFrom:
                 secretKeyRef: {name: ftrain, key: secret}
           resources:
+            requests:
+              cpu: "64" # no limit, which would throttle snapshots and data loading
             limits:
               nvidia.com/gpu: "8"
               memory: 512Gi # snapshots count towards this limit

@@ -3,7 +3,8 @@
     pip install 'ftrain[transformers]' peft
     ftrain launch --nproc-per-node 2 examples/frameworks/trainer_lora.py [--text FILE]
 
-The default text is the language reference that ships with Python.
+The default text is the language reference that ships with Python.  docs/diloco.md runs this
+script on two sites.
 """
 
 import argparse
@@ -16,22 +17,23 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingA
 
 import ftrain
 
-LENGTH = 64  # tokens in a sample
 HELD_OUT = 16  # samples
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--model", default="distilbert/distilgpt2")
 parser.add_argument("--text", type=Path, help="a UTF-8 text file")
 parser.add_argument("--steps", type=int, default=100)
+parser.add_argument("--length", type=int, default=64, help="tokens in a sample")
+parser.add_argument("--replicas", choices=["sync", "diloco"], help="with replica groups")
 parser.add_argument("--output", default="lora-adapter")
 args = parser.parse_args()
 
 set_seed(0)
 text = args.text.read_text("utf-8") if args.text else "\n".join(topics.values())
 tokens = torch.tensor(AutoTokenizer.from_pretrained(args.model)(text, verbose=False)["input_ids"])
-if len(tokens) < 2 * HELD_OUT * LENGTH:
-    parser.error(f"the text has {len(tokens)} tokens; at least {2 * HELD_OUT * LENGTH} are needed")
-samples = [{"input_ids": row, "labels": row} for row in tokens.unfold(0, LENGTH, LENGTH)]
+if len(tokens) < (needed := 2 * HELD_OUT * args.length):
+    parser.error(f"the text has {len(tokens)} tokens; at least {needed} are needed")
+samples = [{"input_ids": row, "labels": row} for row in tokens.unfold(0, args.length, args.length)]
 model = get_peft_model(
     AutoModelForCausalLM.from_pretrained(args.model), LoraConfig(r=8, task_type="CAUSAL_LM")
 )
@@ -56,6 +58,6 @@ trainer = Trainer(
     train_dataset=samples[HELD_OUT:],
     eval_dataset=samples[:HELD_OUT],
 )
-ftrain.attach(trainer)
+ftrain.attach(trainer, replicas=args.replicas)
 trainer.train()
 trainer.save_model()

@@ -147,13 +147,12 @@ def read_corpus(split: str, cache: Path) -> Tensor:
     """
     joined = cache / f"stdlib-{platform.python_version()}-{split}.bin"
     if not joined.exists():
-        library = Path(sysconfig.get_path("stdlib"))
         left_out = {"site-packages", "dist-packages", "test", "tests", "__pycache__"}
-        sources = sorted(
-            path
-            for path in library.rglob("*.py")
-            if left_out.isdisjoint(path.relative_to(library).parts)
-        )
+        sources: list[Path] = []
+        for folder, inner, names in os.walk(sysconfig.get_path("stdlib")):
+            inner[:] = set(inner) - left_out
+            sources += (Path(folder, name) for name in names if name.endswith(".py"))
+        sources.sort()
         held_out = split == "validation"
         chosen = [path for i, path in enumerate(sources) if (i % 10 == 9) == held_out]
         cache.mkdir(parents=True, exist_ok=True)

@@ -3,11 +3,27 @@ groups:
   - name: ftrain
     rules:
       - alert: FtrainTargetDown
-        expr: up{job="ftrain"} == 0
+        expr: up{job="ftrain"} == 0 unless last_over_time(ftrain_exit_code[7d]) >= 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The launch has ended or its host is unreachable
+          summary: The launch has gone without an exit code, or its host is unreachable
+      - alert: FtrainRunFailed
+        expr: last_over_time(ftrain_exit_code[1d]) > 0 != 75
+        labels: {severity: critical}
+        annotations:
+          summary: The launch has failed with exit code {{ $value }}
+      - alert: FtrainRunStopped
+        expr: last_over_time(ftrain_exit_code[1d]) == 75
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The run was stopped and saved 15 minutes ago, and has not been resumed
+      - alert: FtrainRunFinished
+        expr: last_over_time(ftrain_exit_code[15m]) == 0
+        labels: {severity: info}
+        annotations:
+          summary: The run has finished
       - alert: FtrainTrainingStalled
         expr: max without (rank) (changes(ftrain_step[10m])) == 0
         for: 5m

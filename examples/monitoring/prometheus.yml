@@ -4,6 +4,11 @@ global:
   evaluation_interval: 15s
 rule_files:
   - alerts.yml
+# Prometheus only shows alerts. An Alertmanager sends them to a chat, a pager or an address.
+alerting:
+  alertmanagers:
+    - static_configs:
+        - targets: ["127.0.0.1:9093"]
 scrape_configs:
   - job_name: ftrain
     static_configs:

@@ -9,19 +9,24 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ftrain.comms.background import BRIEF_S, FileQueue
+from ftrain.comms.addresses import gloo_environment
+from ftrain.comms.background import BRIEF_S, FileQueue, off_loop
 from ftrain.comms.environment import inherited_environment
+from ftrain.comms.handoff import SPARE_POLL_S, launch_handoff
 from ftrain.comms.job import JobSpec
 from ftrain.comms.local import close_all
 from ftrain.launch.agent.helper_process import HelperProcess
 from ftrain.launch.agent.rank_environment import server_environment
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.timeouts import ForkServerTimeout
+from ftrain.launch.worker.late_imports import read_late_imports
 from ftrain.launch.worker.messages import (
     FileStamp,
     Forked,
     ForkFailed,
     ForkRequest,
+    LateImportsDone,
+    LateImportsFollow,
     Preload,
     Preloading,
     PreloadUnsafe,
@@ -36,6 +41,8 @@ _ANSWER_LEASES = 4  # to fork takes milliseconds; of a large process, or on a sl
 _UNWANTED_S = 1.0  # for an answer that nobody wants any more
 _IMPORTS_MAX = 10_000  # all of a script's
 _IMPORTS_S_MAX = 120.0  # for all of them; leaves a replacement time to get ready
+_LATE_TRIES = 2
+_LATE = -1  # the index of the late imports
 
 
 class ForkServerClient:
@@ -75,6 +82,9 @@ class ForkServerClient:
         self._imports_max = imports_max  # lowered to exclude an unsafe import
         self._importing: Preloading | None = None  # what the server is busy with
         self._import_timer: asyncio.TimerHandle | None = None
+        self._handoff = launch_handoff(job.config)
+        self._late_tries = _LATE_TRIES * (imports_max > 0)  # that may still end a server
+        self._late_imports: asyncio.Task[None] | None = None  # waits for the ranks' records
         self._files: tuple[FileStamp, ...] = ()  # that the server took its imports from
         self._stamps = FileQueue("ftrain-stamps")
         self._replacing = False  # the server was killed because of its imports
@@ -95,10 +105,14 @@ class ForkServerClient:
         self._ready_timeout = ForkServerTimeout(self._fail, self.kill, notify, "the ranks wait")
         self._late = ""  # why the server that has it was killed
         self._timer: asyncio.TimerHandle | None = None
+        # NCCL's watchdog would end a rank whose peer has died.
+        defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"} if job.config.recovery.in_place else {}
         self._process = HelperProcess(
             "ftrain.launch.worker.fork_server",
             server_environment(
-                inherited_environment(), threads, override=job.config.launch.threads_per_rank > 0
+                defaults | gloo_environment(job.config.launch.host) | inherited_environment(),
+                threads,
+                override=job.config.launch.threads_per_rank > 0,
             ),
             reaper,
             on_start=self._started,
@@ -160,6 +174,7 @@ class ForkServerClient:
         self._process.close()
         self._stamps.close(BRIEF_S)
         self._end_importing()
+        self._stop_waiting_for_records()
         self._over()
 
     def _started(self) -> None:
@@ -207,10 +222,7 @@ class ForkServerClient:
         elif self._replacing:
             return
         elif isinstance(message, Preloading):
-            self._importing = message
-            self._import_timer = self._import_timer or self._loop.call_later(
-                _IMPORTS_S_MAX, self._exclude_import, f"is not done after {_IMPORTS_S_MAX:g} s"
-            )
+            self._begin_importing(message)
         elif isinstance(message, PreloadUnsafe):
             self._exclude_import(message.problem)
         elif isinstance(message, ServerReady):
@@ -218,9 +230,44 @@ class ForkServerClient:
             self._files = message.files
             for problem in message.problems:
                 self._notify("warning", problem)
-            self._ready = True
-            self._on_ready()
-            self._ask()
+            if self._late_tries and not message.problems:
+                self._late_imports = self._loop.create_task(self._send_late_imports())
+            self._become_ready()
+        elif isinstance(message, LateImportsDone):
+            self._end_importing()
+            if message.skipped:
+                module, problem = next(iter(message.skipped.items()))
+                text = f"each restart repeats `import {module}`, because it {problem}"
+                others = ", ".join(list(message.skipped)[1:])
+                self._notify("info", f"{text}; also {others}" if others else text)
+            self._become_ready()
+
+    def _become_ready(self) -> None:
+        self._ready = True
+        self._on_ready()
+        self._ask()
+
+    async def _send_late_imports(self) -> None:
+        """Wait for the ranks' records, and for a moment at which the server has no request."""
+        late = None
+        while late is None or self._request is not None or not self.ready:
+            await asyncio.sleep(SPARE_POLL_S)
+            late = await off_loop(read_late_imports, self._handoff)
+        if late.imports:
+            self._ready, self._files = False, tuple({*self._files, *late.files})
+            self._process.post(LateImportsFollow())
+            self._process.post(late)
+            self._begin_importing(Preloading(_LATE, "what the ranks import late"))
+
+    def _stop_waiting_for_records(self) -> None:
+        if self._late_imports is not None:
+            self._late_imports.cancel()
+
+    def _begin_importing(self, importing: Preloading) -> None:
+        self._importing = importing
+        self._import_timer = self._import_timer or self._loop.call_later(
+            _IMPORTS_S_MAX, self._exclude_import, f"is not done after {_IMPORTS_S_MAX:g} s"
+        )
 
     def _warn_edited(self, path: str) -> None:
         self._notify("warning", f"{path} was edited: the ranks run the new text")
@@ -229,11 +276,15 @@ class ForkServerClient:
         """Replace the server with one that stops before the current import."""
         if self._importing is None:
             return
-        self._imports_max = self._importing.index
+        what, repeated = self._importing.statement, "it"
+        if self._importing.index == _LATE:
+            self._late_tries = 0
+        else:
+            self._imports_max = self._importing.index
+            what, repeated = f"`{what}`", "it and the imports after it"
         self._notify(
             "info",
-            f"`{self._importing.statement}` is not preloaded, because it {problem}: "
-            "each restart repeats it and the imports after it",
+            f"{what} is not preloaded, because it {problem}: each restart repeats {repeated}",
         )
         self._end_importing()
         self._replace_for_imports()
@@ -248,6 +299,10 @@ class ForkServerClient:
         self._process.kill()
 
     def _went_down(self, how: str) -> None:
+        self._stop_waiting_for_records()
+        if self._importing is not None and self._importing.index == _LATE:
+            self._late_tries -= 1  # they run in a child first, so it may have another cause
+            self._end_importing()
         self._exclude_import(f"ended the fork server ({how})")
         self._ready = False
         if self._replacing:

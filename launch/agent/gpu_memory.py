@@ -86,6 +86,8 @@ class GpuMemory:
 
     def follow(self, ranks: Collection[int], all_alive: Callable[[], bool]) -> None:
         """Sample the GPUs from now on: these ranks have done their first step."""
+        if self._sampling is not None:
+            self._sampling.cancel()
 
         async def sample() -> None:
             while True:
@@ -98,12 +100,18 @@ class GpuMemory:
         self._sampling = asyncio.get_running_loop().create_task(sample())
 
     async def wait_until_free(
-        self, ranks: Collection[int], killed_s: float, needed: Callable[[], bool]
+        self,
+        ranks: Collection[int],
+        killed_s: float,
+        needed: Callable[[], bool],
+        *,
+        others_stay: bool = False,
     ) -> None:
         """Return once the memory of the dead ``ranks`` is free, or no longer ``needed``.
 
         ``killed_s``: when they were killed, on the monotonic clock.  The coordinator quarantines
         the node ``timeout_s`` after that, and takes it back if this returns later.
+        ``others_stay``: the node has surviving ranks, whose memory is not another job's.
         """
         if self._sampling is not None:
             self._sampling.cancel()
@@ -136,7 +144,8 @@ class GpuMemory:
                 self._notify("warning", self._overdue(what))
         if shown and needed():
             self._notify("info", f"GPU memory is free after {time.monotonic() - began_s:.1f} s")
-        self._footprint, self._first = Footprint(), query
+        foreign = self._known().foreign if others_stay else frozenset()
+        self._footprint, self._first = Footprint(foreign), None if others_stay else query
         self._thread.submit(self._nvml.close)
 
     def _overdue(self, what: str) -> str:

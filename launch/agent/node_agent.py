@@ -20,12 +20,14 @@ from ftrain.comms.driver import Driver
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.membership.protocol.effects import (
+    AbortRanks,
     CheckHealth,
     Exit,
     FinishCaptures,
     FlushVersion,
     ForkRanks,
     HoldRanks,
+    KeepStandby,
     KillRanks,
     ReleaseRanks,
     UpdatePeers,
@@ -38,6 +40,7 @@ from ftrain.comms.protocol.pacing import report_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.agent.health import HealthCheck
+from ftrain.launch.agent.idle_spare import fetch_while_idle
 from ftrain.launch.agent.rank_runner import RankRunner
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.rescue import Rescue
@@ -107,6 +110,8 @@ class Agent:
             ForkRanks: ranks.fork,
             UpdatePeers: ranks.update_peers,
             KillRanks: ranks.kill,
+            AbortRanks: ranks.abort,
+            KeepStandby: ranks.keep_standby,
             HoldRanks: ranks.hold,
             ReleaseRanks: ranks.release,
             FinishCaptures: lambda effect: snapshots.finish_captures(effect, ranks.group),
@@ -127,6 +132,8 @@ class Agent:
             self._loop.create_task(coroutine)
             for coroutine in (self._coordinator.run(), self._tick(), self._ranks.detect_hangs())
         ]
+        fetching = fetch_while_idle(self._job.config, lambda: self._ranks.group is not None)
+        tasks.append(self._loop.create_task(fetching))
         for task in tasks:
             task.add_done_callback(self._task_ended)
         self._loop.add_signal_handler(

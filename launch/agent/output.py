@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import math
 import os
 import re
 import selectors
@@ -20,12 +21,14 @@ from functools import partial
 from pathlib import Path
 
 from ftrain.comms.background import FileQueue
+from ftrain.comms.environment import relayed_outputs
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import LaunchConfig
+from ftrain.launch.agent.lines import Lines, TerminalLines
+from ftrain.launch.agent.peer_errors import PeerErrorFilter
 
 _PIPE_BYTES = 1 << 20  # what ranks can print while this thread is held up
 _READ_BYTES = 1 << 16
-_LINE_BYTES_MAX = 1 << 16
 _TAIL_BYTES = 1 << 17  # an abort's message is followed by the stacks of all threads
 _ATTEMPT = re.compile(r"attempt_\d{1,18}")
 _FIRST_ATTEMPTS = 3  # kept for ever
@@ -52,26 +55,6 @@ def parse_std(text: str, local_rank: int) -> int:
             "3 both, or one of these per local rank, as 0:1,1:3"
         )
     return value
-
-
-class _Lines:
-    """Cuts output into prefixed lines; an incomplete line waits for its rest."""
-
-    def __init__(self, prefix: bytes, filters: tuple[bytes, ...] = ()) -> None:
-        self._prefix = prefix
-        self._filters = filters  # if any, only lines that contain one of them pass
-        self._partial = b""
-
-    def take(self, data: bytes) -> bytes:
-        """The lines that ``data`` completes; empty ``data`` is the end."""
-        text = (self._partial + data).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        *lines, self._partial = text.split(b"\n")
-        if len(self._partial) > _LINE_BYTES_MAX or not data:
-            lines.append(self._partial)
-            self._partial = b""
-        if self._filters:
-            lines = [line for line in lines if any(text in line for text in self._filters)]
-        return b"".join(self._prefix + line + b"\n" for line in lines if line)
 
 
 class OutputTail:
@@ -142,21 +125,25 @@ class _Stream:
         self.fd = fd
         self.shown = True  # on the terminal; otherwise only once the log has failed
         self.tail: OutputTail | None = None
+        self.peer_errors: PeerErrorFilter | None = None  # only if there is a log
         self._console_fd = console_fd
         self._prefix = prefix
         self._files = files
         self._on_error = on_error
-        self._lines = _Lines(prefix)
-        self._unlogged: _Lines | None = None
+        self.lines = Lines(prefix)
+        if console_fd in relayed_outputs():
+            self.lines = TerminalLines(prefix, b"%s%d" % (prefix, console_fd))
+        self._unlogged: Lines | None = None
         self._log: _Log | None = None
-        self._filtered: tuple[_Log, _Lines] | None = None
+        self._log_failed = False
+        self._filtered: tuple[_Log, Lines] | None = None
 
     def log_to(self, path: Path, filters: tuple[bytes, ...] = ()) -> None:
         """Keep everything in a file, or with ``filters`` the lines that contain one of them."""
         log = _Log(path, self._on_error)
         self._files.submit(log.open)
         if filters:
-            self._filtered = log, _Lines(self._prefix, filters)
+            self._filtered = log, Lines(self._prefix, filters)
         else:
             self._log = log
 
@@ -168,15 +155,33 @@ class _Stream:
         dropped = log is not None and not self._files.submit(partial(self._store, data), len(data))
         if log is not None and dropped:
             self._on_error(log.path.parent, "the file system does not keep up")
-        if self.shown or dropped or not data:
-            self._show(self._lines.take(data))
+        shown = data if self.shown or dropped else b""
+        if self.peer_errors is not None:
+            unlogged = dropped or self._log_failed
+            shown = self.peer_errors.flush() + data if unlogged else self.peer_errors.take(data)
+        if shown:
+            self._show(self.lines.take(shown))
         if not data:
+            self._show(self.lines.take(b""))
             os.close(self.fd)
+
+    @property
+    def due_s(self) -> float:
+        """When to call :meth:`flush`."""
+        return min(self.lines.due_s, self.peer_errors.due_s if self.peer_errors else math.inf)
+
+    def flush(self) -> None:
+        """Show the lines that were held back, if they are due."""
+        if self.peer_errors is not None and self.peer_errors.due_s <= time.monotonic():
+            self._show(self.lines.take(self.peer_errors.flush()))
+        if self.lines.due_s <= time.monotonic():
+            self._show(self.lines.flush())
 
     def _store(self, data: bytes) -> None:
         if self._log is not None:
-            if not (self._log.write(data) or self.shown or self._unlogged):
-                self._unlogged = _Lines(self._prefix)
+            self._log_failed = not self._log.write(data)
+            if self._log_failed and not (self.shown or self._unlogged):
+                self._unlogged = Lines(self._prefix)
             if self._unlogged is not None:
                 self._show(self._unlogged.take(data))
             if not data:
@@ -241,6 +246,7 @@ class OutputPump:
         if (redirects | tee) & bit:
             stream.log_to(directory / f"{kind}.log")
             stream.shown = bool(tee & bit)
+            stream.peer_errors = PeerErrorFilter() if stream.shown and kind == "stderr" else None
         if self._filters[kind]:
             filters = tuple(map(os.fsencode, self._filters[kind]))
             stream.log_to(directory.parent / f"filtered_{kind}.log", filters)
@@ -281,7 +287,7 @@ class OutputPump:
         with self._selector as selector:
             selector.register(self._wake, selectors.EVENT_READ)
             while True:
-                ready = selector.select(0 if self._closing else None)
+                ready = selector.select(0 if self._closing else _flush_due(selector))
                 if self._closing and not any(key.data for key, _ in ready) and not self._new:
                     break
                 for key, _ in ready:
@@ -295,6 +301,15 @@ class OutputPump:
             for key in list(selector.get_map().values()):
                 if key.data is not None:
                     key.data.take(b"")
+
+
+def _flush_due(selector: selectors.BaseSelector) -> float | None:
+    """Show the lines that are due; returns the seconds until more are, if any are held back."""
+    streams = [key.data for key in selector.get_map().values() if key.data is not None]
+    for stream in streams:
+        stream.flush()
+    due_s = min((stream.due_s for stream in streams), default=math.inf)
+    return None if due_s == math.inf else due_s - time.monotonic()
 
 
 def _pass_on(selector: selectors.BaseSelector, stream: _Stream) -> None:

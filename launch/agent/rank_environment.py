@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-import os
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ftrain.comms.environment import CONTEXT_VARIABLE, RankContext, encode_context, user_threads
+from ftrain.comms.environment import (
+    CONTEXT_VARIABLE,
+    TERMINAL_VARIABLE,
+    RankContext,
+    debugger_terminal,
+    encode_context,
+    user_threads,
+)
 from ftrain.comms.job import JobSpec
+from ftrain.comms.process import usable_cores
 from ftrain.comms.protocol.messages import Formation, NodePlace
 from ftrain.configs.schema import FaultsConfig
 from ftrain.launch.common.devices import virtual_device
@@ -61,7 +68,7 @@ def threads_per_rank(job: JobSpec) -> int:
     if launch.threads_per_rank > 0:
         return launch.threads_per_rank
     ranks = job.local_world * max(1, launch.local_nodes)
-    return user_threads() or max(1, len(os.sched_getaffinity(0)) // ranks)
+    return user_threads() or max(1, usable_cores() // ranks)
 
 
 def server_environment(
@@ -107,7 +114,6 @@ def shared_environment(
         run_dir=job.run_dir,
         smp_socket=smp_socket,
         telemetry_fd=TELEMETRY_FD,
-        secret=job.secret,
         start_ns=time.monotonic_ns(),
         agent_socket=agent_socket,
         step_holds=uses_holds(job.config),
@@ -128,6 +134,7 @@ def shared_environment(
         "TORCHELASTIC_USE_AGENT_STORE": "True",
         "OMP_NUM_THREADS": str(threads),
         CONTEXT_VARIABLE: encode_context(context),
+        **({TERMINAL_VARIABLE: path} if (path := debugger_terminal()) else {}),
     }
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from itertools import takewhile
 
+from ftrain.comms.environment import debugger_terminal
 from ftrain.comms.errors import UsageError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import (
@@ -23,6 +25,7 @@ from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.link_probe import LinkProbe
 from ftrain.launch.agent.ranks import RankGroup
+from ftrain.launch.common.terminal import debugger_active
 from ftrain.recovery.observer import Observer, read_stack
 from ftrain.recovery.protocol.watchdog import RESTART
 
@@ -51,6 +54,7 @@ class RankMonitor:
         self._restarting = False
         self._was_stalled = False  # then the coordinator has to learn that it is over
         self._quiet_until_s = 0.0
+        self._first_report_s = math.inf  # due even if empty: it says which ranks are here
         self._tasks: set[asyncio.Task[None]] = set()
         coordinator.on_diagnosis = self._receive
 
@@ -60,11 +64,13 @@ class RankMonitor:
         if not self._config.enabled:
             return
         self._group = group
+        several = len(group.formation.places) > 1
+        self._first_report_s = time.monotonic() + self._config.user_warn_s if several else math.inf
         self._observer = Observer(self._config, range(group.formation.world_size))
         for rank in group.ranks:
             with suppress(ProcessLookupError):  # its end is reported anyway
                 self._observer.add(rank.rank, rank.pid, rank.page)
-        if self._config.diagnosis and len(group.formation.places) > 1:
+        if self._config.diagnosis and several:
             with suppress(UsageError):  # without a port, this node's links are not measured
                 self._probe = LinkProbe(self._job, self._node)
 
@@ -90,6 +96,9 @@ class RankMonitor:
         group, observer = self._group, self._observer
         if group is None or observer is None:
             return
+        if debugger_active(debugger_terminal()):  # the observer's clock stands still meanwhile
+            self._report(paused=True)
+            return
         now_ns = time.monotonic_ns()
         found = []
         for verdict in observer.poll(now_ns):
@@ -109,7 +118,9 @@ class RankMonitor:
             waits = self._config.diagnosis and self._coordinator.connected
             asyncio.get_running_loop().call_later(_VERDICT_S * waits, self._restart, group, ())
 
-    def _report(self, findings: tuple[RankFailure, ...] = (), *, final: bool = False) -> None:
+    def _report(
+        self, findings: tuple[RankFailure, ...] = (), *, final: bool = False, paused: bool = False
+    ) -> None:
         group, observer = self._group, self._observer
         if group is None or observer is None or not self._config.diagnosis:
             return
@@ -117,9 +128,11 @@ class RankMonitor:
         if now_s < self._quiet_until_s and not (findings or final):
             return
         steps, digests = observer.new_records()
-        stalled = () if final else observer.stalled
-        if steps or digests or stalled or findings or self._was_stalled:
-            self._was_stalled = bool(stalled)
+        stalled = () if final or paused else observer.stalled
+        quiet = () if final or paused else observer.quiet
+        due = self._was_stalled or now_s > self._first_report_s
+        if steps or digests or stalled or quiet or findings or due:
+            self._was_stalled, self._first_report_s = bool(stalled or quiet), math.inf
             self._quiet_until_s = now_s + telemetry_interval_s(group.formation.world_size)
             report = TelemetryReport(
                 node=self._node,
@@ -132,6 +145,7 @@ class RankMonitor:
                 steps=steps,
                 digests=digests,
                 stalled=stalled,
+                quiet=quiet,
                 findings=findings,
             )
             self._coordinator.send(report)
@@ -150,6 +164,8 @@ class RankMonitor:
     async def _answer(self, group: RankGroup, message: ProbeOrder | StackRequest) -> None:
         if isinstance(message, StackRequest):
             rank = group.of(message.rank)
+            if self._observer is not None:
+                self._observer.expect_stack(rank.rank)
             stack = await read_stack(rank.pid, rank.page_fd) if rank.alive else ""
             self._coordinator.send(StackReply(group.epoch, rank.rank, _of_script(stack)))
         elif self._probe is not None:

@@ -15,8 +15,10 @@ from ftrain.comms.environment import CONTEXT_VARIABLE
 from ftrain.comms.job import JobSpec
 from ftrain.comms.local import close_all
 from ftrain.comms.membership.protocol.effects import (
+    AbortRanks,
     ForkRanks,
     HoldRanks,
+    KeepStandby,
     KillRanks,
     ReleaseRanks,
     UpdatePeers,
@@ -24,8 +26,10 @@ from ftrain.comms.membership.protocol.effects import (
 from ftrain.comms.membership.protocol.node import NodeMember, Phase
 from ftrain.comms.protocol.messages import (
     FailureKind,
+    Formation,
     NodeState,
     RankFailure,
+    StandbyState,
 )
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.fork_server_client import ForkServerClient
@@ -49,11 +53,13 @@ from ftrain.launch.agent.ranks import (
 )
 from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.snapshots import NodeSnapshots
+from ftrain.launch.agent.standby import StandbyRanks
 from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.launch.worker.agent_link import (
     NextGeneration,
     RankAudit,
     RankCannotPark,
+    RankDataset,
     RankParked,
     RankSpike,
     RankWaits,
@@ -65,6 +71,7 @@ _FIRST_STEP_POLL_S = 0.005
 _HOLD_SETTLES_S = 0.005  # a rank that has not seen PAUSE by then has not reached a boundary
 _DRAIN_S = 2.0
 _SLOW_EXIT_S = 2.0  # a longer wait for killed ranks is shown
+_OF_A_GENERATION = (CONTEXT_VARIABLE, "MASTER_ADDR", "MASTER_PORT")
 _NO_SESSION = (
     "ftrain: the script made no ftrain.Session, so it has no snapshots and resumes only from "
     "checkpoints that it saves and loads itself"
@@ -124,6 +131,8 @@ class RankRunner:
         )
         self._gpu_memory = open_gpu_memory(job.config.detection.stop_timeout_s, self._notify)
         self._freeing: asyncio.Task[None] | None = None  # waits for the dead ranks' GPU memory
+        self._freeing_lost: asyncio.Task[None] | None = None  # likewise, beside parked ranks
+        self._standby = StandbyRanks(self.fork_server, reaper, self._error_files, self._standby_is)
         self.group: RankGroup | None = None
         self._killing = False
         self._killed_s = 0.0
@@ -143,8 +152,9 @@ class RankRunner:
         """Drain the output and free the telemetry pages, once the ranks are dead."""
         self._killing = True  # pending timers must not read the pages any more
         self.monitor.end()
-        if self._freeing is not None:
-            self._freeing.cancel()
+        for task in (self._freeing, self._freeing_lost):
+            if task is not None:
+                task.cancel()
         self._pump.close(_DRAIN_S)
         self._pages.close()
         self._links.close()
@@ -155,8 +165,12 @@ class RankRunner:
     # ------------------------------------------------------------------ forking
 
     def fork(self, effect: ForkRanks) -> None:
-        """Ask the fork server for this node's ranks of a new generation, or use parked ones."""
-        formation, before = effect.formation, self.group
+        """Start this node's ranks of a new generation: parked ones, standby ones, or new ones."""
+        formation = effect.formation
+        standby = self._standby.take(formation, place_of(formation, self._node).first_rank)
+        self._standby.end(partial(self._begin, formation, standby or self.group))
+
+    def _begin(self, formation: Formation, before: RankGroup | None) -> None:
         if self._manager is not None:
             self._manager.set_group(formation)
         place = place_of(formation, self._node)
@@ -167,42 +181,52 @@ class RankRunner:
         if formation.in_place and before is not None:
             self._adopt(group, before)
         attempts = group.ranks[0].placement.directory.parent.parent
-        fds: list[int] = []
+        self._start_processes(group)
+        self._pump.files.submit(
+            partial(prune_attempts, attempts, self._job.config.launch.log_attempts)
+        )
+
+    def _start_processes(self, group: RankGroup) -> None:
+        formation, fds = group.formation, list[int]()
+        new = [r for r in group.ranks if r.rank in formation.new_ranks and not r.pid]
+        new = new if formation.in_place else list(group.ranks)
+        parked = [rank for rank in group.ranks if not any(rank is one for one in new)]
         try:
-            for rank in group.ranks:
-                self._open_outputs(rank, fds)
+            for rank in (*parked, *new):
+                self._open_outputs(rank, fds, shown=not formation.standby)
         except OSError as error:  # no descriptors: another start may find some
             close_all(fds)
             self._forks_failed(error.strerror or str(error))
             return
         self._pump.files.wait_briefly()  # the ranks may write error files beside their logs
-        self._pump.files.submit(
-            partial(prune_attempts, attempts, self._job.config.launch.log_attempts)
-        )
-        smp_socket = self._manager.socket_path if self._manager is not None else ""
         environment = shared_environment(
             self._job,
             formation,
-            place,
-            smp_socket=smp_socket,
+            place_of(formation, self._node),
+            smp_socket=self._manager.socket_path if self._manager is not None else "",
             threads=self._threads,
             agent_socket=self._links.address,
         )
-        if formation.in_place:
-            self._resume(group, environment[CONTEXT_VARIABLE], fds)
-            return
-        specs = tuple(
-            RankSpec(rank.rank, own_environment(rank.placement), rank.placement.error_file)
-            for rank in group.ranks
-        )
-        self.fork_server.fork(ForkRequest(formation.epoch, specs, environment), fds)
+        of_parked, fds = fds[: FDS_PER_RANK * len(parked)], fds[FDS_PER_RANK * len(parked) :]
+        if not self._resume(parked, environment, of_parked):
+            close_all(fds)
+            self._forks_failed("a parked rank has ended")
+        elif new:
+            specs = tuple(
+                RankSpec(rank.rank, own_environment(rank.placement), rank.placement.error_file)
+                for rank in new
+            )
+            request = ForkRequest(formation.epoch, specs, environment, self._job.secret)
+            self.fork_server.fork(request, fds)
+        else:
+            self._started(group, time.monotonic_ns())
 
-    def _open_outputs(self, rank: LocalRank, fds: list[int]) -> None:
+    def _open_outputs(self, rank: LocalRank, fds: list[int], *, shown: bool) -> None:
         """Add a rank's stdout, stderr and telemetry page."""
         launch, placement = self._job.config.launch, rank.placement
         prefix = f"[node{self._node} rank{rank.rank}] "
-        redirects = parse_std(launch.redirects, placement.local_rank)
-        tee = parse_std(launch.tee, placement.local_rank)
+        redirects = parse_std(launch.redirects if shown else "3", placement.local_rank)
+        tee = parse_std(launch.tee if shown else "0", placement.local_rank)
         self._pump.make_directory(placement.directory)
         for kind in ("stdout", "stderr"):
             tail = rank.stderr if kind == "stderr" else None
@@ -216,6 +240,9 @@ class RankRunner:
         self._loop.call_soon_threadsafe(self._notify, "warning", text)
 
     def _forked(self, message: Forked) -> None:
+        if self._standby.group is not None:
+            self._standby.forked(message)
+            return
         group = self.group
         if group is None or group.epoch != message.epoch:
             return
@@ -237,6 +264,9 @@ class RankRunner:
         self.monitor.begin(group)
 
     def _forks_failed(self, cause: str) -> None:
+        if self._standby.group is not None:
+            self._standby.forks_failed(cause)
+            return
         group = self.group
         if group is None:
             return
@@ -252,12 +282,12 @@ class RankRunner:
         if self.group is not None and self._machine.report.state is NodeState.STARTING:
             self._forks_failed(f"the process with the group's store ended: {how}")
 
-    # ------------------------------------------------------------------ rolling back in place
+    # ------------------------------------------------------------------ recovering in place
 
     def _from_rank(self, pid: int, message: object) -> None:
         group = self.group
-        rank = next((r for r in group.ranks if r.alive and r.pid == pid), None) if group else None
-        if group is None or rank is None:
+        if group is None or (rank := group.by_pid(pid)) is None:
+            self._standby.receive(pid, message)
             return
         if isinstance(message, RankWaits):
             waits = partial(self._rank_waits, group, rank, time.monotonic_ns())
@@ -272,10 +302,12 @@ class RankRunner:
             self._coordinator.notify("spike", text, **asdict(spike), **more)
         elif isinstance(message, RankAudit):
             self._coordinator.notify("audit", str(message.verdict), **asdict(message.verdict))
+        elif isinstance(message, RankDataset):
+            self._coordinator.notify("dataset", message.text)
         elif isinstance(message, RankCannotPark):
             if self._machine.report.can_park:
                 self._notify("info", f"rank {rank.rank} can't roll back in place: {message.why}")
-            self._machine.cannot_park(group.epoch)
+            self._machine.cannot_park(group.epoch, rank.refusal(message.why))
             self._driver.pump()
 
     def _rank_waits(self, group: RankGroup, rank: LocalRank, now_ns: int, error: RankError) -> None:
@@ -288,14 +320,61 @@ class RankRunner:
         self._machine.rank_waits(group.epoch, failure)
         self._driver.pump()
 
+    def abort(self, effect: AbortRanks) -> None:
+        """Kill the failed ranks, and have the others park."""
+        if (group := self.group) is None:
+            return
+        self.monitor.end()
+        self._killed_s = time.monotonic()
+        group.abort(effect.failed)
+        for rank in group.ranks:
+            if rank.lost and rank.alive:
+                self._reaper.kill(rank.pid)
+
     def _rank_parked(self, group: RankGroup, rank: LocalRank, earliest_step: int) -> None:
         rank.earliest_step = earliest_step
-        if group is self.group and group.parked and not self._killing:
-            self.report_progress()
-            self.monitor.end()
-            self._stopped_ns = time.monotonic_ns()
-            self._machine.ranks_parked(group.epoch, max(r.earliest_step for r in group.ranks))
-            self._driver.pump()
+        self._check_parked(group)
+
+    def _check_parked(self, group: RankGroup) -> None:
+        if group is not self.group or not group.parked or self._killing:
+            return
+        if self._gpu_memory is None or not any(rank.lost for rank in group.ranks):
+            self._report_parked(group)
+        elif self._freeing_lost is None or self._freeing_lost.done():
+            self._freeing_lost = self._loop.create_task(self._await_lost(group, self._gpu_memory))
+
+    async def _await_lost(self, group: RankGroup, memory: GpuMemory) -> None:
+        await self._reaper.kill_strays()
+        lost = [rank.pid for rank in group.ranks if rank.lost]
+        await memory.wait_until_free(lost, self._killed_s, lambda: True, others_stay=True)
+        self._report_parked(group)
+
+    def _report_parked(self, group: RankGroup) -> None:
+        self.report_progress()
+        self.monitor.end()
+        self._stopped_ns = time.monotonic_ns()
+        if group.recorded_update >= 0:
+            self._machine.recorded(group.recorded_update)
+        self._machine.ranks_parked(group.epoch, max(r.earliest_step for r in group.ranks))
+        self._driver.pump()
+
+    def keep_standby(self, effect: KeepStandby) -> None:
+        """Replace the standby ranks."""
+        self._standby.end(partial(self._fork_standby, effect.formation))
+
+    def _fork_standby(self, formation: Formation | None) -> None:
+        if formation is None:
+            return
+        placements = rank_placements(self._job, formation, place_of(formation, self._node))
+        apart = [replace(one, directory=one.directory / "standby") for one in placements]
+        self._standby.group = RankGroup.plan(formation, apart, self._pages)
+        self._reaper.forget_strays()
+        self._notify("info", "its ranks run the script's set-up while the others train")
+        self._start_processes(self._standby.group)
+
+    def _standby_is(self, state: StandbyState) -> None:
+        self._machine.standby_changed(state)
+        self._driver.pump()
 
     def _adopt(self, group: RankGroup, parked: RankGroup) -> None:
         for rank, before in zip(group.ranks, parked.ranks, strict=True):
@@ -303,19 +382,16 @@ class RankRunner:
                 rank.pid = before.pid
                 self._reaper.watch(rank.pid, partial(self._rank_ended, group, rank))
 
-    def _resume(self, group: RankGroup, context: str, fds: list[int]) -> None:
-        """Give the parked ranks their new generation.  They keep their telemetry descriptors."""
+    def _resume(self, ranks: list[LocalRank], environment: dict[str, str], fds: list[int]) -> bool:
+        """Give parked ranks their new generation.  They keep their telemetry descriptors."""
+        changed = {name: environment[name] for name in _OF_A_GENERATION}
         sent = True
-        for rank, first in zip(group.ranks, range(0, len(fds), FDS_PER_RANK), strict=True):
+        for rank, first in zip(ranks, range(0, len(fds), FDS_PER_RANK), strict=True):
             error_file = rank.placement.error_file
-            variables = {CONTEXT_VARIABLE: context, "TORCHELASTIC_ERROR_FILE": error_file}
-            message = NextGeneration(variables, error_file)
+            message = NextGeneration(changed | {"TORCHELASTIC_ERROR_FILE": error_file}, error_file)
             sent = sent and self._links.send(rank.pid, message, fds[first : first + 2])
         close_all(fds)
-        if sent:
-            self._started(group, time.monotonic_ns())
-        else:
-            self._forks_failed("a parked rank has ended")
+        return sent
 
     # ------------------------------------------------------------------ running
 
@@ -396,11 +472,14 @@ class RankRunner:
             return
         if self._killing:
             self._check_all_dead(group)
+        elif group.parking and group.parked:
+            self._check_parked(group)
         elif group.all_done:
             if not group.stepped:
                 self._stepped(group)
             self.monitor.end()  # sends the last steps' telemetry before the job can end
-            if self._node == 0 and group.unprotected:  # said once is enough
+            helped = self._job.asks_for_help and group.counted_step <= 0
+            if self._node == 0 and group.unprotected and not helped:  # said once is enough
                 self._coordinator.notify("warning", _NO_SESSION)
             self.report_progress()
             self._machine.ranks_done(group.epoch, group.stopped_at())
@@ -413,7 +492,7 @@ class RankRunner:
             if self._machine.every_update:
                 self.group.snapshot_every_update()
             self._machine.counted(self.group.counted_step)
-            self._machine.traffic(*self.group.fleet_bytes())
+            self._machine.traffic(*self.group.fleet_bytes(), waiting=self.group.awaits_fleet)
             self._machine.cost(self.group.protection_cost())
             if self.group.parking and self.group.left_loop:
                 self._machine.cannot_park(self.group.epoch)
@@ -481,24 +560,21 @@ class RankRunner:
     def kill(self, effect: KillRanks) -> None:
         """Kill every rank, including those that are still being forked."""
         self._killing, self._killed_s = True, time.monotonic()
+        if self._freeing_lost is not None:
+            self._freeing_lost.cancel()
         if self.group is None:
-            self._snapshots.report_ranks_gone((), ())
+            self._standby.end(partial(self._snapshots.report_ranks_gone, (), ()))
             return
         for rank in self.group.ranks:
             if rank.alive:
                 self._reaper.kill(rank.pid)
         self.fork_server.call_off()
         self._loop.call_later(_SLOW_EXIT_S, self._report_slow_exits, self.group)
-        self._check_all_dead(self.group)
+        self._standby.end(partial(self._check_all_dead, self.group))
 
     def _report_slow_exits(self, group: RankGroup) -> None:
         if left := [f"rank {rank.rank}" for rank in group.ranks if rank.alive]:
-            timeout_s = self._job.config.detection.stop_timeout_s
-            self._notify(
-                "info",
-                f"waiting up to {timeout_s:g} s (detection.stop_timeout_s) for killed ranks to "
-                f"exit: {', '.join(left)}",
-            )
+            self._notify("info", f"waiting for killed ranks to exit: {', '.join(left)}")
 
     def _check_all_dead(self, group: RankGroup) -> None:
         if group.any_alive or self.fork_server.forking or self._snapshots.taking_inventory:

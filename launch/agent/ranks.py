@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import statistics
-from collections.abc import Sequence
+import time
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -24,6 +25,7 @@ from ftrain.comms.protocol.error_classes import (
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
+    Park,
     Phases,
     ProtectionCost,
     RankFailure,
@@ -37,6 +39,7 @@ from ftrain.recovery.node_file import NodeRank
 from ftrain.recovery.protocol.restart_check import combined
 
 _SECOND_NS = 1_000_000_000
+_FLEET_QUIET_NS = 5 * _SECOND_NS
 _TRACEBACK_CHARACTERS_MAX = 12_000
 _STDERR_WAIT_S = 0.2  # for the last output of a rank that aborted
 
@@ -54,6 +57,7 @@ class LocalRank:
     pending_status: int = 0  # wait status, if the last poll found it exiting with an error
     diagnosed: bool = False  # its error was read
     earliest_step: int = -1  # that it can restore in place, once it is parked
+    lost: bool = False  # it has failed, and the others park without it
     start_protection_ns: int = 0  # is part of the time lost to the start or restart
     stderr: OutputTail = field(default_factory=OutputTail)
 
@@ -77,6 +81,10 @@ class LocalRank:
     def left_loop(self) -> bool:
         """Whether it is past its training loop, also by an exception."""
         return self.page[Word.PHASE] == Phase.FINISHED
+
+    def refusal(self, why: str) -> str:
+        """Its reason against a recovery in place, as the incident gives it."""
+        return f"rank {self.rank} reports that {why}"
 
     def read_error(self) -> RankError:
         """The error with which it ended; blocks.
@@ -182,13 +190,13 @@ class RankGroup:
 
     @property
     def parked(self) -> bool:
-        """Whether every rank has closed this generation, and waits for the next."""
-        return all(rank.earliest_step >= 0 for rank in self.ranks)
+        """Whether every rank has closed this generation and waits for the next, or is lost."""
+        return all(not r.alive if r.lost else r.earliest_step >= 0 for r in self.ranks)
 
     @property
     def left_loop(self) -> bool:
         """Whether a rank has ended well, or is past its training loop."""
-        return any(r.status == 0 or r.left_loop for r in self.ranks)
+        return any(r.status == 0 or r.left_loop for r in self.ranks if not r.lost)
 
     @property
     def pids(self) -> tuple[int, ...]:
@@ -201,6 +209,10 @@ class RankGroup:
             if local.rank == rank:
                 return local
         raise KeyError(rank)
+
+    def by_pid(self, pid: int) -> LocalRank | None:
+        """The living rank with that process."""
+        return next((rank for rank in self.ranks if rank.alive and rank.pid == pid), None)
 
     def dead(self) -> tuple[int, ...]:
         """Ranks that ended."""
@@ -265,7 +277,7 @@ class RankGroup:
             stepped_ns=self._latest(Word.FIRST_STEP_NS),
             began_step=min(rank.page[Word.BEGAN_STEP] for rank in self.ranks),
             rebuild_weights=tuple(
-                (rank.rank, weight / WEIGHT_ONE)
+                (rank.page[Word.REBUILD_STAGE], weight / WEIGHT_ONE)
                 for rank in self.ranks
                 if (weight := rank.page[Word.REBUILD_WEIGHT])
             ),
@@ -295,6 +307,15 @@ class RankGroup:
         return sent, sum(rank.page[Word.FLEET_RECEIVED_BYTES] for rank in self.ranks)
 
     @property
+    def awaits_fleet(self) -> bool:
+        """Whether a rank has waited for other replica groups longer than an exchange takes."""
+        since_ns = time.monotonic_ns() - _FLEET_QUIET_NS
+        pages = (rank.page for rank in self.ranks if rank.alive)
+        return any(
+            p[Word.PHASE] == Phase.FLEET and p[Word.PHASE_SINCE_NS] < since_ns for p in pages
+        )
+
+    @property
     def unprotected(self) -> bool:
         """Whether the script never made a Session."""
         return not any(rank.page[Word.SESSION_NS] for rank in self.ranks)
@@ -306,12 +327,21 @@ class RankGroup:
         ended_without = self.all_done and self.unprotected and not self._latest(Word.RESTORED_NS)
         return counted if counted or ended_without or self.terminated else -1
 
-    def hold(self, park: bool = False) -> None:
-        """Tell every rank to hold at its next boundary; ``park``: for a rollback in place."""
-        self.parking = park
+    def hold(self, park: Park = Park.NO) -> None:
+        """Tell every rank to hold at its next boundary; ``park``: for a recovery in place."""
+        self.parking = bool(park)
         for rank in self.ranks:
             rank.page[Word.PARK] = int(park)  # first: the rank reads PAUSE, and then this
             rank.page[Word.PAUSE] = 1
+
+    def abort(self, failed: Collection[int]) -> None:
+        """Tell the ranks that have not failed to discard their step and park."""
+        self.parking = True
+        for rank in self.ranks:
+            if rank.rank in failed:
+                rank.lost = rank.diagnosed = True
+            else:
+                rank.page[Word.PARK] = Park.ABORT
 
     def snapshot_every_update(self) -> None:
         """Tell every rank to leave its schedule, because the generation is about to end."""
@@ -362,6 +392,7 @@ class RankGroup:
             error.step,
             origin=error.origin,
             update=error.update,
+            restarts_max=error.restarts_max,
         )
 
     def deserter(self, failure: RankFailure) -> LocalRank | None:

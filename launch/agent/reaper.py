@@ -1,7 +1,7 @@
 """Starts, reaps and kills the agent's child processes.
 
 The agent is a subreaper, so ranks (which the fork server forks for it) and whatever they leave
-behind become its children as well.
+behind become its children as well.  Helpers, such as W&B's service, get time to flush.
 """
 
 from __future__ import annotations
@@ -12,23 +12,29 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from ftrain.comms.process import become_subreaper, start_module, stat_fields
+from ftrain.launch.agent.rank_helpers import may_flush
 from ftrain.launch.common.children import children_of, ended_child, signal_child
 
 OnEnd = Callable[[int], None]  # called with the wait status
 
 _UNCLAIMED_MAX = 1024
 _POLL_S = 0.005
+_FLUSH_S = 10.0  # from a helper's SIGTERM to its SIGKILL, while the next generation runs
+_LAST_FLUSH_S = 3.0  # at the end of the job: less than the supervisor waits for the agent
 _EXITING_FLAGS = 0x4 | 0x400  # the kernel's PF_EXITING and PF_SIGNALED
 
 
 class Reaper:
     """Waits for every child of this process, from the running asyncio loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, flush_s: float = _FLUSH_S) -> None:
         become_subreaper()
+        self._flush_s = flush_s
+        self._helpers: dict[int, asyncio.TimerHandle] = {}  # with the timer of their next signal
         self._watched: dict[int, OnEnd] = {}
         self._started: dict[int, subprocess.Popen[bytes]] = {}
         self._unclaimed: dict[int, int] = {}  # pid -> status, of children nobody watched yet
@@ -89,12 +95,25 @@ class Reaper:
     def strays(self) -> list[int] | None:
         """Living children that nobody watches: processes that a dead rank started.
 
-        None: there is no descriptor left to look for them with.
+        Helpers among them get time to flush instead.  None: there is no descriptor left to look
+        for them with.
         """
         try:
-            return [pid for pid in _children() if pid not in self._watched]
+            found = [pid for pid in _children() if pid not in self._watched]
         except OSError:
             return None
+        for pid in filter(may_flush, found):
+            self._helpers[pid] = self._loop.call_later(self._flush_s / 10, self._stop_helper, pid)
+            self._watched[pid] = partial(self._helper_ended, pid)
+        return [pid for pid in found if pid not in self._helpers]
+
+    def _stop_helper(self, pid: int) -> None:
+        """It has had a moment to read what the rank has sent it."""
+        self.terminate(pid)
+        self._helpers[pid] = self._loop.call_later(self._flush_s, self.kill, pid)
+
+    def _helper_ended(self, pid: int, status: int) -> None:
+        self._helpers.pop(pid).cancel()
 
     async def kill_strays(self, deadline_s: float = 5.0) -> bool:
         """End every stray; whether none is left at the deadline."""
@@ -108,13 +127,18 @@ class Reaper:
 
     async def kill_all(self, deadline_s: float = 5.0) -> bool:
         """End every child; whether none is left at the deadline."""
-        deadline = time.monotonic() + deadline_s
-        while self._watched and time.monotonic() < deadline:
+        began = time.monotonic()
+        while (strays := self.strays()) != [] or self._watched:
+            if (waited_s := time.monotonic() - began) >= deadline_s:
+                return False
             for pid in list(self._watched):
-                self.kill(pid)
+                if pid not in self._helpers or waited_s > _LAST_FLUSH_S:
+                    self.kill(pid)
+            for pid in strays or ():
+                signal_child(pid, signal.SIGKILL)
             await asyncio.sleep(_POLL_S)
             self._reap()
-        return await self.kill_strays(deadline - time.monotonic()) and not self._watched
+        return True
 
     def _adopt(self, popen: subprocess.Popen[bytes], on_end: OnEnd) -> int:
         self._started[popen.pid], self._watched[popen.pid] = popen, on_end

@@ -25,9 +25,13 @@ from ftrain.launch.common.restorable import restorable
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.snapshot.protocol.messages import Flush, FlushRefused
-from ftrain.snapshot.protocol.rescue import RescueInventory, RescueRequest, RescueResult
+from ftrain.snapshot.protocol.rescue import (
+    RESCUE_S_MAX,
+    RescueInventory,
+    RescueRequest,
+    RescueResult,
+)
 
-RESCUE_S_MAX = 600.0
 _ANSWER_S = 30.0  # of every manager but the first, which may be serving another agent
 _TRIES = 3  # snapshots, newest first
 

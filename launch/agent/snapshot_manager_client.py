@@ -11,6 +11,7 @@ from typing import Any
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import UsageError
+from ftrain.comms.handoff import launch_handoff
 from ftrain.comms.job import JobSpec
 from ftrain.comms.local import abstract_name
 from ftrain.comms.protocol.messages import Formation
@@ -186,6 +187,7 @@ class SnapshotManagerClient:
 def _setup(job: JobSpec, node: int, incarnation: int, socket_path: str) -> Setup:
     config, lean = job.config, job.config.snapshot.lean
     folder = config.checkpoint.dir or str(Path(job.run_dir, "checkpoints"))
+    bound = bool(config.launch.numa_binding)
     return Setup(
         run_id=job.run_id,
         secret=job.secret,
@@ -203,6 +205,8 @@ def _setup(job: JobSpec, node: int, incarnation: int, socket_path: str) -> Setup
         parity_bytes_per_s_max=config.snapshot.parity_bytes_per_s_max,
         scrub_every_s=config.snapshot.scrub_every_s,
         state_dir=str(Path(job.run_dir, "state")),
+        # A bound rank's slots must be on its own NUMA node.
+        handoff_dir=launch_handoff(config).path if job.spares and not bound else "",
     )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import ftrain
 from ftrain.comms.errors import FtrainError, UsageError
+from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest
 from ftrain.launch.supervisor.options import Parser
 
 _HELP = """\
@@ -15,6 +16,7 @@ usage: ftrain COMMAND ...
 
 Fault-tolerant training of PyTorch scripts.
 
+  init DIR               write a runnable train.py and a config (--slurm, --kubernetes, ...)
   launch [options] [group=choice key=value ...] train.py [its arguments]
                          run a training script and recover from faults (ftrain launch --help)
   selftest [launch options]
@@ -23,16 +25,25 @@ Fault-tolerant training of PyTorch scripts.
                          check that a script resumes exactly (ftrain verify --help)
   explore [--budget 10m] -- [launch options] train.py [its arguments]
                          search a job for cascading failures (ftrain explore --help)
-  status RUN_DIR         show a run's processes and progress (--json, --watch)
+  status [RUN_DIR]       show a run's processes and progress (--json, --watch)
   inject RUN_DIR kind=sigkill rank=1
                          inject a fault into a running job
-  report RUN_DIR         summarize a run's failures and recoveries (--html, --parquet, ...)
+  report [RUN_DIR]       summarize a run's failures and recoveries (--html, --parquet, ...)
   diagnose RUN_DIR       replay the rules that name hung, slow and corrupt ranks and links
   checkpoints list|show|verify|export|import|prune|rollback RUN_OR_URI
                          manage checkpoints (ftrain checkpoints --help)
+  notify [launch options]
+                         send a test notification to your webhook or command
   doctor [train.py]      check this machine and, optionally, a script
 
 ftrain --version         print the version
+
+A program that uses Hugging Face Trainer, TRL or Lightning runs unchanged: ftrain launch --attach.
+If you write the training loop yourself, add a Session to it:
+
+  session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=1000)
+  for step, batch in session.steps():  # resumes at the right step and batch
+      ...                              # forward, backward, optimizer.step(), zero_grad()
 """
 
 
@@ -74,6 +85,12 @@ def _dispatch(tokens: list[str]) -> int:
     return command(tokens[1:])
 
 
+def _init(tokens: Sequence[str]) -> int:
+    from ftrain.launch.cli.init import init_command
+
+    return init_command(tokens)
+
+
 def _launch(tokens: Sequence[str]) -> int:
     from ftrain.launch.supervisor.start import launch
 
@@ -100,11 +117,12 @@ def _explore(tokens: Sequence[str]) -> int:
 
 def _status(tokens: Sequence[str]) -> int:
     parser = Parser(prog="ftrain status", description="Show a run's processes and progress.")
-    parser.add_argument("run_dir", metavar="RUN_DIR", help="the run directory")
+    parser.add_argument("run_dir", nargs="?", metavar="RUN_DIR", help=RUN_DIR_HELP)
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--json", action="store_true", help="print the result as JSON")
     form.add_argument("--watch", action="store_true", help="refresh until the run ends")
     found = parser.parse_args(tokens)
+    found.run_dir = given_or_newest(found.run_dir)
     if found.watch:
         from ftrain.launch.reporting.watch import watch_status
 
@@ -128,6 +146,12 @@ def _inject(tokens: Sequence[str]) -> int:
     from ftrain.launch.cli.inject import inject
 
     return inject(found.run_dir, found.fault)
+
+
+def _notify(tokens: Sequence[str]) -> int:
+    from ftrain.launch.cli.notify import notify_command
+
+    return notify_command(tokens)
 
 
 def _report(tokens: Sequence[str]) -> int:
@@ -173,4 +197,6 @@ _COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
     "verify": _verify,
     "explore": _explore,
     "selftest": _selftest,
+    "notify": _notify,
+    "init": _init,
 }

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import ConfigError, RunDirectoryError, UsageError
+from ftrain.comms.paths import require_local_path
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.exploration.explorer import Explorer, Settings
 from ftrain.launch.reporting.exploration import FOUND, NONE_FOUND
@@ -163,6 +164,7 @@ def _new_directory(given: str | None, request: LaunchRequest, config: FtrainConf
     default = f"ftrain-explore/{name}-{time.strftime('%Y%m%d-%H%M%S')}"
     if given == "":
         raise UsageError("--out needs the path of a new directory")
+    require_local_path("--out", given or "", "copy the result there afterwards")
     path = Path(given or default).expanduser().resolve()
     remote = config.checkpoint.remote
     for what, place in (

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ftrain.comms.errors import UsageError
+from ftrain.comms.paths import require_local_path
+from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest
 from ftrain.launch.reporting.exploration import RESULT_FILE, read_exploration
 from ftrain.launch.reporting.report import show_report
 from ftrain.launch.supervisor.options import Parser
@@ -39,11 +41,12 @@ _RUN_FILES = (
 def report_command(tokens: Sequence[str]) -> int:
     """Print or export the report of a run; returns the exit code."""
     parser = Parser(prog="ftrain report", description="Summarize a run's failures and recoveries.")
-    parser.add_argument("run_dir", metavar="RUN_DIR", help="the run directory")
+    parser.add_argument("run_dir", nargs="?", metavar="RUN_DIR", help=RUN_DIR_HELP)
     parser.add_argument("--json", action="store_true", help="print the report as JSON")
     for flag, (_, metavar, text) in _FORMATS.items():
         parser.add_argument(f"--{flag}", metavar=metavar, help=text)
     found = parser.parse_args(tokens)
+    found.run_dir = given_or_newest(found.run_dir)
     run_dir = Path(found.run_dir)
     targets = {
         flag: _target(flag, value, run_dir)
@@ -87,6 +90,7 @@ def _report_exploration(directory: Path, targets: dict[str, Path], *, as_json: b
 
 def _target(flag: str, value: str, run_dir: Path) -> Path:
     """Check an output path before the run is read, which can take a while."""
+    require_local_path(f"--{flag}", value, "copy the result there afterwards")
     path, directory = Path(os.path.expanduser(value)), _FORMATS[flag][1] == "DIR"
     if not value or (os.path.exists(path) and path.is_dir() != directory):
         kind = "directory" if directory else "file"

@@ -20,6 +20,7 @@ from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import Skip
 from ftrain.launch.common.checkpoint_location import copies_of, is_address, open_place
+from ftrain.runtime.trackers.history import forget_logged_values
 
 _RANGE = re.compile(r"([0-9]{1,18}):([0-9]{1,18})")
 _STOP_FIRST = "stop the job and roll back then"
@@ -67,6 +68,7 @@ def rollback(
             fetch(source, source.stated(*target.key), store)
             notes.append(f"step {step} was downloaded from {source.name}")
         store.add_marks(marks)
+        forget_logged_values(Path(place))
         notes += _copy_marks(marks, stores[1:])
     assert marks.rollback is not None
     aside = sorted({version.step for version in history if not marks.rollback.shows(version)})

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from ftrain.checkpoint.formats.dtypes import ITEM_BYTES
 from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
+from ftrain.comms.paths import require_local_path
 from ftrain.launch.common.checkpoint_location import is_address, new_place, open_place
 from ftrain.launch.common.formatting import parse_size, progress_bar, size_text
 
@@ -116,6 +117,7 @@ def _refuse_address(name: str, text: str) -> None:
     """What other formats are read from and written to is on a file system."""
     if is_address(text):
         raise UsageError(f"{name} is an address: name a file or directory of this machine")
+    require_local_path(name, text)
 
 
 def import_version(path: str, place: str, kind: str, *, model: str, dtype: str) -> dict[str, Any]:
@@ -130,6 +132,7 @@ def import_version(path: str, place: str, kind: str, *, model: str, dtype: str) 
         raise UsageError(f"--dtype {dtype} is no floating-point type: it is one of {floats}")
     _refuse_address("PATH", path)
     store = new_place(place)
+    require_local_path("RUN", place)
     from ftrain.runtime.interop.importing import import_model
 
     if kind == "safetensors":

@@ -1,20 +1,29 @@
 """Terminal output of a running job: messages, a progress line and a summary.
 
 Everything goes to standard error, so that standard output carries the ranks' output alone.  On a
-terminal the progress line stays in its place below the ranks' output; into a file or a pipe one
-plain line is written every now and then.
+terminal the ranks' bars and the progress line stay in their place below the ranks' output; into a
+file or a pipe one plain line is written every now and then.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import TextIO
 
 from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.common.terminal import (
+    BARS_RECORD,
+    BARS_SEPARATOR,
+    ERASE_BELOW,
+    interactive_terminal,
+    try_terminal,
+)
 
 _ERASE = "\r\x1b[K"
 _WARNINGS = ("incident", "warning", "repair", "verdict", "quarantine", "numerics", "spike")
@@ -34,6 +43,10 @@ class Console:
         """Write to ``stream`` (standard error); ``in_place`` defaults to it being a terminal."""
         self._stream = stream or sys.stderr
         self.in_place = self._stream.isatty() if in_place is None else in_place
+        self.terminal = interactive_terminal()  # for a debugger
+        self._bars: dict[bytes, list[str]] = {}  # the unfinished lines of each output of each rank
+        self._partial_records: dict[int, bytes] = {}
+        self.newest: dict[str, str] = {}  # line of each kind
         self._every_s = progress_piped_every_s
         self._next_s = 0.0
         self._progress = ""
@@ -47,44 +60,57 @@ class Console:
             self._show_progress(progress_text(notice.text, notice.data))
         elif notice.kind == "summary":
             self._over = True
-            self._erase()
-            self._progress = ""
+            self.close()
             self.line(summary_text(notice.text, notice.data))
         elif notice.kind != "end":
             self.line(notice.text, notice.kind)
 
     def line(self, text: str, kind: str = "info") -> None:
         """Print a line (or several) above the progress line."""
+        self.newest[kind] = text
         style = _STYLES.get(kind) if self.in_place else None
         shown = f"\x1b[{style}m{text}\x1b[0m" if style else text
-        self._erase()
-        self._write(f"{shown}\n")
-        self._draw()
+        with self._redrawn() as below_prompt:
+            self._write(f"{below_prompt}{shown}\n")
 
     def output(self, data: bytes, fd: int) -> None:
-        """Pass on what a rank wrote to a terminal, above the progress line."""
-        self._erase()
-        self._flush()
-        try:
-            _write_all(fd, data)
-        except OSError:
-            self._lose()
-        self._mid_line = not data.endswith(b"\n")
-        self._draw()
+        """Pass on what an agent wrote to a terminal, above the progress line."""
+        with self._redrawn() as below_prompt:
+            if not (data := self._take_bars(data, fd)):
+                return
+            self._write(below_prompt)
+            self._flush()
+            try:
+                _write_all(fd, data)
+            except OSError:
+                self._lose()
+            self._mid_line = not data.endswith(b"\n")
 
     def close(self) -> None:
-        """Take the progress line away."""
-        self._erase()
-        self._progress = ""
-        self._flush()
+        """Take the progress line and the ranks' bars away."""
+        with self._redrawn():
+            self._progress = ""
+            self._bars.clear()
+
+    def _take_bars(self, data: bytes, fd: int) -> bytes:
+        """Returns ``data`` without the records of the ranks' bars."""
+        text = []
+        for line in io.BytesIO(self._partial_records.pop(fd, b"") + data):
+            if not line.startswith(BARS_RECORD):
+                text.append(line)
+            elif line.endswith(b"\n"):
+                name, *bars = line[:-1].split(BARS_SEPARATOR)
+                self._bars[name] = [bar.decode(errors="replace") for bar in bars]
+            else:
+                self._partial_records[fd] = line
+        return b"".join(text)
 
     def _show_progress(self, text: str) -> None:
         if self._over:
             return
         if self.in_place:
-            self._erase()
-            self._progress = text
-            self._draw()
+            with self._redrawn():
+                self._progress = text
             return
         now_s = time.monotonic()
         if now_s >= self._next_s:
@@ -92,15 +118,33 @@ class Console:
             self._write(f"{text}\n")
             self._flush()
 
-    def _erase(self) -> None:
-        if self._progress and not self._mid_line:
-            self._write(_ERASE)
+    @contextmanager
+    def _redrawn(self) -> Iterator[str]:
+        """Erase the bars and the progress line for the block, unless a debugger has done so.
+
+        Yields what leads from a debugger's prompt to a new line.
+        """
+        with try_terminal(self.terminal) as free:
+            if free and not self._mid_line:
+                if any(self._bars.values()):
+                    self._write(ERASE_BELOW)
+                elif self._progress:
+                    self._write(_ERASE)
+            yield "" if free or self._mid_line else "\n"
+            if free and not self._mid_line:
+                self._draw()
+            self._flush()
 
     def _draw(self) -> None:
-        if self._progress and not self._mid_line:
-            width = shutil.get_terminal_size().columns - 1
-            self._write(self._progress[:width])
-        self._flush()
+        size = shutil.get_terminal_size()
+        progress = self._progress[: size.columns - 1]
+        bars = [bar for name in sorted(self._bars) for bar in self._bars[name]]
+        if bars := bars[: max(size.lines // 2, 1)]:
+            # The terminal cuts the rows off.  The cursor returns to the first, to erase from there.
+            rows = "\n".join([*bars, progress])
+            self._write(f"\x1b[?7l{rows}\x1b[0m\x1b[?7h\r\x1b[{len(bars)}A")
+        else:
+            self._write(progress)
 
     def _write(self, text: str) -> None:
         if not self._lost:

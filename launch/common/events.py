@@ -58,6 +58,7 @@ class LaunchEvent(Event, frozen=True, kw_only=True, tag="launch"):
 
     pid: int = 0
     run_id: str = ""
+    command: str = ""  # the script and its arguments, without secrets
 
 
 class PhaseData(Struct, frozen=True):
@@ -71,6 +72,26 @@ class PhaseEvent(TextEvent, frozen=True, kw_only=True, tag="phase"):
     """The job entered another phase."""
 
     data: PhaseData
+
+
+class WaitData(Struct, frozen=True, kw_only=True):
+    """Payload of :class:`WaitEvent`; ``name`` and ``since_s`` identify the wait."""
+
+    name: str
+    what: str
+    since_s: float  # Unix time
+    waited_s: float
+    deadline_s: float | None = None  # Unix time
+    key: str = ""  # the setting that gives the deadline, or would
+    limit: str = ""  # in words, if the deadline is not a point in time
+    routine: bool = False  # healthy jobs have it too
+    ended: bool = False
+
+
+class WaitEvent(TextEvent, frozen=True, kw_only=True, tag="wait"):
+    """The job waits for something, still does, or has stopped waiting."""
+
+    data: WaitData
 
 
 class FormationEvent(Event, frozen=True, kw_only=True, tag="formation"):
@@ -159,6 +180,8 @@ class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
     healed_step: int = 0
     progress_known: bool = True
     in_place: bool = False
+    new_ranks: tuple[int, ...] = ()
+    fallback: str = ""
     detection_s: float = 0.0
     step_s: float = 0.0
     check: str = ""  # a CheckOutcome; "" in the logs of earlier releases
@@ -460,6 +483,10 @@ class WarningEvent(TextEvent, frozen=True, kw_only=True, tag="warning"):
     data: dict[str, Any] | None = None
 
 
+class DatasetEvent(TextEvent, frozen=True, kw_only=True, tag="dataset"):
+    """The data is not that of the restored snapshot or checkpoint."""
+
+
 class ErrorEvent(TextEvent, frozen=True, kw_only=True, tag="error"):
     """The reason why the launch failed."""
 
@@ -483,7 +510,7 @@ class FleetEvent(TextEvent, frozen=True, kw_only=True, tag="fleet"):
     why: str | None = None
 
 
-ProblemEvent = WarningEvent | ErrorEvent | FailedStartEvent | UnrecoveredEvent
+ProblemEvent = WarningEvent | ErrorEvent | FailedStartEvent | UnrecoveredEvent | DatasetEvent
 
 EVENT_TYPES: dict[str, type[Event]] = {
     str(record.__struct_config__.tag): record
@@ -505,6 +532,11 @@ class FaultRecord(Struct, frozen=True, tag_field="kind", tag="fault_begin"):
     """The start of an injected fault in ``faults.jsonl``."""
 
     id: str
+    wall_s: float = 0.0
+    fault: str = ""  # its kind
+    epoch: int = -1
+    rank: int = -1
+    node: int = -1
 
 
 _Record = TypeVar("_Record", StepRecord, FaultRecord)

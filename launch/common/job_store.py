@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import zlib
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ from ftrain.comms.environment import etcd_password_from_environment
 from ftrain.comms.errors import UsageError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.records import MembershipHard
+from ftrain.comms.protocol.key_exchange import is_short
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.comms.store.base import STATE_BYTES_MAX, CoordinatorStore
 from ftrain.comms.store.etcd import open_etcd
@@ -75,5 +77,7 @@ def open_job_store(config: StoreConfig, name: str) -> CoordinatorStore:
 
 def settings_digest(job: JobSpec) -> str:
     """Equal on hosts that have the same secret, script and shared settings."""
-    facts = msgspec.json.encode(join_request(job).facts)
-    return hmac.new(bytes.fromhex(job.secret), facts, "sha256").hexdigest()
+    facts, secret = msgspec.json.encode(join_request(job).facts), bytes.fromhex(job.secret)
+    if is_short(secret):  # whoever reads etcd can test guesses, so each is made expensive
+        secret = hashlib.scrypt(secret, salt=facts, n=1 << 15, r=8, p=1, maxmem=64 << 20)
+    return hmac.new(secret, facts, "sha256").hexdigest()

@@ -52,7 +52,7 @@ from ftrain.launch.common.events import CopiedEvent, CopyFailedEvent, write_even
 from ftrain.launch.common.shared_transfer import COORDINATOR, FilesByNode, Move, Transfer, lead
 
 _SMALL_S_MAX = 600.0  # for a request that moves no version
-_STALL_S = 300.0  # without progress
+STALL_S = 300.0  # without progress
 _QUIET_S = 2.0  # what takes longer is said
 _MIB = 1 << 20
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
@@ -328,8 +328,9 @@ async def copy_last(
         low_priority=False,
     )
     name = place_name(config.remote)
+    limit = f"up to {config.remote_end_s:g} s (checkpoint.remote_end_s)"
     patience = loop.call_later(
-        _QUIET_S, say, f"copying the last checkpoint to {name}; Ctrl-C skips the copy"
+        _QUIET_S, say, f"copying the last checkpoint to {name}, {limit}; Ctrl-C skips the copy"
     )
     try:
         await until_stopped(copies.copy_newest(), config.remote_end_s)
@@ -395,7 +396,7 @@ async def _all_here(version: DurableVersion, here: Move) -> FilesByNode:
 async def _ask(client: StoreClient, request: Request, kind: type[_T], *, moves: bool = False) -> _T:
     """The answer; ``moves``: a version is moved, which takes as long as it takes."""
     deadline_s = math.inf if moves else _SMALL_S_MAX
-    answer = await client.ask(request, deadline_s, stall_s=_STALL_S if moves else None)
+    answer = await client.ask(request, deadline_s, stall_s=STALL_S if moves else None)
     if not isinstance(answer, kind):
         raise ObjectStoreError(f"{client.name} answered with a {type(answer).__name__}")
     return answer

@@ -87,6 +87,10 @@ def _is_this_python(command: str) -> bool:
 
 def _script_path(name: str) -> Path:
     path = Path(name)
+    if re.fullmatch(r"python[\d.]*|torchrun", path.name):
+        raise UsageError(
+            f"leave out '{name}': ftrain starts the script itself, as in `ftrain launch train.py`"
+        )
     if path.is_dir():
         raise UsageError(f"{name} is a directory: name the Python script in it")
     if not path.exists():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 
 from ftrain.comms.job import JobSpec
@@ -22,6 +22,7 @@ from ftrain.launch.common.telemetry_log import TelemetryLog, verdict_event
 from ftrain.launch.coordinator.repair import ReplicaRepair
 from ftrain.launch.reporting.diagnosis import script_lines
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
+from ftrain.recovery.protocol.diagnosis.idle_ranks import LongWait
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Measured, Send
 
 AgentMessage = TelemetryReport | ProbeResult | StackReply
@@ -88,14 +89,14 @@ class JobDiagnosis:
                 self._log(ProbeEvent(nbytes=PROBE_BYTES, delays=delays))
             elif isinstance(output, TimeLost):
                 self._time_lost(output)
+            elif isinstance(output, LongWait):
+                self._start(self._mention(self._rules.epoch, output))
             elif self._is_repaired(output):
                 self._announce(self._rules.epoch, output, "restart", {})
             else:
                 if output.failures:
                     self.hung_epoch = self._rules.epoch
-                task = asyncio.get_running_loop().create_task(self._act(self._rules.epoch, output))
-                self._tasks.add(task)
-                task.add_done_callback(self._task_ended)
+                self._start(self._act(self._rules.epoch, output))
 
     def close(self) -> None:
         """The job has ended: log the losses that are still open."""
@@ -108,10 +109,19 @@ class JobDiagnosis:
             return False
         return self._repair.differ(self._rules.epoch, found)
 
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._task_ended)
+
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             task.result()  # an error goes to the loop's exception handler
+
+    async def _mention(self, epoch: int, wait: LongWait) -> None:
+        places = script_lines(await self._read_stacks(epoch, wait.stacks_of))
+        self._show(Notice("warning", f"{wait.text}: {places}" if places else wait.text, {}))
 
     async def _act(self, epoch: int, found: Diagnosis) -> None:
         # The healthy rank first: reading a stopped suspect's stack lets it run for a moment.
@@ -136,7 +146,9 @@ class JobDiagnosis:
             advice = _UNEQUAL_REPLICAS if found.syndrome is Syndrome.CORRUPTION else ""
             self._show(Notice("verdict", found.text + advice, {}))
         if places := script_lines(stacks):
-            text = f"hang at step {found.step}: {places} (stacks: ftrain report --html)"
+            in_setup = found.evidence.get("phase") == "starting"  # the step is not restored yet
+            when = "in the set-up" if in_setup else f"at step {found.step}"
+            text = f"hang {when}: {places} (stacks: ftrain report --html)"
             self._show(Notice("verdict", text, {}))
 
     async def _read_stacks(self, epoch: int, ranks: tuple[int, ...]) -> dict[str, str]:

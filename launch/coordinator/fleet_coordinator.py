@@ -29,14 +29,19 @@ from ftrain.comms.fleet.server import TICK_S, FleetServer, decode_hard
 from ftrain.comms.fleet.whereabouts import read_leader, write_leader
 from ftrain.comms.process import die_with_parent, ignore_stop_signals
 from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.protocol.waits import Wait
 from ftrain.comms.store.base import CoordinatorStore, Leader, Term
 from ftrain.launch.common.events import (
     EVENTS_FILE,
+    WaitEvent,
+    write_event,
     write_fleet_notice,
 )
 from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, read_fleet_job
 from ftrain.launch.common.fleet_store import open_store
 from ftrain.launch.common.heartbeat import answer_heartbeats
+from ftrain.launch.common.notifications import EventNotifications, Run
+from ftrain.launch.common.waits import WaitFile, WaitTracker
 from ftrain.launch.coordinator.election import ElectionCandidate
 from ftrain.recovery.injection.coordinator_hold import write_pid
 
@@ -86,6 +91,11 @@ class Candidate(ElectionCandidate):
     ) -> None:
         super().__init__(store, listener, address, announce, contested=bool(job.store.endpoints))
         self._job = job
+        self._machine: FleetCoordinator | None = None  # while it leads
+
+    def waits(self) -> list[Wait]:
+        """What the fleet waits for, if this process coordinates it."""
+        return self._machine.waits(TICK_S) if self._machine else []
 
     async def _serve(self, term: Term) -> None:
         job = self._job
@@ -101,7 +111,11 @@ class Candidate(ElectionCandidate):
             topology=Topology(job.width, tick_s=TICK_S) if job.config.measure_links else None,
             dark_s=4 * job.config.silence_s,
         )
-        await server.run(self._listener.dup())
+        self._machine = machine
+        try:
+            await server.run(self._listener.dup())
+        finally:
+            self._machine = None
 
     def _not_elected(self) -> None:
         if not self._contested:
@@ -122,21 +136,37 @@ async def coordinate(job: FleetJob, listener: socket.socket, address: str, pulse
     answer_heartbeats(pulse_fd)
     files = FileQueue("ftrain-events")
     events = EventLog(Path(job.directory, EVENTS_FILE), _EVENTS_BYTES_MAX, queue=files)
+    run = Run(job.run_id, str(Path(job.directory).parent))
+    events.on_write = EventNotifications(run, own_groups=job.config.numbers).hear
     store = open_store(job)
     write_pid(Path(job.directory))
 
+    wait_file = WaitFile(Path(job.directory))
+
+    def say(text: str) -> None:
+        with contextlib.suppress(OSError):  # nobody reads it any more
+            print(text, flush=True)
+
     def announce(notice: Notice) -> None:
         write_fleet_notice(events, notice)
-        with contextlib.suppress(OSError):  # nobody reads it any more
-            print(notice.text, flush=True)
+        say(notice.text)
 
-    loop = asyncio.get_running_loop()
-    work = loop.create_task(Candidate(job, store, listener, address, announce).run())
+    def report_wait(event: WaitEvent) -> None:
+        write_event(events, event)
+        wait_file.record(event.data)
+        if not event.data.ended:
+            say(event.text)
+
+    loop, candidate = asyncio.get_running_loop(), Candidate(job, store, listener, address, announce)
+    work = loop.create_task(candidate.run())
+    waits = loop.create_task(WaitTracker(report_wait).follow(candidate.waits))
     loop.add_signal_handler(END_SIGNAL, work.cancel)
     try:
         with contextlib.suppress(asyncio.CancelledError):
             await work
     finally:
+        waits.cancel()
+        wait_file.close()
         store.close()  # others need not wait for the end of a lease
         events.close()
         files.close(BRIEF_S)

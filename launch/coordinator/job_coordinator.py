@@ -63,6 +63,8 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.comms.protocol.pacing import batch_interval_s
+from ftrain.launch.common.arguments import command_text
+from ftrain.launch.common.earlier_run import new_run_advice
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     AuditEvent,
@@ -86,6 +88,7 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.heartbeat import answer_heartbeats
 from ftrain.launch.common.joining import arguments_warning, join_request, leave_mark
+from ftrain.launch.common.notifications import EventNotifications, Run
 from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.common.upload_orders import UploadHeartbeat, UploadResult
 from ftrain.launch.coordinator.agent_channels import AgentChannels
@@ -93,6 +96,7 @@ from ftrain.launch.coordinator.checked_incidents import CheckedIncidents
 from ftrain.launch.coordinator.checkpoint_interval import History, advise
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.diagnosis import AgentMessage, JobDiagnosis
+from ftrain.launch.coordinator.first_cause import FirstCause
 from ftrain.launch.coordinator.grace import GraceCheck
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
@@ -111,10 +115,10 @@ from ftrain.launch.coordinator.steering import (
 )
 from ftrain.launch.coordinator.store_requests import StoreRequests
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher
+from ftrain.launch.coordinator.waits import JobWaits
 from ftrain.launch.reporting.incidents import (
     FailedStarts,
     IncidentRecord,
-    Tracebacks,
     begins,
     complete_at,
     make_record,
@@ -133,7 +137,6 @@ _RESEND_TICKS = 5
 _DISK_RETRY_S = 1.0
 _GC_ALLOCATIONS = 100_000  # at Python's 700, scanning a large job's reports costs most of the time
 _DISCOVER_EVERY_S = 0.5
-_TRACEBACKS_S = 0.3  # after the first failure, for the other ranks that raise the same
 
 
 class Coordinator:
@@ -196,7 +199,7 @@ class Coordinator:
         self._lost_stages: dict[int, tuple[LostStage, ...]] = {}  # of each handover, by fence
         self._save_requested = False
         self._next_batch: asyncio.TimerHandle | None = None
-        self._tracebacks = Tracebacks()
+        self._first_cause = FirstCause(self._machine, self._notifier)
         self._failed_starts = FailedStarts(config.launch.max_restarts)
         self._disk_failing = False
         self._grace = GraceCheck(config, self._checkpoint_store.directory, self._warn)
@@ -207,7 +210,7 @@ class Coordinator:
         self._costs = ProtectionCosts(config, summary, self._log, self._notifier.show)
         self._tasks: set[asyncio.Task[None]] = set()
         self._failed: asyncio.Future[None] = self._loop.create_future()
-        self._effects = self._effect_handlers()
+        self._effects, self._waits = self._effect_handlers(), self._make_waits(may_act)
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], object]]:
         return {
@@ -251,12 +254,17 @@ class Coordinator:
             ),
             skips=self._recovery.state.skips,
             rewinds=self._recovery.state.rewinds,
+            in_place=config.recovery.in_place,
         )
 
     def _make_incidents(self, summary: LaunchSummary) -> CheckedIncidents:
         logged = {incident.new_epoch for incident in summary.incidents}
         path = self._state / "incident.json"
         return CheckedIncidents(path, self._launch, self._files, self._report_incident, logged)
+
+    def _make_waits(self, may_act: Callable[[], bool]) -> JobWaits:
+        queue, announce = self._driver.queue, self._notifier.announce
+        return JobWaits(self._job, self._machine, TICK_S, queue, may_act, announce)
 
     def _make_rewinds(self) -> RewindCheckpoints:
         enabled, state = bool(self._job.config.numerics.rewinds_max), self._machine.hard.replay
@@ -278,14 +286,19 @@ class Coordinator:
         identity = Identity(self._job.run_id, "coordinator", 0, os.getpid())
         secret = bytes.fromhex(self._job.secret)
         asyncio.get_running_loop().set_exception_handler(self._unexpected)
+        self._events.on_write = EventNotifications(Run.of(self._job)).hear
         server = await serve(listener, identity, secret, self._handle)
         server.expected_peers = 2 * self._job.all_nodes  # agents and supervisors
         self._files.submit(partial(write_pid, self._state))
-        self._log(LaunchEvent(launch=self._launch, pid=os.getpid(), run_id=self._job.run_id))
+        job, command = self._job, command_text(self._job.argv, module=self._job.module)
+        self._log(
+            LaunchEvent(launch=self._launch, pid=os.getpid(), run_id=job.run_id, command=command)
+        )
         self._driver.pump()
         for coroutine in (self._tick(), self._show_progress(), self._request_checkpoints()):
             self._spawn(coroutine)
         self._spawn(self._retry_persist())
+        self._spawn(self._waits.run())
         self._spawn(report_stalls(self._job, self._files, self._notifier.announce))
         if self._term is not None:
             self._notifier.announce(self._term.notice)
@@ -384,6 +397,8 @@ class Coordinator:
 
     def _follow_phase(self) -> None:
         before, self._phase = self._phase, self._machine.phase
+        self._first_cause.follow()
+        self._waits.update()
         if self._phase is not Phase.RUNNING or before is Phase.RECOVERING:
             return
         self._progress.begin()
@@ -469,7 +484,7 @@ class Coordinator:
         self._repair.began(effect.epoch, restore)
         await self._begin_fence(effect.epoch, restore.parent)
         recorded.set()
-        first, parked = effect.places[0], effect.continues(restore)
+        first, parked = effect.places[0], None if effect.regroup else effect.continues(restore)
         try:  # a process group keeps using its store
             opened = self._store_requests.opened
             port = parked.store_port if parked else await opened(first.node, effect.epoch)
@@ -485,9 +500,10 @@ class Coordinator:
             restarts=effect.restarts,
             donors=decision.donors,
             snapshots=self._machine.hard.snapshots,
-            in_place=parked is not None,
             seed=self._checkpoints.seed,
+            cause=self._failed_starts.newest_cause(self._machine.hard),
         )
+        formation = effect.in_place(formation)
         self._log(FormationEvent(formation=formation))
         if effect.restarts == 0:
             where, start = self._job.run_dir, begins(restore, self._recovery.state.published)
@@ -641,8 +657,12 @@ class Coordinator:
     async def _handle_watcher(self, channel: Channel) -> None:
         self._notifier.watch(channel)
         try:
+            for notice in self._waits.notices() if channel.peer.role == "front" else ():
+                channel.post(notice)
             while True:
                 message = await channel.receive()
+                if isinstance(message, StopRequest):
+                    self._waits.stop_requested()
                 if isinstance(message, NodeGone | StopRequest):
                     self._inbox.append(message)
                     self._schedule_batch()
@@ -663,9 +683,7 @@ class Coordinator:
     def _on_report(self, report: NodeReport) -> None:
         self._incidents.hear(report)
         self._costs.hear(report)
-        if report.failures and self._tracebacks.add(report.epoch, report.node, report.failures):
-            loop = asyncio.get_running_loop()
-            loop.call_later(_TRACEBACKS_S, self._show_tracebacks, report.epoch)
+        self._first_cause.hear(report)
         if report.step_max or report.counted_step >= 0:
             self._account.counted_step = report.counted_step
         if report.step_s > 0:
@@ -744,12 +762,8 @@ class Coordinator:
         for text in warnings:
             self._notifier.announce(Notice("warning", text, {"epoch": epoch}))
 
-    def _show_tracebacks(self, epoch: int) -> None:
-        for text in self._tracebacks.take(epoch):
-            self._notifier.announce(Notice("traceback", text, {"epoch": epoch}), node=0)
-
     def _close_incident(self, incident: Incident) -> None:
-        self._show_tracebacks(incident.epoch)
+        self._first_cause.show()
         self._costs.flush()
         now_ns = time.monotonic_ns()
         launch = self._job.config.launch
@@ -759,6 +773,7 @@ class Coordinator:
             closed_ns=now_ns,
             one_host=bool(launch.local_nodes) or launch.nnodes == 1,
             rebuilt=self._policy.rebuilds.take(incident.restore),
+            rebuild=self._job.config.recovery.rebuild,
         )
         self._incident_reported_ns = 0
         nodes = [place.node for place in incident.formation.places]
@@ -800,8 +815,8 @@ class Coordinator:
             await self._repair.stored()
         if effect.exit_code in (0, 75) and (self._ranks_publish or self._checkpoints.pins):
             await self._as_leader(self._checkpoints.sweep)  # with the last comparison's pin
+        self._first_cause.show(settled=True)
         for report in self._machine.reports:
-            self._show_tracebacks(report.epoch)
             self._account.step = max(self._account.step, report.step_max)
         self._follow_failures()
         hard = self._machine.hard
@@ -821,8 +836,10 @@ class Coordinator:
         text = f"ftrain: {effect.reason}{self._repair.note_on(hard.durable) or again}"
         if complete:
             text = f"ftrain: already complete at step {complete} (total_steps); nothing to do"
+            text += f"; {new_run_advice(self._job)}"
         self._notifier.announce(Notice("error" if failed else "info", text, {}))
-        if not complete:
+        helped = self._job.asks_for_help and not (effect.exit_code or self._account.step)
+        if not (complete or helped):
             self._notifier.announce(Notice("summary", "summary", {"rows": rows}))
         await self._notifier.announce_last(
             Notice("end", "", {"exit_code": effect.exit_code}), self._files

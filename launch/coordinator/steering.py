@@ -24,6 +24,7 @@ def quarantine_policy(
         hour_ticks=_ticks(_HOUR_S, tick_s),
         swaps_per_hour_max=config.swaps_per_hour_max,
         health_checks=bool(config.health_command.strip()),
+        health_ticks=_ticks(config.health_timeout_s, tick_s),
     )
 
 
@@ -40,6 +41,7 @@ def elastic_policy(job: JobSpec, tick_s: float) -> ElasticPolicy:
         nodes_min=launch.min_nodes,
         last_call_ticks=_ticks(launch.last_call_s, tick_s),
         timeout_ticks=_ticks(launch.join_timeout_s, tick_s),
+        sizes=launch.sizes if launch.global_accumulation else (),
     )
 
 

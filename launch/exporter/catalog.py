@@ -12,6 +12,7 @@ PREFIX = "ftrain_"
 # Names that end in _total are counters; the others are gauges.
 HELP = {
     "run_info": "Always 1; the labels identify the run.",
+    "exit_code": "The exit code of the launch; -1 while it runs.",
     "coordinator_up": "Whether the job's coordinator process is running.",
     "coordinator_restarts_total": "Restarts of the job's coordinator.",
     "job_phase": "1 for the phase that the job is in.",

@@ -365,4 +365,5 @@ class RunCollector(Collector):
                 if not self._errors:
                     print(f"some metrics can't be read: {error!r}", file=sys.stderr, flush=True)
                 self._errors += 1
+        yield "exit_code", {}, -1  # the supervisor serves the real one
         yield "exporter_errors_total", {}, self._errors

@@ -29,6 +29,9 @@ class _Handler(MetricsHandler):
 
     def do_GET(self) -> None:
         if self.path.partition("?")[0] == "/metrics":
+            if "X-Prometheus-Scrape-Timeout-Seconds" in self.headers:
+                sys.stdout.write(f"scraped by {self.client_address[0]}\n")  # for the supervisor
+                sys.stdout.flush()
             super().do_GET()
         else:
             self.send_error(HTTPStatus.NOT_FOUND, "The metrics are at /metrics")

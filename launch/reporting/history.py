@@ -5,6 +5,7 @@ docs/reports.md documents the fields of the dataclasses here, which are exported
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -32,6 +33,8 @@ from ftrain.launch.common.formatting import end_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import Finding, Link, culprit_text
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES, SOURCE_NAMES
+from ftrain.launch.reporting.injected import InjectedFaults
+from ftrain.launch.reporting.pauses import detected_at, pause_parts
 from ftrain.launch.reporting.protection import read_samples
 from ftrain.launch.reporting.status import is_running
 from ftrain.launch.reporting.steps import Floats, Ints, JobSteps, find_superseded
@@ -48,6 +51,7 @@ class Launch:
     exit_code: int | None
     coordinator_restarts: int
     time_s: dict[str, float]  # by use; adds up to ended_s - began_s
+    command: str | None = None  # the script and its arguments
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +77,13 @@ class Incident:
     check: str | None = None
     check_reason: str | None = None
     tracebacks: tuple[str, ...] = ()
+    pause_durations_s: dict[str, float] = field(default_factory=dict)  # detection, and the restart
+    injected: tuple[str, ...] = ()  # the faults behind it
+
+    @property
+    def pause_s(self) -> float:
+        """From the last step before the failure to the end of the first one after it."""
+        return (self.detection_s or 0.0) + self.restart_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,9 +104,15 @@ class Verdict:
     links: tuple[Link, ...]
     action: str
     text: str
-    lost_s: float | None  # of a slow verdict
+    lost_s: float | None  # of a slow verdict, or the pause that another one ended in
     evidence: dict[str, Any]
     stacks: dict[str, str]  # by rank
+    injected: tuple[str, ...] = ()  # the faults behind it
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether it is of a slow rank or link, and so holds for a time."""
+        return self.syndrome.endswith("slow")
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +152,8 @@ class JobHistory:
             for event in self.events
             if isinstance(event, FormationEvent)
         }
+        self.injected = InjectedFaults(path)
+        self._phases = [event for event in self.events if isinstance(event, PhaseEvent)]
         launches = list(self.summary.launches.values())
         code = launches[-1].exit_code if launches else None
         self.state = "running" if alive else "no end recorded"
@@ -207,6 +226,7 @@ class JobHistory:
             launch.exit_code,
             max(0, launch.coordinators - 1),
             {"training": split.goodput_s - unsaved_s, **split.lost_s, "unsaved": unsaved_s},
+            launch.command or None,
         )
 
     def _verdict(self, number: int, launch: int, finding: Finding) -> Verdict:
@@ -214,6 +234,8 @@ class JobHistory:
         live = self.state == "running" and launch == len(self.launches)
         if finding.is_slow and not live:  # the launch may have been killed
             ended_s = ended_s or self.launches[launch - 1].ended_s
+        ended = (one for one in self.incidents if one.generation == event.epoch)
+        pause_s = next((one.pause_s for one in ended if event.action == "restart"), None)
         return Verdict(
             number=number,
             launch=launch,
@@ -229,9 +251,10 @@ class JobHistory:
             links=event.links,
             action=event.action,
             text=event.text,
-            lost_s=finding.lost_s if finding.is_slow else None,
+            lost_s=finding.lost_s if finding.is_slow else pause_s,
             evidence=event.evidence,
             stacks=event.stacks,
+            injected=self.injected.of_verdict(event),
         )
 
     def _incidents(self, launches: list[LaunchSummary]) -> Iterator[Incident]:
@@ -242,16 +265,19 @@ class JobHistory:
                 since_s, took_s, text = last.wall_s - last.restart_s, last.restart_s, last.text
             elif since_s := launch.restarting_since_s:  # running, or killed during the recovery
                 took_s = self.launches[number - 1].ended_s - since_s
-                phases = (one for one in self.events if isinstance(one, PhaseEvent))
-                text = next(one.text for one in phases if one.wall_s == since_s)
+                text = next(one.text for one in self._phases if one.wall_s == since_s)
             else:
                 continue
             yield Incident(
-                launch=number, detected_s=since_s, restart_s=took_s, cause=text, text=text
+                launch=number,
+                detected_s=since_s,
+                restart_s=took_s,
+                cause=text,
+                text=text,
+                pause_durations_s={"restart": took_s},
             )
 
     def _recovered(self, launch: int, event: IncidentEvent) -> Incident:
-        ago_s = (event.monotonic_ns - event.noticed_ns) / 1e9 if event.noticed_ns else 0.0
         ranks = {failure.rank for failure in event.failures if not is_consequence(failure)}
         formation = self._formations.get(event.epoch)
         for place in formation.places if formation else ():
@@ -269,7 +295,7 @@ class JobHistory:
             launch=launch,
             generation=event.epoch,
             step=event.step,
-            detected_s=event.wall_s - max(ago_s, event.restart_s),
+            detected_s=detected_at(event),
             cause=event.cause,
             text=event.text,
             ranks=tuple(sorted(ranks)),
@@ -284,6 +310,8 @@ class JobHistory:
             check=event.check or None,
             check_reason=event.check_reason or None,
             tracebacks=tuple({one.traceback: None for one in event.failures if one.traceback}),
+            pause_durations_s=pause_parts(event, self._phases),
+            injected=self.injected.of_incident(event, formation),
         )
 
 
@@ -295,6 +323,11 @@ class RunHistory:
         groups = [JobHistory(group, int(n)) for group, n in numbers.items() if n.isdecimal()]
         self.jobs = groups or [JobHistory(path)]
         self.name = path.resolve().name if groups else self.jobs[0].record.run_id
+        generated = re.fullmatch(r".*-[0-9a-f]{8}", self.name)
+        self.title = path.resolve().name if generated else self.name
+        first = self.jobs[0]
+        newest = first.launches[-1].command if first.launches else None
+        self.command = newest or Path(first.record.script).name
         logs = path.glob(f"fleet*/{EVENTS_FILE}")
         events = (event for log in logs for event in read_log(log) if event.wall_s)
         self.fleet_events: list[Event] = sorted(events, key=lambda event: event.wall_s)

@@ -33,7 +33,9 @@ from ftrain.launch.common.events import (
 from ftrain.launch.common.formatting import count_text
 
 _SECOND_NS = 1_000_000_000
+_LATE_DETECTION_S = 2.0  # then the restart's time alone would understate the pause
 _TRACEBACKS_MAX = 16  # shown for one generation
+_CAUSE_CHARACTERS_MAX = 500  # every rank gets it in its environment
 # What reports call the phases and the restore sources that the event log names.
 PHASE_NAMES = {
     "stopped": "stop ranks",
@@ -67,9 +69,12 @@ class IncidentRecord:
     progress_known: bool = True  # False: the script runs no Session loop
     own_checkpoint_step: int = 0  # that such a script loaded, if its checkpoint engine said so
     in_place: bool = False  # the ranks kept their processes
+    new_ranks: tuple[int, ...] = ()  # except for these
+    fallback: str = ""  # why they did not, despite recovery.in_place
     detection_s: float = 0.0
     step_s: float = 0.0  # median step time before it
     check: RestartCheck | None = None  # None: it is not known yet
+    rebuild: str = "average"  # recovery.rebuild
 
     @property
     def line(self) -> str:
@@ -87,16 +92,26 @@ class IncidentRecord:
                 f"{where}{cause}. Restarted the script{took}; it runs no ftrain.Session loop, so "
                 "ftrain restored nothing and the progress lost is unknown."
             )
+        pause = (
+            f" Training paused for {self.detection_s + self.restart_s:.1f} s, "
+            f"{self.detection_s:.1f} s of it before the failure was detected."
+        )
         healed = self.healed_step
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
         how = "Rolled back in place" if self.in_place else "Restarted"
+        path = f" Not in place, because {self.fallback.rstrip('.')}." if self.fallback else ""
+        if self.new_ranks:
+            ranks = name_some([str(rank) for rank in self.new_ranks], ", ")
+            how = "Recovered in place"
+            path = f" Only rank{'s' * (len(self.new_ranks) > 1)} {ranks} started anew."
         known = self.samples_lost or (self.check is not None and self.check.same_data)
         samples = f", {count_text(self.samples_lost, 'sample')} lost" if known else ""
         return (
             f"step {self.step}: {cause}. {how} {source} in {self.restart_s:.2f} s; "
-            f"{count_text(self.steps_recomputed, 'step')} recomputed{samples}."
-            + "".join(map(_approximation, self.restore.stages))
+            f"{count_text(self.steps_recomputed, 'step')} recomputed{samples}.{path}"
+            + "".join(_approximation(stage, self.rebuild) for stage in self.restore.stages)
             + (f" Check: {_outcome(self.check)}." if self.check else "")
+            + (pause if self.detection_s >= _LATE_DETECTION_S else "")
         )
 
     @property
@@ -125,6 +140,7 @@ def make_record(
     closed_ns: int,
     one_host: bool,
     rebuilt: Iterable[StageRebuild] = (),
+    rebuild: str = "average",
 ) -> IncidentRecord:
     """The record of an incident that is over.
 
@@ -133,12 +149,13 @@ def make_record(
         closed_ns: when the coordinator heard that every node runs again.
         one_host: all nodes share this host's clock, so their own times are used.
         rebuilt: by CheckFree, in starts of this incident that then failed.
+        rebuild: the setting ``recovery.rebuild``.
     """
     noticed = [failure.noticed_ns for failure in incident.failures]
     noticed += [phases.noticed_ns for _, phases in incident.phases if phases.noticed_ns]
     # Of an older incident that was still open the failures may be long past.
     begin_ns = min([n for n in noticed if n > 0] + [heard_ns]) if one_host else heard_ns
-    ends = _latest(phases for _, phases in incident.phases) if one_host else {}
+    ends = _latest((phases for _, phases in incident.phases), 0 if one_host else closed_ns)
     phases_s = {
         part: (end_ns - begin_ns) / _SECOND_NS for part, end_ns in ends.items() if end_ns > begin_ns
     }
@@ -151,7 +168,7 @@ def make_record(
         nodes=incident.nodes,
         epoch=incident.epoch,
         new_epoch=incident.new_epoch,
-        restore=_with_weights(incident, rebuilt),
+        restore=_with_weights(incident, rebuilt, averaged=rebuild != "initial"),
         steps_recomputed=incident.steps_recomputed,
         samples_lost=incident.samples_lost,
         restart_s=end_s,
@@ -161,6 +178,9 @@ def make_record(
         progress_known=incident.progress_known,
         own_checkpoint_step=0 if incident.progress_known else began,
         in_place=incident.formation.in_place,
+        new_ranks=incident.formation.new_ranks,
+        fallback=incident.formation.fallback,
+        rebuild=rebuild,
     )
 
 
@@ -170,30 +190,47 @@ def _outcome(check: RestartCheck) -> str:
     return f"{check.outcome}{reason}{caveat}"
 
 
-def _with_weights(incident: Incident, earlier: Iterable[StageRebuild]) -> RestorePlan:
-    """The plan, with the weights that ranks reported; rank ``s`` runs stage ``s``."""
+def _with_weights(
+    incident: Incident, earlier: Iterable[StageRebuild], *, averaged: bool
+) -> RestorePlan:
+    """The plan, with the weights that ranks reported."""
     reported = dict(pair for _, phases in incident.phases for pair in phases.rebuild_weights)
     stages = {}
     for one in (*earlier, *incident.restore.stages):
         first = reported.get(one.stage, 0.0)
-        stages[one.stage] = replace(one, weights=(first, 1 - first)[: len(one.sources)])
+        sources = one.sources if averaged else ()
+        stages[one.stage] = replace(
+            one, sources=sources, weights=(first, 1 - first)[: len(sources)]
+        )
     if not stages:
         return incident.restore
     return replace(incident.restore, level=RestoreLevel.CHECKFREE, stages=tuple(stages.values()))
 
 
-def _approximation(rebuild: StageRebuild) -> str:
+def _approximation(rebuild: StageRebuild, how: str) -> str:
     terms = zip(rebuild.weights, rebuild.sources, strict=True)
     formula = " + ".join(f"{weight:.3f} × stage {source}" for weight, source in terms)
-    return f" Stage {rebuild.stage} is approximate: {formula}."
+    told = {
+        "skip": f"{formula}, with zero output layers",
+        "initial": "the script's initial weights",
+    }
+    return f" Stage {rebuild.stage} is approximate: {told.get(how, formula)}."
 
 
-def _latest(phases: Iterable[Phases]) -> dict[str, int]:
-    """When the last node was done with each part."""
+def _latest(phases: Iterable[Phases], stepped_ns: int = 0) -> dict[str, int]:
+    """When the last node was done with each part.
+
+    Given ``stepped_ns``, the nodes have other clocks, which are aligned at the end of the first
+    step: collectives make that nearly the same moment everywhere.
+    """
     ends: dict[str, int] = {}
     for each in phases:
+        if stepped_ns and not each.stepped_ns:
+            continue
+        shift_ns = stepped_ns and stepped_ns - each.stepped_ns
         for part in RECOVERY_PHASES:
-            ends[part] = max(ends.get(part, 0), getattr(each, f"{part}_ns"))
+            end_ns = getattr(each, f"{part}_ns")
+            ends[part] = max(ends.get(part, 0), end_ns and end_ns + shift_ns)
     return ends
 
 
@@ -205,6 +242,7 @@ class FailedStarts:
     _before: MembershipHard = field(default_factory=MembershipHard)
     _starting: bool = False
     _pending: MembershipHard | None = None  # before the start that failed
+    _newest: tuple[int, str] = (0, "")  # the generation whose start failed last, and why
 
     def begin(self, hard: MembershipHard, phase: Phase) -> None:
         """The machine is about to be told something."""
@@ -219,11 +257,20 @@ class FailedStarts:
             return ""
         before, self._pending = self._pending, None
         what = "the restart" if before.failures_in_row or before.formations > 1 else "the start"
-        text = f"{what} failed: {_describe_new_failures(before, hard) or hard.last_cause}"
+        self._newest = hard.counted_epoch, _describe_new_failures(before, hard) or hard.last_cause
+        text = f"{what} failed: {self._newest[1]}"
         number = hard.failures_in_row
-        if number > self.max_restarts or hard.stop_cause or hard.giving_up:
+        if number > self.max_restarts or hard.stop_cause or hard.giving_up or hard.end_reason:
             return text
         return f"{text}; trying again (restart {number} of {self.max_restarts})"
+
+    def newest_cause(self, hard: MembershipHard) -> str:
+        """Why the ranks ended last: the open incident's cause, or that of a failed start in it."""
+        if hard.incident is None:
+            return ""
+        epoch, cause = self._newest
+        cause = cause if epoch >= hard.incident.epoch else ""
+        return (cause or hard.incident.cause)[:_CAUSE_CHARACTERS_MAX]
 
 
 def _describe_new_failures(before: MembershipHard, hard: MembershipHard) -> str:

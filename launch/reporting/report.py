@@ -4,31 +4,35 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.launch.common.console import summary_text
 from ftrain.launch.common.events import (
     EVENTS_FILE,
-    FaultRecord,
+    Event,
+    FormationEvent,
     IncidentEvent,
+    PhaseEvent,
     ProblemEvent,
     QuarantineEvent,
     TextEvent,
     UnrecoveredEvent,
     VerdictEvent,
     read_log,
-    read_records,
 )
 from ftrain.launch.common.formatting import count_text, end_text, table_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
 from ftrain.launch.reporting.incidents import PHASE_NAMES, RECOVERY_PHASES, SOURCE_NAMES
+from ftrain.launch.reporting.injected import InjectedFaults
+from ftrain.launch.reporting.pauses import PART_NAMES, pause_parts
 from ftrain.launch.reporting.status import marked_checkpoints, read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
 _GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
+_Details = Callable[[IncidentEvent], Iterator[str]]
 
 
 def show_report(run_dir: str) -> int:
@@ -41,9 +45,10 @@ def show_report(run_dir: str) -> int:
         _show_fleet(path, groups)
         return 0
     record = read_run_record(path)
-    summary = RunSummary.read(path / EVENTS_FILE)
+    events, injected = list(read_log(path / EVENTS_FILE)), InjectedFaults(path)
+    summary, details = RunSummary.of(events), _incident_details(events, injected)
     launches, dropped = summary.launches.values(), summary.dropped_events
-    faults = sum(1 for _ in read_records(path / "faults.jsonl", FaultRecord))
+    faults = len(injected.faults)
     ranks = count_text(summary.world_size or record.world_size, "rank")
     print(f"run {record.run_id}: {ranks} of {record.script}")
     print(
@@ -53,7 +58,7 @@ def show_report(run_dir: str) -> int:
         print(f"({count_text(dropped, 'older event')} dropped to stay within events.bytes_max)")
     for number, launch in enumerate(launches, start=1):
         print()
-        _show_launch(number, launch)
+        _show_launch(number, launch, details)
     if marked := marked_checkpoints(path):
         print("", *marked, sep="\n")
     return 0
@@ -105,12 +110,28 @@ def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
     print(f"\n{groups_text(groups)}\n\nmore of one group: ftrain report {path}/group-K")
 
 
-def _show_launch(number: int, launch: LaunchSummary) -> None:
+def _incident_details(events: Sequence[Event], injected: InjectedFaults) -> _Details:
+    phases = [one for one in events if isinstance(one, PhaseEvent)]
+    formations = {e.formation.epoch: e.formation for e in events if isinstance(e, FormationEvent)}
+
+    def details(incident: IncidentEvent) -> Iterator[str]:
+        if faults := injected.of_incident(incident, formations.get(incident.epoch)):
+            yield f"injected: {', '.join(faults)}"
+        parts = pause_parts(incident, phases)
+        listed = (f"{PART_NAMES[part]} {s:.2f}" for part, s in parts.items() if s >= 0.005)
+        yield f"paused {sum(parts.values()):.2f} s: {', '.join(listed)}"
+
+    return details
+
+
+def _show_launch(number: int, launch: LaunchSummary, details: _Details) -> None:
     code = launch.exit_code
     end = "no end recorded" if code is None else f"exit code {code}"
     restarts = max(0, launch.coordinators - 1)
     extra = f", {count_text(restarts, 'coordinator restart')}" if restarts else ""
     print(f"launch {number}, {_date(launch.account.began_s)}: {end}{extra}")
+    if launch.command:
+        print(f"  command: {one_line(launch.command)}")
     for problem in launch.problems:
         print(f"  {problem.text}")
     for resize in launch.sizes:
@@ -126,6 +147,8 @@ def _show_launch(number: int, launch: LaunchSummary) -> None:
         print(f"  {line}")
     for incident in launch.incidents:
         print(f"  {incident.text}")
+        for line in details(incident) if launch.command else ():  # older launches read as before
+            print(f"    {line}")
     if launch.incidents:
         _show_phases(launch.incidents)
 

@@ -15,6 +15,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
+import msgspec
+
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.process import start_ticks, stat_fields
@@ -24,10 +26,12 @@ from ftrain.launch.common.events import (
     EVENTS_FILE,
     StepRecord,
     TextEvent,
+    WaitData,
     read_records,
 )
 from ftrain.launch.common.formatting import age_text, count_text, end_text, table_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
+from ftrain.launch.common.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import (
     DiagnosisSummary,
     Finding,
@@ -193,6 +197,7 @@ class RunStatus:
     saved: SavedStatus = field(default_factory=SavedStatus)  # while it runs
     diagnosis: DiagnosisStatus = field(default_factory=DiagnosisStatus)
     protection: ProtectionStatus = field(default_factory=ProtectionStatus)  # while it runs
+    waits: tuple[WaitData, ...] = ()  # also before the agents start and after they exit
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
@@ -201,6 +206,9 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
     Raises :class:`RunDirectoryError` when the directory holds no run.
     """
     path = Path(run_dir)
+    waits = read_waits(path)
+    if waits and not (path / "run.json").exists():  # the hosts have not met yet
+        return RunStatus("", "", 0, running=False, waits=waits)
     record = read_run_record(path)
     summary = summary or RunSummary.read(path / EVENTS_FILE)
     world_size = summary.world_size or record.world_size
@@ -213,10 +221,11 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         world_size=world_size,
         running=running,
         nodes=nodes,
-        past=None if running else _past(path, summary),
+        past=None if running or waits else _past(path, summary),
         saved=SavedStatus.of(summary, time.time()) if running else SavedStatus(),
         diagnosis=DiagnosisStatus.of(found, time.time(), running=running),
         protection=protection_status(nodes, summary) if running else ProtectionStatus(),
+        waits=waits,
     )
 
 
@@ -271,13 +280,21 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
     found = {path.name: read_status(path) for path in groups or [Path(run_dir)]}
     if as_json:
         objects = {name: asdict(status) for name, status in found.items()}
-        json.dump(objects if groups else next(iter(objects.values())), sys.stdout, indent=2)
+        json.dump(
+            objects if groups else next(iter(objects.values())),
+            sys.stdout,
+            indent=2,
+            default=msgspec.to_builtins,
+        )
         print()
     else:
         for name, status in found.items():
             if groups:
                 print(f"{name}: ", end="")
             print(status_text(status, single_job=len(found) == 1))
+        for fleet in Path(run_dir).glob("fleet*") if groups else ():
+            for wait in read_waits(fleet):
+                print(f"fleet: {wait_text(wait, time.time())}")
         pasts = [status.past for status in found.values() if status.past is not None]
         if len(pasts) == len(found) > 1 and any(past.exit_code != 0 for past in pasts):
             step = max(0, *(past.durable_step for past in pasts))
@@ -287,7 +304,7 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
                 print(f"(if it launches {' or '.join(have)})")
             if any(past.exit_code is None for past in pasts):
                 print("(a group with no end recorded may still run on another host)")
-    return 0 if any(status.running for status in found.values()) else 1
+    return 0 if any(status.running or status.waits for status in found.values()) else 1
 
 
 def left_behind_text(run_dir: Path, launched: Collection[Path]) -> str:
@@ -467,6 +484,9 @@ def _past_text(past: PastStatus, *, single_job: bool) -> str:
 
 def status_text(status: RunStatus, *, single_job: bool) -> str:
     """A headline, then the table of ranks or how the run ended."""
+    waits = "".join(f"\n{wait_text(wait, time.time())}" for wait in status.waits)
+    if waits and not status.running:
+        return f"{status.run_id or 'the launch'}: no ranks run on this host{waits}"
     state = "running" if status.past is None else "not running"
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
     findings = "".join(f"\n{line}" for line in status.diagnosis.lines())
@@ -485,7 +505,7 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         for rank in node.ranks:
             rows.append((name, *_cells(rank)))
             name = ""
-    return head + "\n".join((table_text(rows), *status.protection.lines())) + findings
+    return head + "\n".join((table_text(rows), *status.protection.lines())) + findings + waits
 
 
 def _cells(rank: RankStatus) -> tuple[str, str, str, str, str, str, str, str]:

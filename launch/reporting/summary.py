@@ -23,6 +23,7 @@ from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.events import (
     CopiedEvent,
     CopyFailedEvent,
+    DatasetEvent,
     DroppedEvent,
     EndEvent,
     Event,
@@ -191,6 +192,7 @@ class LaunchSummary:
     account: Account
     last_event_s: float  # Unix time
     elapsed_s: float = 0.0  # up to the last event; a clock that steps back adds nothing
+    command: str = ""  # the script and its arguments
     coordinators: int = 0  # processes, so restarts plus one
     incidents: list[IncidentEvent] = field(default_factory=list)
     unrecovered: UnrecoveredEvent | None = None  # the incident that the launch ended in
@@ -216,12 +218,15 @@ class LaunchSummary:
         if event.wall_s:
             self.elapsed_s += max(0.0, event.wall_s - self.last_event_s)
             self.last_event_s = event.wall_s
+        if isinstance(event, DatasetEvent) and any(p.text == event.text for p in self.problems):
+            return  # every rank reports it
         if isinstance(event, ProblemEvent):
             self.problems.append(event)
         self.account.diagnosis.add(event)
         match event:
             case LaunchEvent():
                 self.coordinators += 1
+                self.command = event.command
             case RunningEvent() if not self.account.running_s:
                 self.account.ran(event.wall_s, event.first_step)
             case PhaseEvent():

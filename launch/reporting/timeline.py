@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ftrain.launch.common.events import CopiedEvent, LaunchEvent, PublishedEvent
 from ftrain.launch.reporting.history import JobHistory, Verdict
+from ftrain.launch.reporting.injected import fault_text
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ def rank_spans(job: JobHistory) -> Iterator[Span]:
 def slow_spans(job: JobHistory) -> Iterator[Span]:
     """The time for which each slow verdict held; a slow link's is on the job as a whole."""
     for verdict in job.verdicts:
-        if verdict.lost_s is not None:
+        if verdict.is_slow:
             ended_s = verdict.ended_s or job.launches[verdict.launch - 1].ended_s
             for rank in _rows(verdict):
                 yield Span("straggler", rank, verdict.detected_s, ended_s, verdict.text)
@@ -72,7 +73,9 @@ def _rows(verdict: Verdict) -> Sequence[int | None]:
 
 
 def marks(job: JobHistory) -> Iterator[Span]:
-    """Failures, verdicts, quarantines, checkpoints, uploads and coordinator restarts."""
+    """Failures, injected faults, verdicts, quarantines, saves, uploads, coordinator restarts."""
+    for fault in (one for one in job.injected.faults if one.wall_s):
+        yield Span("injected fault", None, fault.wall_s, fault.wall_s, fault_text(fault))
     for incident in job.incidents:
         for rank in incident.ranks or (None,):
             yield Span("failure", rank, incident.detected_s, incident.detected_s, incident.cause)

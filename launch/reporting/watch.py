@@ -15,6 +15,7 @@ from rich.text import Text
 from ftrain.launch.common.events import EVENTS_FILE, parse_event
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.run_directory import group_directories
+from ftrain.launch.common.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import printable
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.status import coordinator_up, read_status, status_text
@@ -44,9 +45,12 @@ class LiveView:
             status, launch = read_status(path, summary), summary.latest
             up = coordinator_up(path / "state")
             open_launch = launch is None or launch.exit_code is None
-            alive, ended = alive or up or status.running, ended and not open_launch
+            alive, ended = (
+                alive or up or status.running or bool(status.waits),
+                ended and not open_launch,
+            )
             text = status_text(status, single_job=not groups)
-            if up and open_launch and not status.running:
+            if up and open_launch and not (status.running or status.waits):
                 text = f"{status.run_id}: waiting for this host's agents"
             head, *rest = text.split("\n")
             lines.append(f"{path.name}: {head}" if groups else head)
@@ -59,6 +63,8 @@ class LiveView:
             self._alive_s = time.monotonic()
             if fleets := [job.parent for job in self._path.glob("fleet*/job.json")]:
                 text = self._coordinator_text(self._path, up=any(map(coordinator_up, fleets)))
+                waits = (wait for fleet in fleets for wait in read_waits(fleet))
+                text += "".join(f"\nfleet: {wait_text(wait, time.time())}" for wait in waits)
                 lines.insert(0, f"fleet coordinator: {text}\n")
         self.over = not alive and (ended or time.monotonic() > self._alive_s + _GONE_S)
         return printable("\n".join(lines))

@@ -10,7 +10,6 @@ from pathlib import Path
 from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.supervisor.secret_file import SECRET_FILE
 
 
 class Directories:
@@ -62,10 +61,8 @@ class Directories:
         return self._checkpoints / self.own.parent.name / "checkpoints"
 
     def remove_secret(self) -> None:
-        """Delete the secret file, if there is one."""
-        with suppress(OSError):
-            (self.secret / SECRET_FILE).unlink(missing_ok=True)
-            self.secret.rmdir()
+        """Delete the secret file, and what the wait for the other hosts has left beside it."""
+        shutil.rmtree(self.secret, ignore_errors=True)
 
     def remove(self, *, keep_logs: bool) -> str:
         """Delete the checkpoints and the logs; returns the directory of logs that are kept."""

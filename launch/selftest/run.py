@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 import socket
 import time
@@ -223,8 +224,10 @@ class Selftest:
         return errors
 
     def _environment(self) -> dict[str, str]:
+        # A short secret as hex would look like a long one.
+        secret = bytes.fromhex(self._hosts.secret or "").replace(b"\0", b"0")
         own = {
-            SECRET_VARIABLE: self._hosts.secret,
+            SECRET_VARIABLE: os.fsdecode(secret),
             ETCD_PASSWORD_VARIABLE: etcd_password_from_environment(),
             RACK_VARIABLE: rack_from_environment(),
             "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # deterministic matrix products

@@ -8,7 +8,6 @@ and restarts a group that was killed.
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 import signal
 import socket
@@ -33,16 +32,19 @@ from ftrain.comms.job import job_file_name
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_SAVED
 from ftrain.comms.process import (
     describe_returncode,
+    usable_cores,
 )
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, fleet_run_id
 from ftrain.launch.common.fleet_store import etcd_options
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
+from ftrain.launch.common.notifications import Run, notification, post
 from ftrain.launch.common.script import Script
 from ftrain.launch.reporting.report import groups_text
 from ftrain.launch.reporting.status import left_behind_text, read_status
 from ftrain.launch.supervisor.metrics import metrics_listener, start_exporter
+from ftrain.launch.supervisor.notifying import report_fleet_end
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service
 from ftrain.launch.supervisor.subreaper import in_own_process
@@ -55,7 +57,7 @@ _FORCED_S = 10.0  # for groups to end once they are forced to
 _STOPPED_S, _SILENT_TIMES = 2.0, 5  # the coordinator's HeartbeatMonitor
 _OWN = ("fleet.", "store", "faults", "launch.run_dir=")
 _KEPT = (  # of these, what groups are told as well
-    *("fleet.bind", "fleet.host", "fleet.join_timeout_s"),
+    *("fleet.bind", "fleet.host", "fleet.join_timeout_s", "fleet.replicas"),
     *("fleet.extra_addresses", "fleet.connections", "fleet.congestion"),
 )
 
@@ -166,7 +168,7 @@ class FleetSupervisor:
             self._print_start()
             name = job_file_name(self._config.launch.node_rank)
             jobs = [self._directory(number) / name for number in self._groups]
-            start_exporter(self._processes, metrics, jobs, self._job.directory)
+            exporter = start_exporter(self._processes, metrics, jobs, self._job.directory)
             coordinating = self._processes.spawn(self._run_coordinator(coordinator, job_path))
             for number in self._groups:
                 self._processes.spawn(self._run_group(number))
@@ -175,7 +177,13 @@ class FleetSupervisor:
             coordinator.stop(END_SIGNAL)
             await asyncio.wait((coordinating,), timeout=_END_S)
             self._console.close()
-            return error_code or self._summarize()
+            code = error_code or self._summarize()
+            report_fleet_end(self._subject(), code, self._codes)
+            await exporter.serve_exit_code(code)
+            return code
+
+    def _subject(self, group: int | None = None) -> Run:
+        return Run(self._job.run_id, str(self._run_dir), group)
 
     def _print_start(self) -> None:
         fleet = self._config.fleet
@@ -251,6 +259,7 @@ class FleetSupervisor:
             f"fleet.coordinator={leader or self._address}",
             f"fleet.group={number}",
             f"fleet.run_id={self._job.run_id}",
+            f"fleet.epoch_groups={self._config.fleet.epoch_groups or self._config.fleet.groups}",
         ]
         checkpoint = self._config.checkpoint
         if checkpoint.dir:
@@ -260,8 +269,7 @@ class FleetSupervisor:
             remote = f"{place.rstrip('/')}/group-{number}{mark}{options}"
             arguments.append(f"checkpoint.remote={remote}")
         if self._config.launch.threads_per_rank == 0 and not user_threads():
-            cores = len(os.sched_getaffinity(0))
-            each = max(1, cores // (self._config.fleet.groups * self._job.width))
+            each = max(1, usable_cores() // (self._config.fleet.groups * self._job.width))
             arguments.append(f"launch.threads_per_rank={each}")
         module = ["-m"] if self._request.module else []
         script = [*module, "--", *self._request.argv]
@@ -275,6 +283,7 @@ class FleetSupervisor:
             environment={SECRET_VARIABLE: self._job.secret},
             on_line=lambda text: self._console.line(f"[group {number}] {text}"),
             block_stop_signals=True,
+            notifies=True,
         )
 
     async def _run_group(self, number: int) -> None:
@@ -292,6 +301,7 @@ class FleetSupervisor:
                 break
             how = f"its launch ended ({child.ended})"
             self._console.line(f"ftrain: group {number}: {how}: it is started again", "warning")
+            post(notification(self._subject(number), "incident", f"{how}: it is started again"))
         if not self._stopping:
             self._ended_early.append(code)
         self._codes[number] = code
@@ -308,6 +318,7 @@ class FleetSupervisor:
             on_line=lambda text: self._console.line(f"ftrain: {text}"),
             heartbeat=partial(HeartbeatMonitor, _STOPPED_S, _SILENT_TIMES),
             held=self._held,
+            notifies=True,
         )
 
     async def _run_coordinator(self, service: Service, job_path: Path) -> None:

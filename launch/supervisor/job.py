@@ -22,11 +22,17 @@ from functools import partial
 from pathlib import Path
 
 from ftrain.comms.channel import Channel, Identity
-from ftrain.comms.environment import ETCD_PASSWORD_VARIABLE, etcd_password_from_environment
+from ftrain.comms.environment import (
+    ETCD_PASSWORD_VARIABLE,
+    RELAYED_VARIABLE,
+    TERMINAL_VARIABLE,
+    etcd_password_from_environment,
+)
 from ftrain.comms.errors import AuthenticationError, FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
 from ftrain.comms.protocol.messages import JoinAnswer, NodeGone, Notice, StopRequest
+from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.health_command import require_runnable
@@ -39,10 +45,13 @@ from ftrain.launch.common.leader_address import (
 )
 from ftrain.launch.common.run_directory import RunDirectory
 from ftrain.launch.supervisor.metrics import start_exporter
+from ftrain.launch.supervisor.notifying import report_job_end, report_job_start
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
 from ftrain.launch.supervisor.transfer_help import DownloadWatch
+from ftrain.launch.supervisor.waits import HostWaits
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.injector import missed_faults
+from ftrain.snapshot.protocol.rescue import RESCUE_S_MAX
 
 USAGE = 2
 # With these an agent ends only when the job is over.
@@ -53,8 +62,9 @@ _COORDINATOR_LEASES = 2  # of silence, until it is replaced: nobody needs its me
 _AGENT_LEASES = 12  # ... an agent's node loses its memory with it
 _RESIGN_S = 3.0
 _RELAY_BYTES = 1 << 16
-_WAITING_S = 5.0  # when to say what is being waited for
-_WAITING_PHASES = ("recovering", "gathering", "forming", "stopping")
+_REJOIN_KEY = "launch.rejoin_timeout_s"
+_OWN_COORDINATOR = "the coordinator on this host, which checkpoints and restarts need"
+_STOP_REJOIN_S_MIN = 5.0  # for the coordinator to come back during a stop
 
 
 @dataclass(slots=True)
@@ -63,7 +73,7 @@ class _Outage:
 
     since_s: float
     limit_s: float
-    reported: bool = False
+    key: str  # the setting of the limit
 
 
 @dataclass(slots=True)
@@ -103,7 +113,7 @@ class JobSupervisor:
         self._served = False  # a coordinator has answered at least once
         self._channel: Channel | None = None
         self._pending = _PendingMessages()
-        self._reason_later: asyncio.TimerHandle | None = None
+        self._waits = HostWaits(directory.path, lambda text: console.line(f"ftrain: {text}"))
         self._relays: list[tuple[int, int, int]] = []  # (reading end, writing end, whose place)
         self._out: int | None = None  # where agents and ranks print; None: where we do
         self._err: int | None = None
@@ -123,13 +133,15 @@ class JobSupervisor:
         try:
             async with self._processes.running(self._stop):
                 self._out, self._err = self._relay(1), self._relay(2)
-                start_exporter(self._processes, metrics, [self._job_path])
+                report_job_start(self._job)
+                exporter = start_exporter(self._processes, metrics, [self._job_path])
                 if self._listener is not None:
                     self._processes.spawn(self._run_coordinator(self._listener.fileno()))
                 if not self._joins:
                     self._start_nodes()
                 self._processes.spawn(self._follow_coordinator())
                 code = await self._processes.exit_code
+                self._report_end(code)
                 if not self.led_last:
                     await self._leave_election()
                 if code != EXIT_FORCED:  # agents stop their ranks, then exit
@@ -137,13 +149,18 @@ class JobSupervisor:
                         lambda: not any(a.alive for a in self._agents), _GRACE_AFTER_END_S
                     )
                 await self._leave_election()
+                await exporter.serve_exit_code(code)
         finally:
             self._warn_missed_faults()
-            if self._reason_later is not None:
-                self._reason_later.cancel()
+            self._waits.close()
             self._close_relays()
             self._console.close()
         return code
+
+    def _report_end(self, code: int) -> None:
+        alone, lines = self._giving_up, self._console.newest
+        reported = self.saw_end or (self._draining and not alone)
+        report_job_end(self._job, code, lines, leads=self.led_last, reported=reported, alone=alone)
 
     def _local_nodes(self) -> range:
         launch = self._job.config.launch
@@ -164,6 +181,7 @@ class JobSupervisor:
             pass_fds=[fd],
             environment={ETCD_PASSWORD_VARIABLE: etcd_password_from_environment()},
             heartbeat=self._heartbeat(_COORDINATOR_LEASES),
+            notifies=True,
             held=partial(is_held, self._directory.path),
         )
         while child := await service.run(["--job", str(self._job_path), "--listen-fd", str(fd)]):
@@ -181,11 +199,17 @@ class JobSupervisor:
             await wait_until(lambda: not service.alive, _RESIGN_S)
 
     def _start_nodes(self) -> None:
+        local = len(self._local_nodes()) == self._job.all_nodes  # other hosts would see a hang
+        environment = {
+            RELAYED_VARIABLE: " ".join(str(fd) for _, _, fd in self._relays),
+            TERMINAL_VARIABLE: self._console.terminal if local else "",
+        }
         for node in self._local_nodes():
             service = Service(
                 self._processes,
                 f"agent of node {node}",
                 "ftrain.launch.agent",
+                environment=environment,
                 stdout=self._out,
                 stderr=self._err,
                 heartbeat=self._heartbeat(_AGENT_LEASES),
@@ -320,12 +344,13 @@ class JobSupervisor:
         launch = self._job.config.launch
         identity = Identity(self._job.run_id, "front", launch.node_rank, os.getpid())
         loop = asyncio.get_running_loop()
-        outage = _Outage(loop.time(), launch.join_timeout_s)
+        outage = _Outage(loop.time(), launch.join_timeout_s, "launch.join_timeout_s")
         pause_s = 0.02
         while True:
             try:
                 async with coordinator_channel(self._job, identity) as channel:
                     self._channel, self._served, pause_s = channel, True, 0.02
+                    self._waits.own.update(())
                     if self._joins:
                         channel.post(replace(join_request(self._job), returning=self._admitted))
                     for message in self._pending.messages():
@@ -339,8 +364,11 @@ class JobSupervisor:
             finally:
                 if self._channel is not None:
                     self._channel = None
-                    outage = _Outage(loop.time(), launch.rejoin_timeout_s)
-            if self._joins and self._waited_enough(outage, loop.time()):
+                    self._waits.disconnected()
+                    outage = _Outage(loop.time(), launch.rejoin_timeout_s, _REJOIN_KEY)
+            if not self._joins:
+                self._waits.own.update([Wait("coordinator", _OWN_COORDINATOR)])
+            elif self._waited_enough(outage, loop.time()):
                 await self._give_up()
                 return
             await asyncio.sleep(pause_s)
@@ -348,12 +376,13 @@ class JobSupervisor:
 
     def _waited_enough(self, outage: _Outage, now_s: float) -> bool:
         """The coordinator is not there: say so, and give up after a while."""
-        where, limit_s = coordinator_address(self._job), outage.limit_s
+        where, limit_s, key = coordinator_address(self._job), outage.limit_s, outage.key
         if not self._served and self._download.alive():
             outage.since_s = now_s
         if self._pending.stop is not None or self._draining:  # leave time to save without it
             grace_s = self._job.config.launch.stop_grace_s
-            limit_s = min(limit_s, max(grace_s // 3, _WAITING_S))
+            stop = max(grace_s // 3, _STOP_REJOIN_S_MIN), "launch.stop_grace_s"
+            limit_s, key = min((limit_s, key), stop)
         if now_s > outage.since_s + limit_s and not self._processes.finished:
             advice = "node 0's launch runs there and can be reached"
             if self._job.election is not None:
@@ -364,11 +393,10 @@ class JobSupervisor:
                 "error",
             )
             return True
-        if now_s > outage.since_s + _WAITING_S and not outage.reported:
-            outage.reported = True
-            self._console.line(
-                f"ftrain: waiting for the coordinator at {where}, up to {limit_s:g} s"
-            )
+        what = f"the coordinator at {where}"
+        if self._job.election is not None:
+            what += ", or the election of another one in etcd"
+        self._waits.own.update([Wait("coordinator", what, outage.since_s + limit_s - now_s, key)])
         return False
 
     async def _give_up(self) -> None:
@@ -378,7 +406,9 @@ class JobSupervisor:
         for agent in self._agents:  # one, on a host that joins
             if config.snapshot.enabled and config.checkpoint.enabled and agent.alive:
                 agent.stop(END_SIGNAL)
-                await wait_until(lambda: not any(one.alive for one in self._agents), math.inf)
+                what = "the surviving nodes to save their newest snapshot"
+                async with self._waits.own.during(Wait("rescue", what, RESCUE_S_MAX)):
+                    await wait_until(lambda: not any(a.alive for a in self._agents), math.inf)
                 if agent.child is not None and agent.child.popen.returncode == EXIT_SAVED:
                     code = EXIT_SAVED
         self._processes.finish(code)
@@ -403,8 +433,8 @@ class JobSupervisor:
                 await self._join(message)
             if not isinstance(message, Notice):
                 continue
-            if message.kind == "phase":
-                self._phase_began(message)
+            if message.kind == "wait":
+                self._waits.hear(message)
             elif message.kind == "end":
                 if message.text:
                     self._console.line(message.text, "info")
@@ -413,16 +443,6 @@ class JobSupervisor:
                 self._processes.finish(code if isinstance(code, int) else EXIT_FAILED)
             else:
                 self._console.notice(message)
-
-    def _phase_began(self, notice: Notice) -> None:
-        """Say what the job waits for, once it has waited for a while."""
-        if self._reason_later is not None:
-            self._reason_later.cancel()
-            self._reason_later = None
-        if notice.data.get("phase") in _WAITING_PHASES:
-            loop = asyncio.get_running_loop()
-            text = f"ftrain: {notice.text}"
-            self._reason_later = loop.call_later(_WAITING_S, self._console.line, text)
 
     # ------------------------------------------------------------------ the ranks' output
 

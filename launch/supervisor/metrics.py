@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
 import socket
 import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
 from ftrain.comms.addresses import bound_address, format_address, listen_tcp
 from ftrain.comms.errors import UsageError
+from ftrain.comms.membership.protocol.records import EXIT_FORCED
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
-from ftrain.launch.supervisor.processes import ProcessSupervisor, Service
+from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
 
 _STOPPED_S, _SILENT_TIMES = 5.0, 12  # the exporter's HeartbeatMonitor
+_SCRAPED = "scraped by "  # the exporter prints it for each scrape by Prometheus
+_INTERVAL_S_MIN = 5.0  # also assumed after the first scrape
+_LAST_SCRAPE_S = 65.0  # Prometheus's default interval is a minute
+_LAST_SCRAPE_HURRIED_S = 6.0  # a scheduler may be about to kill the launch, or to start it again
 
 
 def metrics_listener(config: FtrainConfig) -> AbstractContextManager[socket.socket | None]:
@@ -38,35 +45,75 @@ def start_exporter(
     listener: socket.socket | None,
     job_paths: Sequence[Path],
     fleet_directory: str = "",
-) -> None:
+) -> Exporter:
     """Export these jobs' metrics, if there is a listener.  Call it before they start."""
-    if listener is None:
-        return
-    arguments = [f"--since={time.time()}", f"--listen-fd={listener.fileno()}"]
-    arguments += [f"--job={path}" for path in job_paths]
-    arguments += [f"--fleet={fleet_directory}"] if fleet_directory else []
-    processes.console.line(f"ftrain: metrics at http://{bound_address(listener)}/metrics")
-    processes.spawn(_run_exporter(processes, listener, arguments))
+    sources = [f"--job={path}" for path in job_paths]
+    sources += [f"--fleet={fleet_directory}"] if fleet_directory else []
+    return Exporter(processes, listener, sources)
 
 
-async def _run_exporter(
-    processes: ProcessSupervisor, listener: socket.socket, arguments: Sequence[str]
-) -> None:
-    def warn(text: str) -> None:
-        processes.console.line(f"ftrain: metrics: {text}", "warning")
+class Exporter:
+    """The supervisor's side of the exporter process; ``sources`` are its arguments."""
 
-    service = Service(
-        processes,
-        "exporter",
-        "ftrain.launch.exporter.server",
-        pass_fds=[listener.fileno()],
-        on_line=warn,
-        heartbeat=partial(HeartbeatMonitor, _STOPPED_S, _SILENT_TIMES),
-    )
-    while child := await service.run(arguments):
-        if crash_loop := service.schedule_restart():
-            warn(f"{crash_loop}; training continues without metrics")
-            with suppress(OSError):
-                listener.shutdown(socket.SHUT_RDWR)  # refuse scrapes instead of queueing them
+    def __init__(
+        self, processes: ProcessSupervisor, listener: socket.socket | None, sources: Sequence[str]
+    ) -> None:
+        self._processes, self._listener = processes, listener
+        self._scrapers: dict[str, tuple[float, float]] = {}  # by host: last scrape, interval
+        if listener is None:
             return
-        warn(f"the exporter ended ({child.ended}) and is restarted")
+        self._service = Service(
+            processes,
+            "exporter",
+            "ftrain.launch.exporter.server",
+            pass_fds=[listener.fileno()],
+            on_line=self._hear,
+            heartbeat=partial(HeartbeatMonitor, _STOPPED_S, _SILENT_TIMES),
+        )
+        arguments = [f"--since={time.time()}", f"--listen-fd={listener.fileno()}", *sources]
+        processes.console.line(f"ftrain: metrics at http://{bound_address(listener)}/metrics")
+        processes.spawn(self._run(listener, arguments))
+
+    async def serve_exit_code(self, code: int) -> None:
+        """Wait for Prometheus's next scrape, from which alert rules learn how the launch ended."""
+        now_s = time.monotonic()
+        due = {host: last_s + 2 * every_s for host, (last_s, every_s) in self._scrapers.items()}
+        waiting = {host for host, due_s in due.items() if due_s > now_s}
+        if self._listener is None or not waiting or code == EXIT_FORCED:
+            return
+        self._service.stop(signal.SIGKILL)
+        await wait_until(lambda: not self._service.alive, _STOPPED_S)
+        body = f"# TYPE ftrain_exit_code gauge\nftrain_exit_code {code}\n"
+        response = f"HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n\r\n{body}"
+
+        async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with closing(writer), suppress(OSError, EOFError, asyncio.LimitOverrunError):
+                request = await reader.readuntil(b"\r\n\r\n")
+                writer.write(response.encode())
+                if b"x-prometheus-scrape" in request.lower():
+                    waiting.discard(writer.get_extra_info("peername")[0])
+
+        limit_s = _LAST_SCRAPE_S if code == 0 else _LAST_SCRAPE_HURRIED_S
+        with closing(await asyncio.start_server(answer, sock=self._listener.dup())):
+            await wait_until(lambda: not waiting, min(max(due.values()) - now_s, limit_s))
+
+    def _hear(self, line: str) -> None:
+        if line.startswith(_SCRAPED):
+            host, now_s = line.removeprefix(_SCRAPED), time.monotonic()
+            last_s, _ = self._scrapers.get(host, (now_s, 0.0))
+            self._scrapers[host] = now_s, max(now_s - last_s, _INTERVAL_S_MIN)
+        else:
+            self._warn(line)
+
+    def _warn(self, text: str) -> None:
+        self._processes.console.line(f"ftrain: metrics: {text}", "warning")
+
+    async def _run(self, listener: socket.socket, arguments: Sequence[str]) -> None:
+        while child := await self._service.run(arguments):
+            if crash_loop := self._service.schedule_restart():
+                self._warn(f"{crash_loop}; training continues without metrics")
+                self._scrapers.clear()
+                with suppress(OSError):
+                    listener.shutdown(socket.SHUT_RDWR)  # refuse scrapes instead of queueing them
+                return
+            self._warn(f"the exporter ended ({child.ended}) and is restarted")

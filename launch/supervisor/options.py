@@ -52,6 +52,11 @@ The command line has three parts:
   ftrain launch -- odd=name.py            (-- when the script's name contains '=')
   ftrain launch --cfg job snapshot=off    (print the resolved configuration)
 
+A training loop of your own needs a Session (`ftrain init DIR` writes a complete example):
+
+  session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=1000)
+  for step, batch in session.steps(): ...
+
 With YAML files of your own: --config-dir conf +experiment=long faults=my_cluster
 
 Exit codes:

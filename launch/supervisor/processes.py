@@ -18,6 +18,7 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import KW_ONLY, dataclass, field
 from typing import IO, Any, TypeVar
 
+from ftrain.comms.environment import NOTIFY_FD_VARIABLE, notify_descriptor
 from ftrain.comms.membership.protocol.records import EXIT_FAILED
 from ftrain.comms.process import STOP_SIGNALS, hold_stop_signals
 from ftrain.launch.common.children import Child, Children
@@ -150,6 +151,7 @@ class Service:
     heartbeat: Callable[[], HeartbeatMonitor] | None = None
     held: Callable[[], bool] = lambda: False  # whether an injected fault delays the restart
     block_stop_signals: bool = False
+    notifies: bool = False  # it inherits the socket for notifications
     child: Child | None = field(default=None, init=False)  # the latest process
     _restarts: Restarts = field(default_factory=Restarts, init=False)
     _backoff_s: float = field(default=0.0, init=False)
@@ -196,7 +198,10 @@ class Service:
 
     async def _start(self, arguments: Sequence[str], exited: asyncio.Event) -> Child | None:
         """Retry for as long as the system lacks processes or descriptors."""
-        warned = False
+        warned, fds, environment = False, [*self.pass_fds], dict(self.environment or {})
+        if self.notifies and (fd := notify_descriptor()) is not None:
+            fds.append(fd)
+            environment[NOTIFY_FD_VARIABLE] = str(fd)
         while not self._cancelled():
             try:
                 return self.supervisor.children.start(
@@ -204,11 +209,11 @@ class Service:
                     self.module,
                     arguments,
                     lambda _: exited.set(),
-                    pass_fds=self.pass_fds,
+                    pass_fds=fds,
                     stdout=subprocess.PIPE if self.on_line else self.stdout,
                     stderr=subprocess.STDOUT if self.on_line else self.stderr,
                     heartbeat=self.heartbeat() if self.heartbeat else None,
-                    environment=self.environment,
+                    environment=environment,
                     block_stop_signals=self.block_stop_signals,
                 )
             except OSError as error:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 import yaml
 
@@ -37,10 +35,6 @@ def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
     if not (config.launch.attach and request.argv):
         return request
     name, *arguments = request.argv
-    if config.fleet.numbers:
-        raise UsageError(
-            "--attach does not support replica groups: use ftrain.Session in the script"
-        )
     if request.module:
         refuse_launcher(["-m", *request.argv])
         return request
@@ -59,17 +53,6 @@ def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
     if os.path.basename(name) == "trl" and arguments:
         return _trl_script(request, *arguments)
     return replace(request, argv=(name, *arguments), no_python=False)
-
-
-def changed_arguments(request: LaunchRequest, run_dir: Path) -> list[str]:
-    """A note if the run's last launch had other arguments: one program serves many experiments."""
-    with suppress(OSError, ValueError, LookupError, TypeError):  # a new run
-        if json.loads((run_dir / "job.json").read_bytes())["argv"][1:] != list(request.argv[1:]):
-            return [
-                f"the program's arguments differ from those of the last launch in {run_dir}, whose "
-                "run this one continues: for a new experiment, give another --run-dir"
-            ]
-    return []
 
 
 def _is_wrapped_script(path: str) -> bool:

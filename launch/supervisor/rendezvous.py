@@ -182,7 +182,7 @@ def attempts(
             return
         if waited_s > _QUIET_S and not told:
             told = True
-            say(f"waiting for {awaited}, up to {limit_s:g} s")
+            say(f"waiting for {awaited}, up to {limit_s:g} s (launch.join_timeout_s)")
         time.sleep(pause_s)  # nothing announces a new name or listener
         pause_s = min(2 * pause_s, _PAUSE_S_MAX)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import io
+import math
 import os
 import secrets
 import signal
@@ -12,9 +13,11 @@ import socket
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.addresses import (
     bound_address,
@@ -35,9 +38,11 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.errors import AuthenticationError, ConfigError, UsageError
 from ftrain.comms.events import EventLog
+from ftrain.comms.handoff import launch_handoff, run_handoff
 from ftrain.comms.job import JobSpec, job_file_name, write_job
 from ftrain.comms.membership.protocol.records import EXIT_FORCED
 from ftrain.comms.process import available_memory_bytes
+from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.comms.store.base import Leader
 from ftrain.configs.schema import (
     EventsConfig,
@@ -49,9 +54,12 @@ from ftrain.configs.schema import (
 )
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.devices import virtual_device
+from ftrain.launch.common.earlier_run import changed_arguments
+from ftrain.launch.common.events import write_event
 from ftrain.launch.common.fleet_job import fleet_run_id, read_fleet_job
+from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.leader_address import leader_file
-from ftrain.launch.common.remote_copies import copy_last, fetch_newest
+from ftrain.launch.common.remote_copies import STALL_S, copy_last, fetch_newest
 from ftrain.launch.common.run_directory import (
     RunDirectory,
     check_log_directory,
@@ -60,14 +68,17 @@ from ftrain.launch.common.run_directory import (
 )
 from ftrain.launch.common.script import Script, check_program, check_script
 from ftrain.launch.common.size_limits import require_supported_size
+from ftrain.launch.common.waits import recorded
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
 from ftrain.launch.supervisor.metrics import metrics_listener
+from ftrain.launch.supervisor.notifying import notifications
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
-from ftrain.launch.supervisor.programs import changed_arguments, with_command
+from ftrain.launch.supervisor.programs import with_command
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
 from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_upload
+from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
 from ftrain.runtime.config.resolve import resolve, to_yaml
@@ -95,7 +106,15 @@ def launch(tokens: Sequence[str]) -> int:
             "no script: ftrain launch [options] [group=choice key=value ...] train.py; see"
             " ftrain launch --help"
         )
+    with notifications(config, request.argv[0]) as config:
+        return _launch_script(request, config)
+
+
+def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     request, script = _find_script(with_command(request, config), config)
+    if config.seed and not config.fleet.directory:
+        note = f"seed={config.seed} seeds nothing: call torch.manual_seed() in the script"
+        request = dataclasses.replace(request, notes=(*request.notes, note))
     config = dataclasses.replace(config, faults=_faults(config))
     settings = config.launch
     nodes = settings.local_nodes or settings.nnodes
@@ -133,7 +152,7 @@ def launch(tokens: Sequence[str]) -> int:
 def _launch_job(
     request: LaunchRequest, config: FtrainConfig, script: Script, world_size: int, stack: ExitStack
 ) -> int:
-    settings, notes = config.launch, list(request.notes)
+    settings, notes = config.launch, [*request.notes, *_accumulation_notes(config.launch)]
     run_dir, secret = _run_directory(config, script), secret_from_environment()
     etcd = None
     if settings.nnodes > 1 and not settings.local_nodes:
@@ -157,14 +176,16 @@ def _launch_job(
         first=place.first if etcd else None,
     )
     stack.callback(directory.close)
-    if settings.attach and place.first:
-        notes += changed_arguments(request, directory.path)
     if config.checkpoint.enabled and place.first:
         check_versions_directory(_checkpoint_dir(config, directory))
         directory.hold_versions(_checkpoint_dir(config, directory))
     if config.checkpoint.remote and place.first:
         asyncio.run(_fetch(config, directory))
     job = _job(request, script, config, directory, secret or secrets.token_hex(32), listener)
+    if place.first:
+        notes += changed_arguments(job)
+        launch_handoff(job.config).clear()
+        run_handoff(job.config).clear_if_untrusted()
     check_log_directory(Path(job.config.launch.log_dir))
     metrics = stack.enter_context(metrics_listener(config))
     leader = None
@@ -176,6 +197,24 @@ def _launch_job(
     return in_own_process(
         lambda: asyncio.run(_run(job, directory, listener, notes, metrics, leader))
     )
+
+
+def _accumulation_notes(settings: LaunchConfig) -> Iterator[str]:
+    """Which sizes of an elastic job keep the global batch, and which do not."""
+    if not (settings.global_accumulation and settings.min_nodes):
+        return
+    total, kept = settings.global_accumulation, settings.sizes
+    shares = (
+        f"{total // (size * settings.nproc_per_node)} at {count_text(size, 'node')}"
+        for size in kept
+    )
+    yield f"batches per rank and step, for a constant global batch: {', '.join(shares)}"
+    if others := [str(size) for size in settings.node_range if size not in kept]:
+        yield (
+            f"the job will not run on {' or '.join(others)} nodes, because that world size does "
+            f"not divide launch.global_accumulation={total}: nodes beyond the next smaller size "
+            "wait as spares"
+        )
 
 
 def _with_launch(config: FtrainConfig, **changes: Any) -> FtrainConfig:
@@ -247,7 +286,7 @@ def meet_other_hosts(
     named = any(o.lstrip("+").startswith("launch.node_rank=") for o in request.overrides)
     named = named or settings.node_rank > 0
     wanted = settings.node_rank if named else scheduler_index(inherited_environment())
-    with _printer(config.events) as say:
+    with _printer(config.events) as say, recorded(run_dir, _rendezvous_wait(config)):
         folder = Path(config.checkpoint.dir or run_dir / "checkpoints").absolute()
         download = DownloadWatch(config.checkpoint, folder, say)
         rendezvous: Rendezvous | EtcdRendezvous
@@ -265,6 +304,15 @@ def meet_other_hosts(
     if not named or place.node_rank != wanted:
         notes.append(f"this host is node {place.node_rank}")
     return secret, place, etcd
+
+
+def _rendezvous_wait(config: FtrainConfig) -> Wait:
+    settings, etcd = config.launch, config.store.endpoints
+    what = f"the coordinator {f'in etcd at {etcd}' if etcd else f'at {settings.rdzv_endpoint}'}"
+    wait = Wait("rendezvous", what, settings.join_timeout_s, "launch.join_timeout_s")
+    if config.checkpoint.remote:  # the first host's download extends the deadline
+        return dataclasses.replace(wait, left_s=math.inf, limit=stall_limit(wait.left_s))
+    return wait
 
 
 def with_own_address(config: FtrainConfig, notes: list[str]) -> FtrainConfig:
@@ -315,20 +363,31 @@ async def _run(
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host
     if durable.remote and durable.remote_end_s > 0 and ended and code not in (USAGE, EXIT_FORCED):
         await _upload_last(job, leads=supervisor.led_last)
+    if code == 0 and supervisor.led_last:  # no rank will start again
+        launch_handoff(job.config).clear()
+        run_handoff(job.config).clear()
     return code
 
 
 async def _upload_last(job: JobSpec, *, leads: bool) -> None:
     config, launch = job.config.checkpoint, job.config.launch
+    what = f"the upload of the last checkpoint to {place_name(config.remote)}"
+    wait, run_dir = (
+        Wait("upload", what, config.remote_end_s, "checkpoint.remote_end_s"),
+        Path(job.run_dir),
+    )
     with _printer(job.config.events) as say:
         if not leads:
-            await assist_last_upload(config, launch.node_rank, say)
+            async with waiting(HostWaits(run_dir, say), wait):
+                await assist_last_upload(config, launch.node_rank, say)
             return
         with _event_log(job) as log:
             folder, hosts = Path(config.dir), _hosts(launch)
-            await copy_last(
-                config, folder, job.run_id, log, say, hosts=hosts, node=launch.node_rank
-            )
+            waits = HostWaits(run_dir, lambda text: None, partial(write_event, log))
+            async with waiting(waits, wait):  # copy_last prints its own line
+                await copy_last(
+                    config, folder, job.run_id, log, say, hosts=hosts, node=launch.node_rank
+                )
 
 
 def _hosts(settings: LaunchConfig) -> int:
@@ -347,10 +406,13 @@ def _run_directory(config: FtrainConfig, script: Script) -> Path:
 async def _fetch(config: FtrainConfig, directory: RunDirectory) -> None:
     """A run directory gets the newest version that was copied away, if it has no newer one."""
     folder = _checkpoint_dir(config, directory)
+    what = f"the download of any newer checkpoint from {place_name(config.checkpoint.remote)}"
+    wait = Wait("download", what, limit=stall_limit(STALL_S))
     with _printer(config.events) as say:
-        run_id = await fetch_newest(
-            config.checkpoint, DurableStore(folder), say, _hosts(config.launch)
-        )
+        async with waiting(HostWaits(directory.path, say), wait):
+            run_id = await fetch_newest(
+                config.checkpoint, DurableStore(folder), say, _hosts(config.launch)
+            )
     if run_id and not config.launch.run_id:
         directory.adopt(run_id)
 

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.process import STOP_SIGNALS
+from ftrain.runtime.config.option_values import ETCD_PORT, RANK_WORDS, count_ranks, split_filters
+from ftrain.runtime.config.option_values import with_port as with_port
 from ftrain.runtime.config.values import BOOLEANS, escaped
 
 # Accepted with a note: the option, and why it changes nothing.
@@ -37,8 +35,6 @@ NAMES = (
     *NO_EFFECT,
     *FLAGS,
 )
-RENDEZVOUS_PORT = 29400
-_ETCD_PORT = 2379
 _ETCD_KEYS = {  # in --rdzv-conf, as the backends etcd and etcd-v2 spell them
     **dict.fromkeys(("cacert", "ca_cert"), "store.ca"),
     **dict.fromkeys(("cert", "ssl_cert"), "store.certificate"),
@@ -46,8 +42,6 @@ _ETCD_KEYS = {  # in --rdzv-conf, as the backends etcd and etcd-v2 spell them
     "etcd_prefix": "store.prefix",
 }
 _BACKENDS = ("ftrain", "static", "c10d", "etcd", "etcd-v2")
-_GPU_FILES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
-_OTHER_ACCELERATOR_FILES = ("/dev/dri", "/dev/accel")
 _EXTRA_SIGNALS = ("SIGQUIT", "SIGUSR2", "SIGXCPU", "SIGALRM", "SIGURG", "SIGPWR")
 
 
@@ -165,7 +159,7 @@ def _translate_rendezvous(
     etcd = backend.value.startswith("etcd")
     server = given.get("rdzv_endpoint") if etcd and "standalone" not in given else None
     if server is not None:
-        endpoints = ",".join(with_port(one, _ETCD_PORT) for one in server.value.split(","))
+        endpoints = ",".join(with_port(one, ETCD_PORT) for one in server.value.split(","))
         result.keys["store.endpoints"] = Given(server.source, endpoints)
         result.notes.append(f"{backend.source} {backend.value}: using store=etcd at {endpoints}")
     elif backend.value != "ftrain":
@@ -205,13 +199,6 @@ def _translate_conf(conf: Given, keys: dict[str, Given], result: Translation) ->
         )
 
 
-def with_port(endpoint: str, port: int = RENDEZVOUS_PORT) -> str:
-    """``host:port``, with the default port if ``endpoint`` has none."""
-    endpoint = endpoint.strip()
-    has_port = ":" in endpoint and not endpoint.endswith("]")
-    return endpoint if has_port else f"{endpoint}:{port}"
-
-
 def _endpoint(endpoint: Given | None, given: Mapping[str, Given]) -> Given | None:
     if endpoint is not None:
         return Given(endpoint.source, with_port(endpoint.value))
@@ -238,40 +225,19 @@ def node_range(nodes: Given, key: str, least: int = 1) -> dict[str, Given]:
 
 def _ranks(ranks: Given) -> int:
     """A number, or what torchrun makes of cpu, gpu, xpu and auto."""
-    word, cores = ranks.value, len(os.sched_getaffinity(0))
-    if word == "cpu":
-        return cores
-    if word == "auto":
-        return _device_count("accelerator") or cores
-    if word in ("gpu", "xpu"):
-        if count := _device_count("cuda" if word == "gpu" else word):
-            return count
-        raise UsageError(
-            f"{ranks.source} {word}: this machine has no {word.upper()} that torch can use"
-        )
+    word = ranks.value
+    if word in RANK_WORDS:
+        return count_ranks(ranks.source, word)
     if not (word.isascii() and word.isdigit()):
         raise UsageError(f"{ranks.source} is a number, xpu, auto, cpu or gpu, not '{word}'")
     return ranks.whole(1)
-
-
-def _device_count(module: str) -> int:
-    """Asks in another process, because torch takes long to import."""
-    if not any(Path(name).exists() for name in (*_GPU_FILES, *_OTHER_ACCELERATOR_FILES)):
-        return 0
-    question = f"import torch; m = torch.{module}; print(m.is_available() and m.device_count())"
-    answer = subprocess.run(
-        [sys.executable, "-c", question], capture_output=True, text=True, check=False
-    )
-    count = answer.stdout.strip().rpartition("\n")[2]
-    return int(count) if count.isdigit() else 0
 
 
 def _filter_list(text: str) -> str:
     """torchrun's list, in which two commas stand for one, as the value of an override."""
     from ftrain.runtime.config.compose import override_text
 
-    items = [item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")]
-    return override_text(escaped(items))
+    return override_text(escaped(split_filters(text)))
 
 
 def _signals(listed: Given) -> tuple[signal.Signals, ...]:

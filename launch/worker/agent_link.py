@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -43,6 +44,13 @@ class RankAudit:
 
 
 @dataclass(frozen=True, slots=True)
+class RankDataset:
+    """The rank has told the user that its data is not the saved run's."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class RankCannotPark:
     """The rank has to be restarted, and waits to be killed."""
 
@@ -65,6 +73,7 @@ class NextGeneration:
 
 
 wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
+wire.register(RankDataset)
 
 
 class AgentLink:
@@ -83,6 +92,7 @@ class AgentLink:
         self._address = address
         self._describe = describe
         self._socket: LocalSocket | None = None
+        self._sending = threading.Lock()
 
     def report(self, error: BaseException) -> bool:
         """Report a failure without exiting; returns whether the agent was told."""
@@ -96,6 +106,10 @@ class AgentLink:
     def report_audit(self, verdict: Verdict) -> None:
         """Tell the coordinator, through the agent."""
         self._send(RankAudit(verdict))
+
+    def report_dataset(self, text: str) -> None:
+        """Put it into the event log, through the agent."""
+        self._send(RankDataset(text))
 
     def park(self, earliest_step: int) -> RankEnvironment:
         """Wait for the next generation, and take over its variables and log files."""
@@ -112,6 +126,10 @@ class AgentLink:
         page.close()
         return rank_environment()
 
+    def refuse(self, why: str) -> None:
+        """Have all ranks restarted; any thread may call it."""
+        self._send(RankCannotPark(why))
+
     def restart(self, why: str) -> NoReturn:
         """Have all ranks restarted, and run no more of the script."""
         self._ask(RankCannotPark(why))
@@ -125,8 +143,9 @@ class AgentLink:
 
     def _send(self, message: object) -> bool:
         try:
-            self._socket = self._socket or connect_local(self._address, _CONNECT_S)
-            self._socket.send(message)
+            with self._sending:
+                self._socket = self._socket or connect_local(self._address, _CONNECT_S)
+                self._socket.send(message)
         except (FtrainError, OSError):
             return False
         return True

@@ -20,11 +20,12 @@ import threading
 import time
 import traceback
 import types
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ftrain.comms.environment import inherited_environment, replace_environment
+from ftrain.comms.environment import hold_secret, inherited_environment, replace_environment
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.local import LocalSocket, from_descriptor
 from ftrain.comms.process import (
@@ -44,6 +45,9 @@ from ftrain.launch.worker.messages import (
     Forked,
     ForkFailed,
     ForkRequest,
+    LateImports,
+    LateImportsDone,
+    LateImportsFollow,
     Preload,
     PreloadUnsafe,
     RankSpec,
@@ -59,6 +63,7 @@ from ftrain.runtime import entry
 
 STACK_SIGNAL = signal.SIGRTMIN + 1  # a rank writes all its stacks to its stderr
 _AGENT_GONE = 3  # exit code of a copy
+_LATE_IMPORTS = 4  # likewise
 _RANK_OOM_SCORE = 300  # a rank is killed before the processes that can bring it back
 
 # What a training script pulls in by its first step; most of it through the constructor of
@@ -83,6 +88,9 @@ PRELOADED = (
     "multiprocessing.queues",
     "multiprocessing.synchronize",
     "ftrain.runtime.session",
+    "ftrain.runtime.initial_weights.skipping",
+    "ftrain.runtime.compiler.caches",
+    "ftrain.runtime.monitor.main_thread",
     "ftrain.runtime.integrations.accelerate",
     "ftrain.runtime.integrations.fabric",
     "ftrain.runtime.deepspeed.state",
@@ -164,7 +172,9 @@ class ForkServer:
             status = os.waitpid(copy, 0)[1]
             if status != 0 and os.waitstatus_to_exitcode(status) == _AGENT_GONE:
                 raise PeerLostError("the agent is gone")
-            if status != 0:
+            if os.waitstatus_to_exitcode(status) == _LATE_IMPORTS:
+                self._preload_late_imports()
+            elif status != 0:
                 self._socket.send(ForkFailed(0, f"forking ended with {describe_exit(status)}"))
 
     def _receive(self, *kinds: type[Any]) -> tuple[Any, list[int]]:
@@ -196,22 +206,38 @@ class ForkServer:
 
     def _preload_script_imports(self, order: Preload) -> tuple[FileStamp, ...]:
         """Returns the files that the imports were taken from."""
-        script = os.path.realpath(order.argv[0])
-        directory = os.getcwd() if order.module else os.path.dirname(script)
-        self._preloader = Preloader(order, directory, self._socket.send)
+        self._preloader = Preloader(order, self._script_directory(), self._socket.send)
         if not order.imports_max or thread_count() != 1:
             return ()
-        sys.argv = list(order.argv)
-        sys.path.insert(0, directory)
-        try:
+        with self._importing_for_script():
             self._preloader.run()
+        return self._preloader.files
+
+    def _preload_late_imports(self) -> None:
+        late = self._receive(LateImports)[0]
+        gc.disable()
+        with self._importing_for_script():
+            skipped = self._preloader.run_late(late) if self._preloader else {}
+        gc.freeze()
+        gc.enable()
+        self._socket.send(LateImportsDone(skipped))
+
+    def _script_directory(self) -> str:
+        script = os.path.realpath(self._program.argv[0])
+        return os.getcwd() if self._program.module else os.path.dirname(script)
+
+    @contextmanager
+    def _importing_for_script(self) -> Iterator[None]:
+        sys.argv = list(self._program.argv)
+        sys.path.insert(0, self._script_directory())
+        try:
+            yield
         except UnsafeImportError as error:
             self._socket.send(PreloadUnsafe(str(error)))
             with suppress(PeerLostError):
                 self._receive()  # until the agent kills this process and what the import started
             os._exit(_AGENT_GONE)
         del sys.path[0]
-        return self._preloader.files
 
     def _refuse(self, why: str) -> None:
         request, fds = self._receive(ForkRequest, StoreRequest)
@@ -225,7 +251,9 @@ class ForkServer:
     def _serve_one(self) -> NoReturn:
         """The copy's life: wait for a request, fork its ranks or a store, end."""
         self._copy_pid = os.getpid()
-        request, fds = self._receive(ForkRequest, StoreRequest)
+        request, fds = self._receive(ForkRequest, StoreRequest, LateImportsFollow)
+        if isinstance(request, LateImportsFollow):
+            os._exit(_LATE_IMPORTS)
         if isinstance(request, StoreRequest):
             self._fork_store(request)
         if self._script is not None and self._script.refresh():
@@ -271,6 +299,7 @@ class ForkServer:
         faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
         _guard_descendants()
         replace_environment({**inherited_environment(), **request.environment, **spec.environment})
+        hold_secret(request.secret)
         seed_rank()
         if self._preloader is not None:
             self._preloader.enter_rank(spec.environment)

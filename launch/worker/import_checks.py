@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import ctypes
+import mmap
+import operator
 import os
 import random
 import signal
 import sys
 import tempfile
+import types
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -32,6 +35,12 @@ _GO_BETWEENS = frozenset({"os", "collections.abc", "random", "ftrain.comms.envir
 # No file position that ranks would share. NVML, which is safe to fork, keeps /dev/nvidia* open.
 _SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/random", "/dev/nvidia")
 _CUDA_SUCCESS = 0
+_TORCH_SETTINGS = (
+    *("get_default_dtype", "get_default_device", "get_num_threads", "is_grad_enabled"),
+    *("are_deterministic_algorithms_enabled", "get_float32_matmul_precision"),
+    *("backends.cudnn.benchmark", "backends.cudnn.deterministic", "backends.cudnn.allow_tf32"),
+)
+_rank_directories: list[tuple[Any, str]] = []  # temporary ones that each rank makes anew
 
 
 @dataclass(slots=True)
@@ -67,9 +76,12 @@ def watch_import() -> Iterator[ImportEffects]:
         stack.enter_context(_spy(random.Random, "seed", seeded))
         stack.enter_context(_spy(random, "_urandom", drew_entropy))
         stack.enter_context(_spy(tempfile, "mkdtemp", lambda path, *_: directories.append(path)))
+        stack.enter_context(_spy(tempfile.TemporaryDirectory, "__init__", _note_directory))
         yield effects
     after = _process_state()
     effects.problems[:0] = [problem for problem in before if after[problem] != before[problem]]
+    for directory, _ in _rank_directories:
+        directory.cleanup()
     if any(map(os.path.exists, directories)):
         effects.problems.append("creates a temporary directory that all ranks would share")
     seeds, positions = _generator_states(refresh=False)
@@ -78,8 +90,42 @@ def watch_import() -> Iterator[ImportEffects]:
     effects.drew_numbers = positions != generators[1]
 
 
+@contextmanager
+def watch_reordering(script_variables: set[str]) -> Iterator[list[str]]:
+    """Collect the problems of an import that runs before the script's set-up, instead of after it.
+
+    Args:
+        script_variables: the environment variables that the script sets.
+    """
+    problems: list[str] = []
+    settings, libraries = _torch_settings(), _native_libraries()
+    namespaces = [(name, space, space.copy()) for name, space in _namespaces()]
+
+    def asked(*_: object) -> None:  # torch's own logging asks for each message
+        if not (module := _caller()).startswith("torch."):
+            problems.append(f"asks for the process group (in {module})")
+
+    with ExitStack() as stack:
+        if (dist := sys.modules.get("torch.distributed")) is not None:
+            stack.enter_context(_spy(dist, "is_initialized", asked))
+        yield problems
+    after = _torch_settings()
+    problems += [f"changes torch.{name}" for name in settings if settings[name] != after[name]]
+    for name, space, before in namespaces:
+        if not all(map(operator.is_, before.values(), space.values())):
+            changed = (key for key, value in before.items() if space.get(key) is not value)
+            problems += [f"replaces {name}.{key}" for key in changed if callable(before[key])]
+    for path in _native_libraries() - libraries if script_variables else ():
+        with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as code:
+            named = (name for name in script_variables if code.find(os.fsencode(name) + b"\0") >= 0)
+            problems += [f"may read {name}, which the script sets" for name in named]
+
+
 def set_ranks(variables: dict[str, str]) -> None:
-    """In a new rank with these variables: correct the libraries that noted the rank at import."""
+    """In a new rank with these variables: correct what libraries have set up at import."""
+    for directory, suffix in _rank_directories:
+        with suppress(OSError):  # W&B reports it when it needs the directory
+            tempfile.TemporaryDirectory.__init__(directory, suffix)
     for name, variable in _RANK_KEEPERS.items():
         if name in sys.modules and variable in variables:
             sys.modules[name].rank_zero_only.rank = int(variables[variable])
@@ -99,6 +145,11 @@ def _caller() -> str:
     while frame.f_back is not None and frame.f_globals.get("__name__") in _GO_BETWEENS:
         frame = frame.f_back
     return str(frame.f_globals.get("__name__"))
+
+
+def _note_directory(_: None, directory: Any, suffix: object = None, *__: object) -> None:
+    if suffix in ("wandb-media", "wandb-artifacts"):  # W&B reads their names at each use
+        _rank_directories.append((directory, str(suffix)))
 
 
 def _note_access(effects: ImportEffects, name: str | None, is_write: bool) -> None:
@@ -152,6 +203,33 @@ def _process_state() -> dict[str, object]:
         "changes sys.argv": list(sys.argv),
         "changes the start of sys.path": sys.path[0],
     }
+
+
+def _torch_settings() -> dict[str, object]:
+    settings: dict[str, object] = {}
+    for name in _TORCH_SETTINGS:
+        with suppress(KeyError, RuntimeError):  # no torch; a mix of its old and new TF32 settings
+            settings[name] = None
+            value = operator.attrgetter(name)(sys.modules["torch"])
+            settings[name] = value() if callable(value) else value
+    return settings
+
+
+def _namespaces() -> Iterator[tuple[str, Any]]:
+    """Where an import could patch something: all modules, and the classes that compute."""
+    for name, module in list(sys.modules.items()):
+        if issubclass(type(module), types.ModuleType):
+            yield name, object.__getattribute__(module, "__dict__")
+    torch = sys.modules.get("torch")
+    classes = [torch.Tensor, torch.nn.Module, torch.optim.Optimizer] if torch else []
+    for one in classes:
+        classes += type.__subclasses__(one)
+        yield one.__name__, vars(one)
+
+
+def _native_libraries() -> set[str]:
+    maps = Path("/proc/self/maps").read_text(errors="replace").splitlines()
+    return {line[line.index("/") :] for line in maps if " r-xp " in line and "/" in line}
 
 
 def _is_cuda_initialized() -> bool:

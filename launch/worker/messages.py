@@ -57,6 +57,28 @@ class ServerReady:
 
 
 @dataclass(frozen=True, slots=True)
+class LateImportsFollow:
+    """Ends the server's waiting copy, so that the server itself receives the next message."""
+
+
+@dataclass(frozen=True, slots=True)
+class LateImports:
+    """What ranks have imported by their first steps. Answer: LateImportsDone."""
+
+    imports: dict[str, tuple[str, ...]]  # in order, with the variables that were changed before
+    digests: dict[str, int]  # of every module that these loaded
+    import_s: dict[str, float]  # the CPU time of each import
+    files: tuple[FileStamp, ...]  # an edit to one of them outdates this
+
+
+@dataclass(frozen=True, slots=True)
+class LateImportsDone:
+    """The server forks again."""
+
+    skipped: dict[str, str]  # by module, the problem; completes "it ..."
+
+
+@dataclass(frozen=True, slots=True)
 class RankSpec:
     """One rank to fork."""
 
@@ -75,6 +97,7 @@ class ForkRequest:
     epoch: int
     ranks: tuple[RankSpec, ...]
     environment: dict[str, str] = field(default_factory=dict)  # of every rank
+    secret: str = field(default="", repr=False)  # the job's, as hex
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +146,9 @@ wire.register(
     Preloading,
     PreloadUnsafe,
     ServerReady,
+    LateImportsFollow,
+    LateImports,
+    LateImportsDone,
     RankSpec,
     ForkRequest,
     Forked,

@@ -1,7 +1,8 @@
 """Runs a script's library imports in the fork server, so that restarted ranks need not.
 
 An import can't be undone. If one turns out to be unsafe, the agent replaces the server with one
-that stops before it.
+that stops before it.  Late imports come while the job is training, so a child process tries them
+first.
 """
 
 from __future__ import annotations
@@ -9,26 +10,48 @@ from __future__ import annotations
 import ctypes
 import os
 import random
+import signal
 import sys
-import sysconfig
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain, groupby
+from typing import NoReturn
 
-from ftrain.comms.environment import is_rank_variable, set_variable
-from ftrain.launch.worker.import_checks import ImportEffects, set_ranks, watch_import
-from ftrain.launch.worker.messages import FileStamp, Preload, Preloading
+from ftrain.comms.environment import (
+    changed_variables,
+    environment_snapshot,
+    is_rank_variable,
+    set_variable,
+)
+from ftrain.comms.process import describe_exit, die_with_parent
+from ftrain.launch.worker.import_checks import (
+    ImportEffects,
+    set_ranks,
+    watch_import,
+    watch_reordering,
+)
+from ftrain.launch.worker.import_recorder import (
+    NO_MATCH,
+    ImportRecorder,
+    own_file_of,
+)
+from ftrain.launch.worker.late_imports import record_late_imports
+from ftrain.launch.worker.messages import FileStamp, LateImports, Preload, Preloading
 from ftrain.launch.worker.script_imports import (
     ANY_VARIABLE,
     Import,
     ScriptImports,
     SetVariable,
-    is_library_file,
     scan_script,
 )
 
-_STANDARD_LIBRARY = os.path.join(sysconfig.get_path("stdlib"), "")
+_TRIAL_S_MAX = 40  # for a batch of late imports
+_CHECK_S = 0.05  # quicker imports take less time than their check, and are checked together
+_BATCH_MAX = 16
+_TRIALS_S_MIN = 5.0  # of CPU time
+_HARMLESS_VARIABLES = frozenset({"KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK"})  # scikit-learn's
 _MISSING = object()
 
 
@@ -53,6 +76,8 @@ class Preloader:
         self._directory = directory
         self._announce = announce
         self._count = 0
+        self._script = ScriptImports()
+        self._has_late_imports = False
         self._pending: list[SetVariable] = []  # precede the next import
         self._assigned: set[str] = set()
         self._unseeded: list[random.Random] = []
@@ -61,7 +86,7 @@ class Preloader:
     def run(self) -> None:
         """Import as far as allowed. After an UnsafeImportError this process must fork no rank."""
         try:
-            script = scan_script(
+            script = self._script = scan_script(
                 self._order.argv[0], module=self._order.module, directory=self._directory
             )
         except RecursionError:  # an expression that is too deep to scan
@@ -76,6 +101,25 @@ class Preloader:
             if is_early:
                 _check_early_load(effects, script.later_variables)
 
+    def run_late(self, late: LateImports) -> dict[str, str]:
+        """Import what is safe of what ranks have imported; returns the others' problems."""
+        self._has_late_imports = True
+        self._pending.clear()  # the ranks have reported them as changed
+        _keep_cuda_uninitialized()
+        batches, skipped = list(_batches(late)), dict[str, str]()
+        # Each import that needs a refused one tries that again, and a restart would have to wait.
+        limit_s = _children_cpu_s() + _TRIALS_S_MIN + 2 * sum(late.import_s.values())
+        while batches and _children_cpu_s() < limit_s:
+            count, problem = self._try_in_child(batches, late)
+            if count:
+                self._execute(partial(_import_each, chain(*batches[:count])))
+            failed, batches = list(chain(*batches[count : count + 1])), batches[count + 1 :]
+            if len(failed) == 1:
+                skipped[failed[0]] = problem
+            else:
+                batches[:0] = [[name] for name in failed]
+        return skipped
+
     def enter_rank(self, variables: dict[str, str]) -> None:
         """In a new rank with these variables: make the imports look like its own."""
         set_ranks(variables)
@@ -84,6 +128,64 @@ class Preloader:
         for fd, text in self._output.items():
             with suppress(OSError), open(fd, "wb", closefd=False) as stream:
                 stream.write(text)
+        if self._script.files and not self._has_late_imports:
+            record_late_imports(self._directory, tuple(self._script.files))
+
+    def _try_in_child(self, batches: list[list[str]], late: LateImports) -> tuple[int, str]:
+        """How many of the first batches are safe, and the problem of the next one."""
+        with open(os.memfd_create("ftrain-import-trial"), "r+b", buffering=0) as report:
+            server = os.getpid()
+            if (child := os.fork()) == 0:
+                self._trial(server, batches, late, report.write)
+            os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+            with suppress(OSError):
+                os.killpg(child, signal.SIGKILL)  # what its imports have started
+            status = os.waitpid(child, 0)[1]
+            report.seek(0)
+            *passed, problem = report.read().decode().split("\n")
+        if os.waitstatus_to_exitcode(status) == -signal.SIGALRM:
+            problem = f"is not done after {_TRIAL_S_MAX} s"
+        return len(passed), problem or f"ends its process ({describe_exit(status)})"
+
+    def _trial(
+        self,
+        server: int,
+        batches: list[list[str]],
+        late: LateImports,
+        write: Callable[[bytes], object],
+    ) -> NoReturn:
+        try:
+            os.setpgid(0, 0)
+            die_with_parent(server)
+            recorder = ImportRecorder(self._directory)
+            for names in batches:
+                signal.alarm(_TRIAL_S_MAX)
+                self._check_batch(names, late, recorder)
+                write(b"\n")
+        except UnsafeImportError as error:
+            write(" ".join(str(error).split()).encode(errors="replace"))
+        finally:
+            os._exit(0)
+
+    def _check_batch(self, names: list[str], late: LateImports, recorder: ImportRecorder) -> None:
+        variables = self._script.later_variables.union(*(late.imports[name] for name in names))
+        variables.discard(ANY_VARIABLE)  # the ranks have reported the names
+        environment = environment_snapshot()
+        recorder.digests.clear()
+        with watch_reordering(variables) as problems:
+            effects = self._execute(partial(_import_each, names))
+        _check_early_load(effects, variables)
+        written = changed_variables(environment) & effects.variables_written
+        problems += [f"sets {variable}" for variable in written - _HARMLESS_VARIABLES]
+        for module, digest in recorder.digests.items():
+            package = module.partition(".")[0]
+            # Nearly every script assigns one of torch's settings.
+            if package != "torch" and package in self._script.patched:
+                problems.append(f"loads {module}, and the script patches {package}")
+            if digest == NO_MATCH or late.digests.get(module) != digest:
+                problems.append(f"gives another {module} in the ranks than before the script")
+        if problems:
+            raise UnsafeImportError(problems[0])
 
     def _imports(self, script: ScriptImports) -> Iterator[tuple[str, Callable[[], object], bool]]:
         """Each import that is still needed: its text, its action, and whether it runs early."""
@@ -103,8 +205,7 @@ class Preloader:
                     break
 
     def _execute(self, action: Callable[[], object]) -> ImportEffects:
-        # Makes torch.cuda.is_available(), which many imports call, leave CUDA uninitialized.
-        set_variable("PYTORCH_NVML_BASED_CUDA_CHECK", "1", overwrite=False)
+        _keep_cuda_uninitialized()
         known, effects = set(sys.modules), ImportEffects()
         try:
             for one in self._pending:
@@ -117,21 +218,14 @@ class Preloader:
         except BaseException as error:  # an import runs anybody's code; the ranks report it
             effects.problems.append(f"raises {type(error).__name__}")
         problems = effects.problems
-        problems += [f"imports {name}" for name in sys.modules.keys() - known if self._is_own(name)]
+        loaded = sys.modules.keys() - known
+        problems += [f"imports {name}" for name in loaded if own_file_of(name, self._directory)]
         # Each rank runs the script's assignment again, which would undo the import's.
         problems += [f"overwrites {name}" for name in effects.variables_written & self._assigned]
         if problems:
             raise UnsafeImportError(problems[0])
         self._unseeded += effects.unseeded
         return effects
-
-    def _is_own(self, name: str) -> bool:
-        module = sys.modules[name]
-        path = vars(module).get("__file__") if isinstance(module, types.ModuleType) else None
-        if not isinstance(path, str) or name.partition(".")[0] == "ftrain":
-            return False
-        installed = is_library_file(path, self._directory) or path.startswith(_STANDARD_LIBRARY)
-        return not installed and os.path.exists(path)
 
     @contextmanager
     def _capture_output(self) -> Iterator[None]:
@@ -151,6 +245,27 @@ class Preloader:
                 self._output[fd] += os.pread(fd, os.fstat(fd).st_size, 0)
                 os.dup2(original, fd)
                 os.close(original)
+
+
+def _keep_cuda_uninitialized() -> None:
+    """In ``torch.cuda.is_available()``, which many imports call."""
+    set_variable("PYTORCH_NVML_BASED_CUDA_CHECK", "1", overwrite=False)
+
+
+def _batches(late: LateImports) -> Iterator[list[str]]:
+    for is_slow, group in groupby(late.imports, lambda name: late.import_s[name] > _CHECK_S):
+        names, size = list(group), 1 if is_slow else _BATCH_MAX
+        yield from (names[first : first + size] for first in range(0, len(names), size))
+
+
+def _children_cpu_s() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
+def _import_each(names: Iterable[str]) -> None:
+    for name in names:
+        __import__(name)
 
 
 def _is_imported(statement: Import) -> bool:
@@ -176,7 +291,7 @@ def _lazy_attribute(name: str) -> tuple[types.ModuleType, str] | None:
 
 
 def _check_early_load(effects: ImportEffects, later_variables: set[str]) -> None:
-    """A lazy attribute is loaded before code that would have run first."""
+    """A lazy attribute or a late import is loaded before code that would have run first."""
     if shared := later_variables & (effects.variables_read | effects.variables_written):
         raise UnsafeImportError(f"uses {min(shared)}, which the script sets")
     if effects.drew_numbers:

@@ -43,14 +43,25 @@ from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.launch.common.devices import bind_to_numa_node
 from ftrain.launch.common.shared_segments import mark_segments
 from ftrain.launch.worker.agent_link import AgentLink
+from ftrain.launch.worker.debugger import connect_debugger
 from ftrain.launch.worker.shutdown import exit_process
+from ftrain.launch.worker.start_errors import (
+    describe_refusal,
+    quiet_argparse,
+    restarts_worth_trying,
+    show_caught_usage,
+)
 from ftrain.runtime import entry
 from ftrain.runtime.failures import causes, cuda_error, record_errors
+from ftrain.runtime.trackers.hooks import follow_trackers
 
 _OWN_FILES = os.path.dirname(ftrain.__file__ or "") + os.sep
 # What comes back however often the script is started: nothing but the user can mend it.
 _MISTAKES = (UsageError, StateError, RunDirectoryError, MemoryShortError)
 _BOOTSTRAP_FILES = (__file__, runpy.__file__, "<frozen runpy>")
+_DEBUGGER_FILES = tuple(
+    str(Path(contextlib.__file__).with_name(f"{name}.py")) for name in ("pdb", "bdb", "contextlib")
+)
 _CUDA_ERROR_EXIT_S = 2.0  # below the shortest hang timeout
 
 
@@ -70,6 +81,9 @@ def run(program: Program, error_file: str) -> NoReturn:
     context = launch_context()
     if context is not None:
         obey_disk_faults(Path(context.run_dir, "state"))
+        follow_trackers(context)
+    connect_debugger()
+    quiet_argparse()
     link = AgentLink(context.agent_socket if context else "", error_file, describe)
     entry.before_script(context, link if context and context.agent_socket else None)
     if context is not None and context.config.launch.attach:
@@ -78,6 +92,7 @@ def run(program: Program, error_file: str) -> NoReturn:
         code = _run_guarded(program, link)
     if context is not None and context.config.launch.preload:
         gc.unfreeze()  # so that the files which those modules opened are found
+    show_caught_usage()
     exit_process(code)
 
 
@@ -109,6 +124,10 @@ def _run_guarded(program: Program, link: AgentLink) -> int:
             cause = _cause(ended)
             if cause is not ended:
                 describe(cause, link.error_file)
+            elif (restarts := restarts_worth_trying(ended)) is not None:
+                head, usage = describe_refusal(ended)
+                if not _write_record(link.error_file, head, "exception", usage, restarts=restarts):
+                    sys.stderr.write(usage)
             _linger(cause)
         return code or _saved(link.error_file)
     except BaseException as error:  # the root of the process: nothing may get past it
@@ -230,6 +249,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
     if kind == "exception" or isinstance(error, NumericsError):
         step, update = entry.failed_update(None if kind == "exception" else step)
     more = {"step": step, "origin": origin, "update": msgspec.to_builtins(update)}
+    if kind == "exception":
+        more["restarts"] = restarts_worth_trying(error)
     if not _write_record(error_file, head, kind, text, **more):
         sys.stderr.write(text)  # better twice on the terminal than nowhere
 
@@ -250,7 +271,7 @@ def _place(trace: types.TracebackType | None) -> str:
     """Where in the user's own files an error of ours came from; some of our code is called by
     torch."""
     torch = getattr(sys.modules.get("torch"), "__path__", ())
-    others = _OWN_FILES, *(os.path.join(path, "") for path in torch)
+    others = _OWN_FILES, *_DEBUGGER_FILES, *(os.path.join(path, "") for path in torch)
     theirs = [
         frame
         for frame in traceback.extract_tb(trace)
@@ -282,6 +303,7 @@ class RankError:
     step: int = -1  # likewise
     origin: bool = False  # likewise
     update: FailedUpdate | None = None  # likewise
+    restarts_max: int | None = None  # likewise
 
 
 def read_error_file(path: str) -> RankError:
@@ -301,6 +323,7 @@ def read_error_file(path: str) -> RankError:
             int(extra.get("step", -1)),
             bool(extra.get("origin")),
             msgspec.convert(extra.get("update"), FailedUpdate | None),
+            msgspec.convert(extra.get("restarts"), int | None),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()

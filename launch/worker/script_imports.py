@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
+from ftrain.comms.source_files import is_library_file
 from ftrain.launch.worker.messages import FileStamp, stamp_file
 
 ANY_VARIABLE = "*"  # stands for a name that is computed at run time
 
-_LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 # Under ``-m`` these count as libraries too.  Their ``__init__`` has a call that would end the scan.
 _LIBRARY_PROGRAMS = frozenset({"torchtitan"})
 # Calls and decorators that definitions may use, by the last part of their name.
@@ -66,14 +66,8 @@ class ScriptImports:
     attributes: list[str] = field(default_factory=list)  # "transformers.Trainer", used anywhere
     later_packages: set[str] = field(default_factory=set)  # imported after the scan's end
     later_variables: set[str] = field(default_factory=set)  # written after it
+    patched: set[str] = field(default_factory=set)  # packages whose attributes it assigns
     files: list[FileStamp] = field(default_factory=list)
-
-
-def is_library_file(path: str, directory: str) -> bool:
-    """Whether a file belongs to an installed package, and not to the script in ``directory``."""
-    if Path(path).is_relative_to(directory):  # a virtual environment may be in there
-        path = os.path.relpath(path, directory)
-    return not _LIBRARY_FOLDERS.isdisjoint(Path(path).parts)
 
 
 def scan_script(target: str, *, module: bool, directory: str) -> ScriptImports:
@@ -98,7 +92,7 @@ class _Scanner:
     def finish(self) -> ScriptImports:
         """Add what the files do with libraries and the environment anywhere."""
         used: dict[str, None] = {}
-        patched = set()
+        patched = self._found.patched
         for tree in self._trees.values():
             nodes = list(ast.walk(tree))
             aliases = dict(pair for node in nodes for pair in _aliases(node))

@@ -31,16 +31,17 @@ def exit_process(code: int) -> NoReturn:
         threading._shutdown()  # type: ignore[attr-defined]
     with contextlib.suppress(Exception):
         atexit._run_exitfuncs()
-    _flush_standard_streams()  # they may be wrappers around a log file
+    flush_standard_streams()  # they may be wrappers around a log file
     threading.excepthook = lambda _: None  # daemon threads still run, and may use these files
     warnings.simplefilter("ignore", ResourceWarning)
     _close_files()
-    _flush_standard_streams()
+    flush_standard_streams()
     ctypes.CDLL(None).fflush(None)
     os._exit(code)
 
 
-def _flush_standard_streams() -> None:
+def flush_standard_streams() -> None:
+    """Flush stdout and stderr, whatever the script has done to them."""
     for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
         with contextlib.suppress(Exception):
             if stream is not None:

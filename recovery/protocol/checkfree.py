@@ -2,6 +2,7 @@
 
 Rank ``r`` of a pipeline runs stage ``r % stages``, and the share key of a stage's blocks names all
 of its ranks.  The inventory of a snapshot therefore shows both the stages and which are lost.
+Under FSDP2 each rank's shards have a key of their own, so a marker names the stage's ranks.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from ftrain.checkpoint.protocol.agreement import collectives_agree, key_of, whole_keys
+from ftrain.checkpoint.protocol.rank_sets import ranks_of
 from ftrain.comms.protocol.messages import (
     LostStage,
     RestoreLevel,
@@ -24,6 +26,12 @@ from ftrain.recovery.protocol.planner import Memory
 
 STAGES_MIN = 3
 _IMPOSSIBLE = "CheckFree is not possible: "
+_MARK = "+0-0"  # adds no rank to a key, and no other key ends with it
+
+
+def stage_marker(ranks: range) -> str:
+    """The share key with which the ranks of a sharded stage tell the planner that they are one."""
+    return f"{ranks[0]}-{ranks[-1]}:{ranks.step}{_MARK}"
 
 
 def with_checkfree(
@@ -178,7 +186,9 @@ def _rebuilds(
     """The stages to rebuild, or why that can't be done."""
     stage_keys = _stage_keys(keys)
     count = len(stage_keys)
-    lost = [stage for stage, key in enumerate(stage_keys) if key not in whole]
+    absent = set().union(*keys.values()) - whole
+    parts = [_parts_of(key, absent) for key in stage_keys]
+    lost = [stage for stage in range(count) if parts[stage]]
     for stage in lost:
         if stage + 1 in lost:
             return f"the adjacent stages {stage} and {stage + 1} are lost"
@@ -186,7 +196,7 @@ def _rebuilds(
         if stage in (0, count - 1) and not plus:
             which = "last" if stage else "first"
             return f"the {which} stage is lost, which only recovery=checkfree_plus rebuilds"
-    if other := set().union(*keys.values()) - whole - set(stage_keys):
+    if other := absent.difference(*parts):
         return f"state of ranks {min(other)} is lost that is not part of a stage's blocks"
     return tuple(
         StageRebuild(stage, tuple(near for near in (stage - 1, stage + 1) if 0 <= near < count))
@@ -194,8 +204,18 @@ def _rebuilds(
     )
 
 
+def _parts_of(stage_key: str, keys: set[str]) -> set[str]:
+    """Those of the keys that belong to this stage alone.  One lost shard loses the stage."""
+    if not stage_key.endswith(_MARK):
+        return keys & {stage_key}
+    ranks = set(ranks_of(stage_key))
+    return {key for key in keys if ranks.issuperset(ranks_of(key))}
+
+
 def _stage_keys(keys: Mapping[int, set[str]]) -> list[str]:
     """The share key of each stage's blocks; empty if the ranks are no pipeline."""
+    if markers := {key for of_rank in keys.values() for key in of_rank if key.endswith(_MARK)}:
+        return sorted(markers, key=ranks_of)
     world_size = len(keys)
     for stages in range(STAGES_MIN, world_size + 1):
         if world_size % stages == 0:

@@ -15,6 +15,7 @@ from ftrain.comms.protocol.messages import (
     Formation,
     NodePlace,
     NodeReport,
+    Park,
     RankFailure,
     RestoreLevel,
     RestorePlan,
@@ -88,7 +89,11 @@ class RestorePolicy:
         choice = self.bad_versions.choose(memory, usable, self._config)
         plan = with_replay(choice.plan, form.replay)
         plan = replace(plan, unchecked=self._why_unchecked(plan, failures))
-        ordinary = not (plan.unchecked or form.parked) and plan.replay_until < 0
+        moved = form.parked is not None and form.parked.reason is Park.MOVE
+        if moved and plan.version is not None and plan.version.step >= form.reached:
+            plan = replace(plan, unchecked=plan.unchecked or "no step is repeated")
+        failed = form.parked is None or form.parked.reason is Park.ABORT
+        ordinary = failed and not plan.unchecked and plan.replay_until < 0
         reports = [one for one in form.reports if one.node in form.members]
         begun = max((one.kept_max for one in reports), default=0)
         if memory.world_size == 1:  # nobody has survived to finish the newer one
@@ -96,7 +101,9 @@ class RestorePolicy:
         if ordinary and plan.version is not None and begun <= plan.version.step < repeat_before:
             older = partial(self.bad_versions.plan_without, memory, usable)
             recorded = max((one.recorded_update for one in reports), default=-1)
-            plan = with_step_to_repeat(plan, memory, recorded, older)
+            repeating = with_step_to_repeat(plan, memory, recorded, older)
+            if form.continues(repeating) or not form.continues(plan):
+                plan = repeating
         plan, donors = needed_donors(form, plan)
         if error := dead_end(plan):
             return RestoreDecision(plan, error=error)

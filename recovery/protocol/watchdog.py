@@ -12,7 +12,8 @@ quarters of the limit (the rest is for sampling and for the restart itself):
 ``stall``    all ranks wait in collectives that each of them joined; or user code that took
              ``user_stall_s``, warned about with action ``warn`` after ``user_warn_s``.
 
-Before the first step of a Session, and in a script without one, only ``stopped`` applies.
+Before the first step of a Session, and in a script without one, only ``stopped`` applies here;
+``diagnosis/idle_ranks.py`` has the job-wide rule for those phases.
 A restore stalls only while it uses neither CPU time nor I/O.  Where a host waits says nothing while
 its GPU is behind it, so such waits are left to the job-wide rules.
 
@@ -79,6 +80,7 @@ class RankSample:
     pending: bool = False  # a collective is enqueued and not completed, wherever the host is
     gpu_events: int = 0  # counts up while the GPU makes progress
     gpu_behind: bool = False  # it has work, and the job-wide rules can tell what it waits for
+    idle_allowed: bool = False  # inside ftrain.allow_idle()
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +148,7 @@ class _Track:
         self.process.update(now_ns, sample.process_cpu_ns, sample.io_bytes, state)
         in_collective = sample.where is not Where.USER
         progress = sample.step, sample.steps_done, sample.collectives, sample.gpu_events
-        spot = (sample.phase, progress, in_collective, stopped)
+        spot = (sample.phase, progress, in_collective, stopped, sample.idle_allowed)
         moved = spot != self._spot
         if moved:
             self._spot = spot
@@ -284,6 +286,8 @@ class Watchdog:
         """User code that merely takes long (also imports, compiles, downloads, data loading)."""
         sample = track.sample
         if not sample.alive or sample.phase in _QUIET_PHASES or track.stopped_ns >= 0:
+            return
+        if sample.idle_allowed:
             return
         may_wait = sample.phase in _LOOP_PHASES or sample.phase is Phase.SAVING
         if may_wait and (sample.where is not Where.USER or sample.pending):

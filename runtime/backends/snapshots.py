@@ -226,9 +226,7 @@ class SnapshotBackend:
         for rebuild in plan.stages:
             if stage is not None and rebuild.stage == stage.pipeline.stage:
                 lost = stage.share
-                sources.prefer(
-                    self._rank, neighbour=self._rank - rebuild.stage + rebuild.sources[0]
-                )
+                sources.prefer(self._rank, neighbour=stage.rank_of(rebuild.sources[0]))
         verify = "always" if self._config.verify_restore else "off"
         readers = file_readers(len(self._group.local_ranks))
         restoration = Restoration(near, sources, verify=verify, readers=readers)
@@ -314,6 +312,10 @@ class SnapshotBackend:
     def capturing(self) -> bool:
         """Whether a snapshot is under way in the background."""
         return self._engine.busy
+
+    def stop_snapshots(self) -> None:
+        """See :meth:`CaptureEngine.stop`."""
+        self._engine.stop()
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
         """Have room made for versions of these tensors, meanwhile."""

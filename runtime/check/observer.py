@@ -140,6 +140,10 @@ class RestartCheckObserver(StepObserver):
         """Unmap the records."""
         if self._waiter is not None:
             self._waiter.join(_SAMPLE_TIMEOUT_S)
+        self.discarding()
+
+    def discarding(self) -> None:
+        """Record nothing more."""
         with self._lock:
             if self._log is not None:
                 self._log.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import takewhile
 from typing import Any, get_origin
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
@@ -46,8 +47,9 @@ def compose(overrides: Sequence[str], user: UserConfig, origins: dict[str, str])
     texts = [v for layer in layers for _, v in walk(layer.document.tree) if isinstance(v, str)]
     references = (name for text in (*texts, *overrides) for _, name in _REFERENCE.findall(text))
     variables = {_VARIABLES, *map(_top, references)} - {*map(_top, known_keys())}
-    config = OmegaConf.create()
-    for layer in layers:
+    built_in = list(takewhile(_is_plain, layers))
+    config = OmegaConf.create(_combined(built_in))
+    for layer in layers[len(built_in) :]:
         _merge(config, layer, variables, origins)
     assigned = {}
     for match in assignments:
@@ -102,6 +104,26 @@ def _sort_overrides(
     return choices, chosen, assignments
 
 
+def _is_plain(layer: Layer) -> bool:
+    return layer.built_in and layer.package in ("", *group_types())
+
+
+def _combined(layers: Sequence[Layer]) -> dict[str, Any]:
+    """Built-in files, whose groups are flat, in one tree. OmegaConf takes 0.1 s to merge them."""
+    tree: dict[str, Any] = {}
+    for layer in layers:
+        for name, value in _at_package(layer).items():
+            tree[name] = tree.get(name, {}) | value if isinstance(value, dict) else value
+    return tree
+
+
+def _at_package(layer: Layer) -> dict[str, Any]:
+    tree = layer.document.tree
+    for name in reversed(layer.package.split(".") if layer.package else []):
+        tree = {name: tree}
+    return with_stored_keys(tree, layer.document.name)
+
+
 def _merge(config: DictConfig, layer: Layer, variables: set[str], origins: dict[str, str]) -> None:
     document, tree = layer.document, layer.document.tree
     if not tree:
@@ -118,9 +140,7 @@ def _merge(config: DictConfig, layer: Layer, variables: set[str], origins: dict[
                     required.append(key)
                 _forget(origins, key)
             origins[key] = document.where(inner)
-    for name in reversed(layer.package.split(".") if layer.package else []):
-        tree = {name: tree}
-    tree = with_stored_keys(tree, document.name)
+    tree = _at_package(layer)
     with _reporting(document.name):
         # A group whose keys are all commented out is null.
         config.merge_with(
@@ -236,7 +256,12 @@ def _reporting(subject: str) -> Iterator[None]:
     try:
         yield
     except (HydraException, OmegaConfBaseException, TypeError, RecursionError) as error:
-        parts = (subject, getattr(error, "full_key", ""), str(error).partition("\n")[0])
+        problem = str(error).partition("\n")[0]
+        if "maximum recursion depth" in problem:
+            problem = "its ${...} interpolations are nested too deeply"
+        elif name := re.fullmatch(r"Interpolation key '([A-Z_][A-Z0-9_]*)' not found", problem):
+            problem += f": for an environment variable, write ${{oc.env:{name[1]}}}"
+        parts = (subject, getattr(error, "full_key", ""), problem)
         raise ConfigError(": ".join(filter(None, parts))) from None
 
 

@@ -7,10 +7,12 @@ and would mix that script's ConfigStore with these files.
 
 from __future__ import annotations
 
+import copy
 import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -64,11 +66,11 @@ class Repository(ConfigRepository):
                 raise ConfigError(f"the config directory {directory} can't be read: no permission")
         self._user = user
         self._directories = (*user.directories, BUILT_IN)
-        self._root = read_document(BUILT_IN / "config.yaml")
+        self._root = _read(BUILT_IN / "config.yaml")
         entries = [entry for entry in self._root.tree.pop("defaults") if entry != "_self_"]
         self._default_choices = {group: name for entry in entries for group, name in entry.items()}
         self._base = {
-            group: read_document(BUILT_IN / group / f"{name}.yaml")
+            group: _read(BUILT_IN / group / f"{name}.yaml")
             for group, name in self._default_choices.items()
         }
         self._documents: dict[str, Document] = {}  # by config path
@@ -217,7 +219,7 @@ class Repository(ConfigRepository):
             if path == _MAPPING:
                 document = Document("Session(config=)", dict(self._user.mapping or {}))
             elif file := self._find(path):
-                document = read_document(file)
+                document = _read(file)
                 if path == self._user.name and not file.stat().st_size:  # a failed `--cfg job >`
                     raise ConfigError(f"{file} is empty: write {{}} in it to use the defaults")
             else:
@@ -259,6 +261,14 @@ class Repository(ConfigRepository):
         if "off" in choices:
             return "default" if enabled else "off"
         return "none" if "none" in choices and not enabled else name
+
+
+_read_once = cache(read_document)
+
+
+def _read(path: Path) -> Document:
+    """A file's contents, which the caller may change. Built-in files are parsed only once."""
+    return copy.deepcopy(_read_once(path)) if path.is_relative_to(BUILT_IN) else read_document(path)
 
 
 def _is_choice(value: Any) -> bool:

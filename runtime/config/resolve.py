@@ -16,17 +16,21 @@ import msgspec
 
 from ftrain.checkpoint.formats.segment import CHUNK_BYTES_MAX
 from ftrain.checkpoint.remote.filesystems import place_name
+from ftrain.comms.environment import HIDDEN
 from ftrain.comms.errors import ConfigError
-from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, public_name
+from ftrain.comms.paths import require_expanded, require_local_path
+from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, NotifyConfig, public_name
 from ftrain.recovery.injection.faults import KINDS, PHASES
 from ftrain.runtime.config.aliases import stored_key, with_public_keys
 from ftrain.runtime.config.keys import group_types, join_key, known_keys, nearest, walk
 from ftrain.runtime.config.keys import groups as groups
 from ftrain.runtime.config.keys import is_override as is_override
+from ftrain.runtime.config.option_values import count_ranks, expand_short_forms
 from ftrain.runtime.config.sources import UserConfig
 from ftrain.runtime.config.values import converted, escaped, unit_hint
 
 _CREDENTIALS = re.compile(r"(?<=://)[^\s'\"]*@")
+_WEB_URL = re.compile(r"https?://[^\s'\"]+")
 _DEFAULT_AT_STEP = 20  # when a single fault says neither step nor time
 _WORDS = {"bool": "true or false", "str": "text", "int": "a whole number", "float": "a number"}
 _WORDS |= {"array": "a list [a, b]", "object": "a mapping {key: value}", "null": "null"}
@@ -34,8 +38,15 @@ _FAULT_KEYS = tuple(f.name for f in dataclasses.fields(FaultConfig))
 _TRIGGERS = ("at_step", "at_s", "mtbf_s")
 
 
-def resolve(overrides: Sequence[str] = (), user: UserConfig | None = None) -> FtrainConfig:
+def resolve(
+    overrides: Sequence[str] = (),
+    user: UserConfig | None = None,
+    *,
+    ranks: Callable[[str, str], int] = count_ranks,
+) -> FtrainConfig:
     """Compose the defaults, the ``user``'s files and ``overrides``; later ones win.
+
+    ``ranks`` gives the number for a word such as ``launch.nproc_per_node=gpu``.
 
     Raises :class:`ConfigError` naming the key, the place, what is allowed and the nearest right
     key or choice; credentials in a URI are not shown.
@@ -45,12 +56,17 @@ def resolve(overrides: Sequence[str] = (), user: UserConfig | None = None) -> Ft
     origins: dict[str, str] = {}
     try:
         tree = converted(compose(overrides, user or UserConfig(), origins))
+        expand_short_forms(tree, ranks)
         _check_faults(tree["faults"], overrides, origins)
         tree["faults"] = _with_single_fault(tree["faults"])
         config: FtrainConfig = _typed(tree, FtrainConfig, "", overrides)
         _check_ranges(config)
+        _check_places(config)
     except ConfigError as error:
-        raise ConfigError(_CREDENTIALS.sub("", _located(str(error), origins))) from None
+        message = _CREDENTIALS.sub("", _located(str(error), origins))
+        if "notif" in message.lower():  # a webhook's whole URL is a credential
+            message = _WEB_URL.sub(HIDDEN, message)
+        raise ConfigError(message) from None
     return config
 
 
@@ -59,14 +75,18 @@ def to_yaml(config: FtrainConfig) -> str:
     from omegaconf import OmegaConf
 
     tree = with_public_keys(msgspec.to_builtins(config))
+    tree["notify"]["url"] = HIDDEN if config.notify.url else ""
     return OmegaConf.to_yaml(OmegaConf.create(escaped(tree)))
 
 
 def to_overrides(config: FtrainConfig) -> list[str]:
-    """Overrides that give another launch this configuration, without files or environment."""
+    """Overrides that give another launch this configuration, without files or environment.
+
+    That launch is a part or a trial of this one, so it gets no receivers of notifications.
+    """
     from ftrain.runtime.config.compose import override_text
 
-    changed = changed_keys(config).items()
+    changed = changed_keys(dataclasses.replace(config, notify=NotifyConfig())).items()
     return [f"{public_name(key)}={override_text(escaped(value))}" for key, value in changed]
 
 
@@ -192,6 +212,7 @@ def _at_least(least: float) -> tuple[Callable[[Any], bool], str]:
 _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "launch.nnodes": _at_least(1),
     "launch.min_nodes": _at_least(0),
+    "launch.global_accumulation": _at_least(0),
     "launch.last_call_s": _at_least(0),
     "launch.nproc_per_node": _at_least(1),
     "launch.node_rank": _at_least(0),
@@ -257,6 +278,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "checkpoint.remote_streams": (lambda v: 1 <= v <= 256, "from 1 to 256"),
     "checkpoint.remote_end_s": _at_least(0),
     "recovery.check": (lambda v: v in ("warn", "stop", "off"), "warn, stop or off"),
+    "recovery.rebuild": (lambda v: v in ("average", "skip", "initial"), "average, skip or initial"),
     "recovery.norm_power": _at_least(0),
     "recovery.lr_scale": (lambda v: v > 0, "more than 0"),
     "recovery.rollback_steps_max": _at_least(0),
@@ -283,8 +305,11 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "detection.health_timeout_s": (lambda v: v > 0, "more than 0"),
     "fleet.groups": (lambda v: 0 <= v <= 256, "0 to 256"),
     "fleet.groups_min": _at_least(1),
+    "fleet.replicas": (lambda v: v in ("", "sync", "diloco"), "sync or diloco"),
+    "fleet.epoch_groups": _at_least(0),
     "fleet.group": (lambda v: v >= -1, "a number from 0 on"),
     "metrics.port": (lambda v: 0 <= v < 65536, "0 to 65535"),
+    "notify.format": (lambda v: v in ("auto", "json", "slack"), "auto, json or slack"),
     "fleet.port": (lambda v: 0 <= v < 65536, "0 to 65535"),
     "fleet.connections": (lambda v: 1 <= v <= 64, "1 to 64"),
     "fleet.gather_s": _at_least(0),
@@ -316,13 +341,6 @@ def _check_ranges(config: FtrainConfig) -> None:
             allowed, words = _RANGES.get(key, _ANYTHING)
             if value is not None and not allowed(value):
                 raise ConfigError(f"{key} must be {words}, not '{value}'")
-    if config.checkpoint.remote:
-        if not config.checkpoint.enabled:
-            raise ConfigError("checkpoint.remote copies checkpoints: leave checkpoint=off out")
-        try:
-            place_name(config.checkpoint.remote)
-        except ConfigError as error:
-            raise ConfigError(f"checkpoint.remote: {error}") from None
     if config.numerics.rewinds_max and not config.checkpoint.enabled:
         raise ConfigError("numerics=rewind goes back to a checkpoint: leave checkpoint=off out")
     if config.numerics.audit_every_steps and not config.snapshot.enabled:
@@ -331,6 +349,7 @@ def _check_ranges(config: FtrainConfig) -> None:
         )
     _check_recovery(config)
     _check_elastic(config)
+    _check_accumulation(config)
     _check_fleet(config)
     _check_diloco(config)
     snapshot, launch = config.snapshot, config.launch
@@ -352,6 +371,20 @@ def _check_ranges(config: FtrainConfig) -> None:
         )
 
 
+def _check_places(config: FtrainConfig) -> None:
+    require_local_path("launch.run_dir (--run-dir)", config.launch.run_dir)
+    require_local_path("launch.log_dir (--log-dir)", config.launch.log_dir)
+    require_local_path("checkpoint.dir", config.checkpoint.dir)
+    if remote := config.checkpoint.remote:
+        if not config.checkpoint.enabled:
+            raise ConfigError("checkpoint.remote copies checkpoints: leave checkpoint=off out")
+        require_expanded("checkpoint.remote", remote.partition("?")[0].rpartition("@")[2])
+        try:
+            place_name(remote)
+        except ConfigError as error:
+            raise ConfigError(f"checkpoint.remote: {error}") from None
+
+
 def _check_elastic(config: FtrainConfig) -> None:
     launch = config.launch
     low, high = launch.min_nodes, launch.local_nodes or launch.nnodes
@@ -371,9 +404,26 @@ def _check_elastic(config: FtrainConfig) -> None:
             )
 
 
+def _check_accumulation(config: FtrainConfig) -> None:
+    launch, total = config.launch, config.launch.global_accumulation
+    if total and (config.fleet.groups or config.fleet.coordinator):
+        raise ConfigError(
+            "launch.global_accumulation does not apply to replica groups: use "
+            'Session(accumulate=…, batch_policy="constant")'
+        )
+    if total and not launch.sizes:
+        worlds = " or ".join(str(nodes * launch.nproc_per_node) for nodes in launch.node_range)
+        raise ConfigError(
+            f"launch.global_accumulation={total} must be a multiple of the world size, {worlds}: "
+            "it is the number of batches in an optimizer step, on all ranks together"
+        )
+
+
 def _check_recovery(config: FtrainConfig) -> None:
     if config.recovery.plus and not config.recovery.checkfree:
         raise ConfigError("recovery.plus needs recovery.checkfree: write recovery=checkfree_plus")
+    if config.recovery.rebuild != "average" and not config.recovery.checkfree:
+        raise ConfigError("recovery.rebuild needs recovery.checkfree: add recovery=checkfree")
     if config.recovery.checkfree and not config.snapshot.enabled:
         raise ConfigError(
             "CheckFree restarts the surviving stages from their snapshots: leave snapshot=off out"

@@ -24,6 +24,7 @@ from ftrain.runtime.config.yaml_file import DEPTH_MAX
 STANDALONE_KEYS = frozenset(
     {
         "launch.run_dir",
+        "launch.global_accumulation",
         "checkpoint.enabled",
         "checkpoint.dir",
         "checkpoint.durable_every_s",
@@ -62,7 +63,7 @@ def configured(
 
 def _compare_with_launcher(config: Any, used: FtrainConfig, warn: Callable[[str], None]) -> None:
     try:
-        settings = _resolve(config)
+        settings = replace(_resolve(config), notify=used.notify)  # ranks are not told those
     except ConfigError as error:
         warn(f"Session(config=) is ignored under `ftrain launch`, and is invalid: {error}")
         return
@@ -89,7 +90,7 @@ def _resolve(config: Any) -> FtrainConfig:
                 f"Session(config=) got a {type(item).__name__}: give the path of a YAML file, a"
                 " mapping of ftrain's settings, or a list of overrides"
             )
-    found = resolve(items, user)
+    found = resolve(items, user, ranks=lambda *_: 1)  # only the launcher counts devices
     # The script may change its working directory later.
     run_dir, directory = found.launch.run_dir, found.checkpoint.dir
     return replace(

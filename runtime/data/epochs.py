@@ -9,8 +9,9 @@ and what it does to the saved state is undone.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.telemetry import Word
@@ -55,10 +56,10 @@ class EpochLoop:
                 self._advance()
         lifecycle.finish()
 
-    def begin_step(self) -> bool:
+    def begin_step(self, draw: Callable[[], Any]) -> bool:
         """Begin the next step of the current epoch; False if there is none."""
         self._undo_second_run()
-        if self._lifecycle.begin_step(self._run.data.next_in_epoch):
+        if self._lifecycle.begin_step(draw):
             return True
         # Code between epochs may write to parameters, for example to validate an EMA copy.
         if not self._has(self._run.data.epoch + 1):

@@ -243,18 +243,24 @@ class DataPosition:
         """
         return False
 
-    def next(self) -> Any:
-        """The next batch, across epochs.
+    @property
+    def offset(self) -> int:
+        """Batches of this epoch that are done.  Unlike ``index``, it follows a resharding."""
+        return self._consumed() // (self._stretch.world * self._stretch.batch)
+
+    def next(self, draw: Callable[[], Any] | None = None) -> Any:
+        """The next batch, across epochs; ``draw`` takes the place of :meth:`next_in_epoch`.
 
         Raises :class:`StopIteration` when the data has no batch at all.
         """
+        draw = draw or self.next_in_epoch
         try:
-            return self.next_in_epoch()
+            return draw()
         except StopIteration:
             if self.index == 0:
                 raise
         self.next_epoch()
-        return self.next_in_epoch()
+        return draw()
 
     def next_in_epoch(self) -> Any:
         """The next batch of the current epoch; raises :class:`StopIteration` at its end."""

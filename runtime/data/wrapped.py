@@ -14,7 +14,7 @@ from functools import partial
 from itertools import islice, repeat
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader
 
 from ftrain.runtime.data.parts import DataParts, Encoded, has_state
 from ftrain.runtime.data.position import DataPosition, follows_its_sampler
@@ -24,6 +24,13 @@ from ftrain.runtime.data.workers import Workers, replaced
 from ftrain.runtime.state.random_state import mix
 
 _RELOADED = 3  # batches: the first, the last consumed one, and the draw that prefetched that
+_ONE_ORDER = (
+    {"DistributedSampler"},
+    {"BatchSamplerShard", "SeedableRandomSampler"},  # Accelerate's
+    {"BatchSamplerShard", "SequentialSampler"},
+    {"SeedableRandomSampler"},  # the same with one rank
+    {"SequentialSampler"},
+)
 
 
 class WrappedPosition(DataPosition):
@@ -42,6 +49,7 @@ class WrappedPosition(DataPosition):
         self.prefetches = False  # then the data's own cursor is ahead of the position
         self.collective = False  # all ranks must then replay in the same way
         self.multiple = 1  # a resharded epoch continues at a multiple of this many batches
+        self.constant_batch = False  # that many are the same samples at every world size
         self._batch_size = batch_size
         self._loader = loader if follows_its_sampler(loader) and not has_state(loader) else None
         self._sampler: ResumableSampler | None = None
@@ -54,14 +62,14 @@ class WrappedPosition(DataPosition):
         self._at_first_draw: Encoded | None = None
 
     @property
-    def offset(self) -> int:
-        """Batches of this epoch that are done.  Unlike ``index``, it follows a resharding."""
-        return self._resharded_at() + self.index - self._stretch.since
-
-    @property
     def exhausted(self) -> bool:
         """Whether the epoch's iterator has ended."""
         return self._exhausted
+
+    @property
+    def rewindable_by_replay(self) -> bool:
+        """Whether a new position in the same data can load an earlier state; a stream may not."""
+        return self._loader is not None
 
     def group_batch(self) -> int:
         """See :meth:`DataPosition.group_batch`."""
@@ -182,8 +190,10 @@ class WrappedPosition(DataPosition):
         now = self._fresh()
         if before.same_layout(now):
             return before
-        self._warn(f"it continues at the nearest whole step, because {before.told_from(now)}")
-        return before.after(now, self.index, consumed, now.world * now.batch * self.multiple)
+        step = now.world * now.batch * self.multiple
+        if consumed % step or not (self.constant_batch and _has_one_order(self._loader)):
+            self._warn(f"it continues at the nearest whole step, because {before.told_from(now)}")
+        return before.after(now, self.index, consumed, step)
 
 
 class _Replay(RecordedIterator):
@@ -221,6 +231,25 @@ class _Replay(RecordedIterator):
             if reproduced or position._workers:  # their batches depend on no earlier one
                 return reproduced
         return super().resume(record)
+
+
+def samplers_of(loader: Any) -> list[Any]:
+    """A map-style loader's batch samplers, outermost first, and the sampler inside them."""
+    found = [loader.sampler if loader.batch_sampler is None else loader.batch_sampler]
+    while isinstance(outer := found[-1], BatchSampler):
+        inner = getattr(outer, "batch_sampler", getattr(outer, "sampler", None))
+        if inner is None:
+            break
+        found.append(inner)
+    return found
+
+
+def _has_one_order(loader: Any) -> bool:
+    """Whether the ranks take turns in an order of the samples that does not depend on them."""
+    if loader is None:
+        return False
+    kinds = {type(one).__name__ for one in samplers_of(loader)} - {"BatchSampler"}
+    return kinds in _ONE_ORDER
 
 
 def _kept(entries: Iterable[Any], start: int, gap: int, seed: int | None) -> Iterator[Any]:

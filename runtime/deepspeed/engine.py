@@ -32,6 +32,7 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.storage.directory import make_folders
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError, UsageError
+from ftrain.comms.paths import require_local_path
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.deepspeed import tags
 from ftrain.runtime.deepspeed.peers import Peers, group_peers
@@ -39,6 +40,8 @@ from ftrain.runtime.deepspeed.reading import read_state, read_torch_file
 from ftrain.runtime.deepspeed.shot import Room, Shot, changes_of
 from ftrain.runtime.deepspeed.tree import Folder
 from ftrain.runtime.deepspeed.writing import Save, Writer
+
+_SAVE_DIR = "the directory of save_checkpoint()"
 
 _log = logging.getLogger("ftrain.deepspeed")
 
@@ -123,11 +126,13 @@ class DurableEngine:
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
         """Make a folder that survives a power cut; what is in the way is found by the writer."""
+        require_local_path(_SAVE_DIR, path)
         with suppress(OSError):
             make_folders(Path(path).absolute())
 
     def create(self, info: Any) -> None:
         """A checkpoint begins; its files follow."""
+        require_local_path(_SAVE_DIR, info.save_dir)  # only rank 0 has called makedirs()
         self._close()
         self._complain()
         self._count += 1

@@ -140,6 +140,11 @@ class PartitionedOptimizer:
 
     # ---- restore
 
+    def fixed_key(self, values: Sequence[Mapping[str, Any]]) -> str:
+        """The key of an entry of :meth:`values` that fits only these partitions; else ""."""
+        shaped = (k for one in values for k, v in one.items() if getattr(v, "ndim", 0))
+        return next(shaped, "") if self._stage else ""
+
     def require_fit(self, skeleton: Mapping[str, Any], values: Sequence[Mapping[str, Any]]) -> None:
         """Raise StateError unless the saved state can be loaded here."""
         stages = {skeleton["stage"], self._stage}
@@ -157,10 +162,9 @@ class PartitionedOptimizer:
             )
         members = [[part["params"] for part in one["partitions"]] for one in (skeleton, mine)]
         same_cut = members[0] == members[1] and skeleton["ranks"] == self._ranks
-        shaped = [k for one in values for k, v in one.items() if getattr(v, "ndim", 0)]
-        if shaped and self._stage and not same_cut:
+        if not same_cut and (key := self.fixed_key(values)):
             raise StateError(
-                f"{self.name}'s state {shaped[0]!r} can't be partitioned anew: launch with "
+                f"{self.name}'s state {key!r} can't be partitioned anew: launch with "
                 f"{skeleton['ranks']} ranks and the same DeepSpeed configuration"
             )
 

@@ -97,6 +97,13 @@ class EngineState(TrainingState):
         """See :meth:`TrainingState.hookable`."""
         return [*super().hookable(), *self._step_hooks]
 
+    def resize_obstacle(self) -> str:
+        """See :meth:`TrainingState.resize_obstacle`."""
+        for name, one in self._partitioned.items():
+            if key := one.fixed_key(one.values()):
+                return f"{name}'s state {key!r} can't be partitioned anew"
+        return super().resize_obstacle()
+
     # ---- capture
 
     def small(self, layout: StateLayout) -> dict[str, Any]:

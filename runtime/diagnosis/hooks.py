@@ -1,8 +1,4 @@
-"""Intercepts a rank's collectives and its waits for them, without a change to the script.
-
-Every collective goes through an operator of torch's ``c10d`` library, whether Python, DDP's reducer
-or a compiled graph calls it.  A kernel registered just above the backend's sees them all.
-"""
+"""Records a rank's collectives and its waits for them, without a change to the script."""
 
 from __future__ import annotations
 
@@ -18,36 +14,25 @@ import torch.distributed as dist
 
 from ftrain.checkpoint.device import Stream, in_cuda_graph
 from ftrain.comms.rank_tables import OPERATIONS
+from ftrain.runtime.collective_kernels import (
+    KEY,
+    Kernel,
+    Operator,
+    flat,
+    intercepting,
+    keys_below,
+    library,
+    never_compiled,
+    work_of,
+    wrap_method,
+)
 from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, Span
 from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
 from ftrain.runtime.diagnosis.step_timer import StepTimer
 
-# The operator, its name in a record, and the position of its process group among the arguments.
-_OPERATORS = (
-    ("allreduce_", "all_reduce", 1),
-    ("allreduce_coalesced_", "all_reduce", 1),
-    ("allgather_", "all_gather", 2),
-    ("_allgather_base_", "all_gather", 2),
-    ("allgather_coalesced_", "all_gather", 2),
-    ("allgather_into_tensor_coalesced_", "all_gather", 2),
-    ("reduce_scatter_", "reduce_scatter", 2),
-    ("_reduce_scatter_base_", "reduce_scatter", 2),
-    ("reduce_scatter_tensor_coalesced_", "reduce_scatter", 2),
-    ("broadcast_", "broadcast", 1),
-    ("reduce_", "reduce", 1),
-    ("gather_", "gather", 2),
-    ("scatter_", "scatter", 2),
-    ("alltoall_", "all_to_all", 2),
-    ("alltoall_base_", "all_to_all", 2),
-    ("barrier", "barrier", 1),
-    ("send", "send", 1),
-    ("recv_", "recv", 1),
-    ("recv_any_source_", "recv", 1),
-)
-_NEWER_OPERATORS = (("gather_into_tensor_", "gather", 2),)  # since torch 2.14
 _WITH_PEER = ("send", "recv_")
-_KEY = "BackendSelect"  # below autograd and tensor subclasses, and active in inference mode too
+_LAYERS_ABOVE = "ftrain.runtime.in_place."
 
 
 class CollectiveHooks:
@@ -68,21 +53,17 @@ class CollectiveHooks:
         core: Any = torch._C
         self._graph_task: Callable[[], int] = core._current_graph_task_id
         self._queue_callback = torch.autograd.Variable._execution_engine.queue_callback
-        self._below = core._dispatch_keyset_full_after(getattr(core.DispatchKey, _KEY))
+        self._below = keys_below()
         with contextlib.ExitStack() as undo:
-            c10d = _library("c10d", undo)
-            newer = (one for one in _NEWER_OPERATORS if hasattr(torch.ops.c10d, one[0]))
-            for name, operation, position in (*_OPERATORS, *newer):
-                kernel = self._collective_kernel(name, OPERATIONS.index(operation), position)
-                c10d.impl(name, _never_compiled(kernel), _KEY, with_keyset=True)
-            kernel = _never_compiled(self._wait_tensor_kernel())
-            _library("_c10d_functional", undo).impl("wait_tensor", kernel, _KEY, with_keyset=True)
-            _wrap(dist.Work, "wait", self._timed_wait, undo)
-            _wrap(dist.Work, "get_future", self._timed_future, undo)
-            _wrap(dist.ProcessGroup, "_start_coalescing", self._start_coalescing, undo)
-            _wrap(dist.ProcessGroup, "_end_coalescing", self._end_coalescing, undo)
-            _never_compiled(self._gradients_computed)
-            _never_compiled(self._end_wait)
+            undo.enter_context(intercepting(self._collective_kernel))
+            kernel = never_compiled(self._wait_tensor_kernel())
+            library("_c10d_functional", undo).impl("wait_tensor", kernel, KEY, with_keyset=True)
+            wrap_method(dist.Work, "wait", self._timed_wait, undo)
+            wrap_method(dist.Work, "get_future", self._timed_future, undo)
+            wrap_method(dist.ProcessGroup, "_start_coalescing", self._start_coalescing, undo)
+            wrap_method(dist.ProcessGroup, "_end_coalescing", self._end_coalescing, undo)
+            never_compiled(self._gradients_computed)
+            never_compiled(self._end_wait)
             self._undo = undo.pop_all()
 
     def close(self) -> None:
@@ -92,15 +73,18 @@ class CollectiveHooks:
     def _in_training_thread(self) -> bool:
         return threading.get_ident() == self._thread or self._graph_task() >= 0
 
-    def _collective_kernel(self, name: str, operation: int, position: int) -> Callable[..., Any]:
-        redispatch = getattr(torch.ops.c10d, name).default._handle.redispatch_boxed
+    def _collective_kernel(self, operator: Operator, redispatch: Kernel) -> Kernel:
+        if not operator.operation:
+            return redispatch
+        name, position = operator.name, operator.position
+        operation = OPERATIONS.index(operator.operation)
         unbox_group = dist.ProcessGroup.unbox
         recorder, timer, graph_task = self._recorder, self._timer, self._graph_task
         has_peer = name in _WITH_PEER
 
         # The step leaves the caches cold, so each call in here costs microseconds.
         def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
-            tensors = _flat(args[0]) or _flat(args[position - 1])
+            tensors = flat(args[0]) or flat(args[position - 1])
             group, task, recorded = unbox_group(args[position]), graph_task(), None
             tracked = task >= 0 or threading.get_ident() == self._thread
             if tensors:
@@ -128,7 +112,7 @@ class CollectiveHooks:
                 if tracked:
                     timer.end_wait()
             in_backward = task >= 0 and self._watch_backward()
-            recorder.submitted(recorded, group, _work_of(result), in_backward)
+            recorder.submitted(recorded, group, work_of(result), in_backward)
             return result
 
         return kernel
@@ -159,7 +143,7 @@ class CollectiveHooks:
             span.begin.opaque = True
         try:
             result = call()
-            work, in_backward = _work_of(result), self._watch_backward()
+            work, in_backward = work_of(result), self._watch_backward()
             if recorded is not None and self._coalesced is not None:
                 self._coalesced.append(recorded)
             if recorded is not None and (work is not None or self._coalesced):
@@ -183,7 +167,7 @@ class CollectiveHooks:
             self._timer.begin_wait(mark)
         elif not self._times_stream_waits:
             self._times_stream_waits = True
-            _wrap(Stream, "wait_event", self._timed_stream_wait, self._undo)
+            wrap_method(Stream, "wait_event", self._timed_stream_wait, self._undo)
         return span
 
     def _end_wait(self, span: Span | None) -> None:
@@ -304,54 +288,22 @@ class CollectiveHooks:
         self._queue_callback(functools.partial(self._end_wait, span))  # after all that are queued
 
 
-def _library(namespace: str, undo: contextlib.ExitStack) -> Any:
-    library: Any = torch.library.Library(namespace, "IMPL")  # type: ignore[no-untyped-call]
-    undo.callback(library._destroy)
-    return library
-
-
-def _wrap(
-    owner: Any, name: str, wrapper: Callable[..., Callable[..., Any]], undo: contextlib.ExitStack
-) -> None:
-    undo.callback(setattr, owner, name, vars(owner)[name])
-    setattr(owner, name, _never_compiled(wrapper(getattr(owner, name))))
-
-
 def _called_by_autograd() -> bool:
     """Whether the kernel that asks was called by C++ code in a backward pass, as DDP's is."""
     caller = sys._getframe(1).f_back
+    while caller is not None and caller.f_globals["__name__"].startswith(_LAYERS_ABOVE):
+        caller = caller.f_back
     return caller is None or caller.f_code.co_name == "_engine_run_backward"
 
 
 def _with_future(call: Callable[[], Any]) -> Any:
     """Ask for the future as DDP is about to, so that nccl2's wait for it is a part of the call."""
     result = call()
-    if (work := _work_of(result)) is not None:
+    if (work := work_of(result)) is not None:
         with contextlib.suppress(RuntimeError):  # a backend without futures
             work.get_future()
     return result
 
 
-def _work_of(result: Any) -> Any:
-    """None after a synchronous call that ran in the current stream."""
-    return dist.Work.unbox(result[-1] if isinstance(result, tuple) else result)
-
-
 def _storage_of(tensor: torch.Tensor) -> int:
     return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else 0
-
-
-def _flat(tensors: Any) -> list[torch.Tensor]:
-    if not isinstance(tensors, list):
-        return [tensors]
-    if tensors and isinstance(tensors[0], list):
-        return [tensor for inner in tensors for tensor in inner]
-    return tensors
-
-
-def _never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep torch.compile from tracing a function and what it calls, at no cost per call."""
-    frames: Any = torch._C._dynamo.eval_frame
-    skip = frames._FrameAction.SKIP
-    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
-    return function

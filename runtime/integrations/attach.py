@@ -21,7 +21,13 @@ _first = ""
 
 @recorded
 def attach(
-    trainer: _Trainer, *, override_hyperparameters: bool = False, config: Any = None, **objects: Any
+    trainer: _Trainer,
+    *,
+    override_hyperparameters: bool = False,
+    config: Any = None,
+    replicas: str | None = None,
+    shard_data: bool | None = None,
+    **objects: Any,
 ) -> _Trainer:
     """Make a trainer fault-tolerant, and return it.
 
@@ -36,6 +42,8 @@ def attach(
 
     Args:
         override_hyperparameters, config: as for :class:`ftrain.Session`.
+        replicas, shard_data: likewise, for Hugging Face's and Lightning's Trainer.  The lowest
+            replica group that trains writes the trainer's own files.
         objects: further objects with state, by name, such as an EMA model.
 
     Raises:
@@ -59,7 +67,8 @@ def attach(
             "ftrain.attach() was called twice for this trainer, or after --attach had attached it: "
             f"call it once, before {adapter.method}()"
         )
-    run = connect(trainer, adapter, Attachment(config, override_hyperparameters, objects))
+    attachment = Attachment(config, override_hyperparameters, objects, replicas, shard_data)
+    run = connect(trainer, adapter, attachment)
     Patches().wrap(trainer, adapter.method, run)
     return trainer
 

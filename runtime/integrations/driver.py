@@ -17,7 +17,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from copy import deepcopy
 from typing import Any, Protocol
 
@@ -26,10 +26,12 @@ import torch
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.data.accumulation import accumulation_of
 from ftrain.runtime.data.dataset_summary import summarize
 from ftrain.runtime.data.dataset_watch import difference
 from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
 from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
@@ -48,10 +50,21 @@ class FrameworkState(Protocol):
     def objects(self) -> list[Any]: ...
 
 
+class RolledBack(BaseException):
+    """The state was restored in place: the adapter resumes the epoch as a new process would."""
+
+
 class StepDriver:
     """One ``train()`` or ``fit()`` call.  The arguments are those of :func:`ftrain.attach`."""
 
-    def __init__(self, config: Any, override: bool, objects: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        config: Any,
+        override: bool,
+        objects: Mapping[str, Any],
+        replicas: str | None = None,
+        shard_data: bool | None = None,
+    ) -> None:
         for name, value in objects.items():
             several = isinstance(value, list | tuple | Mapping)
             if name in _RESERVED or not (several or hasattr(value, "state_dict")):
@@ -60,12 +73,10 @@ class StepDriver:
                     "optimizer, scheduler and data; other objects need a state_dict()"
                 )
         self.environment = environment = environment_with(config)
-        if environment.context is not None and environment.config.fleet.coordinator:
-            raise SessionError(
-                "ftrain.attach() does not support replica groups: launch without "
-                "--replica-groups and --join, or use ftrain.Session in your own loop"
-            )
+        self.group = group_for(replicas, shard_data, environment)  # None outside a fleet
+        self.ftrain_replica_terms: dict[str, object] = {}  # must be equal in all groups
         self._arguments = {"config": config, "override_hyperparameters": override, **objects}
+        self.accumulation = accumulation_of(environment)  # 0: the trainer's own setting applies
         self._position: WrappedPosition | None = None
         self._dataset: dict[str, Any] = {}  # a summary of the position's
         self.saved: dict[str, Any] | None = None  # restored, until resume()
@@ -96,6 +107,8 @@ class StepDriver:
     @position.setter
     def position(self, position: WrappedPosition | None) -> None:
         self._position, self._dataset = position, summarize(position and position.data)
+        if position is not None:
+            position.constant_batch = self.accumulation > 0
 
     @property
     def lifecycle(self) -> StepLifecycle:
@@ -118,6 +131,8 @@ class StepDriver:
     def will_resume(self) -> bool:
         """Whether the run has state of its own, which goes before the framework's checkpoints."""
         context = self.environment.context
+        if self.group is not None:  # the fleet may have some
+            return True
         if context is not None and context.smp_socket:
             return context.formation.restore.version is not None
         return bool(DurableStore(checkpoint_directory(self.environment)).survey().versions)
@@ -148,6 +163,13 @@ class StepDriver:
         if subclass is not None:
             registered = [*held.values(), *self._arguments.values()]
             self.attributes = TrainerAttributes(subclass, registered, self._report)
+        if self.group is not None:
+            held |= self.group.session_arguments()
+            self.ftrain_replica_terms = {
+                **self.group.layout,
+                "the trainer's limit": self.limits,
+                "the hash of the frozen (base) weights": frozen_digest(held["model"]),
+            }
         self._session = Session(**held, trainer=self, **self._arguments)
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
@@ -155,13 +177,29 @@ class StepDriver:
         lifecycle.enters_skips = True
         lifecycle.skips.batches_of = self._batches_of
         lifecycle.skips.batch_samples = lambda: self.position.group_batch() if self.position else 0
-        if lifecycle.run.random is None:  # a new run, or imported weights
+        if self.group is not None:
+            self.group.joined(lifecycle)
+            self._require_current_state()
+        if lifecycle.run.random is None or self.saved is None:  # a new run, or imported weights
             self.saved = None
             lifecycle.start_counting_at(step)
         else:
+            require_same_layout(self.saved.get("group"), self.group)
             self._rewind = Rewind(lifecycle.run)
             self._load(last=False)
         self._first_step = lifecycle.run.step
+
+    def _require_current_state(self) -> None:
+        """DiLoCo's groups share their first state before any trainer has started."""
+        step = self.lifecycle.run.step
+        saved_step = self.saved.get("step", step) if self.saved else None
+        if saved_step is None and not step:
+            self.saved = None
+        elif saved_step != step:
+            raise SessionError(
+                "the trainer's state holds tensors that DiLoCo does not send to a joining group, "
+                'such as a changing reference model in a subclass: use replicas="sync"'
+            )
 
     def _report(self, warning: str, unsaved: str) -> None:
         if warning:
@@ -177,6 +215,8 @@ class StepDriver:
             return self.saved
         assert self._state is not None
         return {
+            "step": self._lifecycle.run.step if self._lifecycle else None,
+            "group": self.group and self.group.layout,
             "framework": self._state.save(),
             "attributes": self._attribute_state(),
             "data": self.position and self.position.state(),
@@ -192,9 +232,9 @@ class StepDriver:
     def _attribute_state(self) -> dict[str, Any] | None:
         if self.attributes is None:
             return None
-        if self._lifecycle is None:  # the Session is restoring
+        if self._lifecycle is None or self._lifecycle.restoring:
             return self.attributes.destinations()
-        run = self._lifecycle.run
+        run = self.lifecycle.run
         updates = run.step - self._first_step
         return self.attributes.save(updates, replicas_equal=not run.training.unequal)
 
@@ -230,6 +270,7 @@ class StepDriver:
     def resume(self, before_first_step: Callable[[], None] = lambda: None) -> None:
         """Load the saved state for the last time, and replay the loaded :attr:`position`."""
         assert self._rewind is not None
+        self.lifecycle.rollback.join()
         rewind, self._rewind = self._rewind, None
         complete = self.complete
         if not rewind.undo():
@@ -270,6 +311,49 @@ class StepDriver:
         if saved["buffer_sync"] is not None:
             vars(self._model)["require_forward_param_sync"] = saved["buffer_sync"]
 
+    # ---- recovering in place
+
+    def recoverable(self) -> AbstractContextManager[None]:
+        """Around one epoch, whose :meth:`next_batch` may then raise :class:`RolledBack`."""
+        return self.lifecycle.rollback.loop(in_epoch=True, framework=self)
+
+    @property
+    def discarding(self) -> bool:
+        """Whether the current step must not reach the framework's callbacks."""
+        return self._lifecycle is not None and self._lifecycle.discarding
+
+    def end_epoch(self) -> None:
+        """The epoch's last step may have been discarded."""
+        if self.lifecycle.rollback.interrupted:
+            self._end_step()
+            self.lifecycle.rollback.at_boundary(last=True)
+
+    def obstacle(self) -> str:
+        """Why a restore would not bring this trainer back."""
+        self._attribute_state()  # finds what has changed since the newest snapshot
+        if self.position is None or not self.position.rewindable_by_replay:
+            return "its data can't be rewound"
+        unsaved = self.lifecycle.unsaved_names
+        return f"{unsaved[0]} is not saved" if unsaved else ""
+
+    def flags(self) -> list[object]:
+        """An earlier snapshot lacks an attribute that began to change later."""
+        return [self.attributes and self.attributes.changing]
+
+    def saved_objects(self) -> list[object]:
+        """The trainer, and the callbacks that a restore writes to."""
+        trainer, *callbacks = self.watched()
+        return [trainer[0], *(one for one, is_saved in callbacks if is_saved)]
+
+    def restored(self) -> None:
+        """Continue as :meth:`open` does in a resumed process."""
+        assert self.position is not None
+        self.position.discard(same_epoch=True)
+        self.position, self._checked = None, 0
+        self._rewind = Rewind(self.lifecycle.run)
+        self._load(last=False)
+        raise RolledBack
+
     # ---- steps
 
     def next_batch(self) -> Any:
@@ -279,7 +363,7 @@ class StepDriver:
         try:
             if lifecycle.stage is Stage.IN_STEP and not self._step_done:
                 self._proceed()
-                batch = lifecycle.skips.draw(position.next_in_epoch, discard=self.skipping)
+                batch = lifecycle.skips.draw(self._draw, discard=self.skipping)
             else:
                 batch = self._begin_step(position)
         except StopIteration:
@@ -288,15 +372,23 @@ class StepDriver:
             self.pause()
             raise
         self.batches += 1
-        lifecycle.run.data.epoch, lifecycle.run.data.index = position.epoch, position.offset
+        if self.group is None:
+            lifecycle.run.data.epoch, lifecycle.run.data.index = position.epoch, position.offset
         return batch
+
+    def _draw(self) -> Any:
+        assert self.position is not None
+        batch = self.position.next_in_epoch()
+        return batch if self.group is None else self.lifecycle.run.data.next()
 
     def _begin_step(self, position: WrappedPosition) -> Any:
         lifecycle = self.lifecycle
         self._end_step()
+        if self.group is not None and not self.group.plan_step(position.offset):
+            raise StopIteration
         if lifecycle.run.finished:  # a callback has raised the trainer's limit
             lifecycle.run.total_steps = None
-        if not lifecycle.begin_step(position.next_in_epoch):
+        if not lifecycle.begin_step(self._draw):
             raise StopIteration
         return lifecycle.batch
 
@@ -327,10 +419,13 @@ class StepDriver:
         if self._bad_state is not None:  # a callback saves because of this very error
             raise self._bad_state
         lifecycle = self._lifecycle
-        if lifecycle is not None and self._checked != lifecycle.optimizer_steps:
-            self._checked = lifecycle.optimizer_steps
-            lifecycle.check_state()
-        return call(*arguments, **named)
+        with lifecycle.rollback.outside_loop() if lifecycle is not None else nullcontext():
+            if lifecycle is not None and self._checked != lifecycle.optimizer_steps:
+                self._checked = lifecycle.optimizer_steps
+                lifecycle.check_state()
+            if self.group is not None:
+                self.group.before_using_weights()
+            return call(*arguments, **named)
 
     def before_batch(self) -> None:
         """The framework is about to train on a batch."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -17,7 +18,9 @@ from torch.utils.data import DataLoader
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
-from ftrain.runtime.integrations.driver import StepDriver
+from ftrain.runtime.integrations.accumulation import set_up_huggingface
+from ftrain.runtime.integrations.driver import RolledBack, StepDriver
+from ftrain.runtime.integrations.huggingface_groups import join_trainer, require_supported_in_group
 from ftrain.runtime.integrations.huggingface_state import TrainerProgress, stateless_callbacks
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.patching import Patches
@@ -62,8 +65,16 @@ class HuggingFaceAdapter:
         with self._patches as patches:
             patches.callback(driver.close)
             patches.callback(self._no_update.close)
+            if driver.accumulation:
+                set_up_huggingface(trainer, driver.accumulation, patches)
+                self._progress.constant_batch = True
+            if driver.group is not None:
+                require_supported_in_group(trainer)
+                join_trainer(trainer, driver.group, patches)
             patches.wrap(trainer.callback_handler, "on_train_begin", self._on_train_begin)
             patches.wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
+            if driver.environment.config.recovery.in_place:
+                patches.wrap(trainer.callback_handler, "call_event", self._call_event)
             patches.wrap(trainer, "training_step", self._training_step)
             patches.wrap(trainer, "_evaluate", driver.checked)
             patches.wrap(trainer, "_save_checkpoint", driver.checked)
@@ -72,7 +83,18 @@ class HuggingFaceAdapter:
             if not driver.will_resume():
                 return train(*arguments, **named)
             self._ignore_checkpoint_of_subclass(patches)
-            return _without_checkpoint(train, *arguments, **named)
+            return self._without_checkpoint(train, *arguments, **named)
+
+    def _without_checkpoint(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:
+        """Call ``train`` without Trainer's checkpoint, which may be half written or deleted."""
+        name, given = "resume_from_checkpoint", None
+        if name in named:
+            given, named[name] = named[name], None
+        elif arguments and next(iter(inspect.signature(train).parameters), "") == name:
+            given, arguments = arguments[0], (None, *arguments[1:])
+        if given and self._driver.group is not None:
+            self._driver.group.checkpoint = given
+        return train(*arguments, **named)
 
     def _ignore_checkpoint_of_subclass(self, patches: Patches) -> None:
         """An override of ``train()`` may choose a checkpoint itself, and pass it to ``super()``."""
@@ -81,7 +103,7 @@ class HuggingFaceAdapter:
 
         def train(trainer: Any, /, *arguments: Any, **named: Any) -> Any:
             if trainer is self._trainer:
-                return _without_checkpoint(original.__get__(trainer), *arguments, **named)
+                return self._without_checkpoint(original.__get__(trainer), *arguments, **named)
             return original(trainer, *arguments, **named)
 
         patches.callback(setattr, base, "train", original)
@@ -90,6 +112,8 @@ class HuggingFaceAdapter:
     def _on_train_begin(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
         trainer, driver = self._trainer, self._driver
         driver.limits = [state.max_steps]
+        if driver.group is not None:  # the Session is about to look at the data
+            _create_collator_generator(trainer)
         driver.open(
             self._progress,
             args.world_size,
@@ -115,7 +139,18 @@ class HuggingFaceAdapter:
             self._epoch_offset = self._progress.epoch
         return control
 
+    def _call_event(self, call: _Call, *arguments: Any, **named: Any) -> Any:
+        return self._trainer.control if self._driver.discarding else call(*arguments, **named)
+
     def _run_epoch(self, run_epoch: _Call, **given: Any) -> None:
+        with self._driver.recoverable():
+            while True:
+                with suppress(RolledBack):
+                    self._train_epoch(run_epoch, **given)
+                    return self._driver.end_epoch()
+                self._trainer.control = type(self._trainer.control)()
+
+    def _train_epoch(self, run_epoch: _Call, **given: Any) -> None:
         trainer, driver, progress = self._trainer, self._driver, self._progress
         epoch, loader = given["epoch"] + self._epoch_offset, given["train_dataloader"]
         self._steps_in_epoch = given["steps_in_epoch"]
@@ -196,6 +231,7 @@ class HuggingFaceAdapter:
 
     def _use(self, loader: Any) -> Any:
         driver, args = self._driver, self._trainer.args
+        loader = loader if driver.group is None else driver.group.epoch
         if driver.position is None or driver.position.data is not loader:
             _create_collator_generator(self._trainer)
             place = args.process_index, args.world_size
@@ -289,16 +325,6 @@ class _Draws:
 
     def __next__(self) -> Any:
         return self._driver.next_batch()
-
-
-def _without_checkpoint(train: _Call, /, *arguments: Any, **named: Any) -> Any:
-    """Call ``train`` without Trainer's checkpoint, which may be half written or deleted by now."""
-    name = "resume_from_checkpoint"
-    if name in named:
-        named[name] = None
-    elif arguments and next(iter(inspect.signature(train).parameters), "") == name:
-        arguments = (None, *arguments[1:])
-    return train(*arguments, **named)
 
 
 def _create_collator_generator(trainer: Any) -> None:

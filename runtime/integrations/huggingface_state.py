@@ -41,6 +41,7 @@ class TrainerProgress:
         self.skipped = 0  # batches of this epoch that Trainer skipped for a checkpoint of its own
         self.random_from: str | None = None  # that checkpoint, until its RNG state is loaded
         self.steps_left_out = 0
+        self.constant_batch = False  # the accumulation follows the world size
         self._log = _EncodedLog()
         self._earlier_s = 0.0  # that earlier processes trained for
         self._start_time: float | None = None
@@ -78,6 +79,9 @@ class TrainerProgress:
             if name in saved["callbacks"]:
                 _load_into(callback, saved["callbacks"][name])
         self.epoch, self.skipped, self.random_from = saved["position"]
+        if self.constant_batch:
+            self.skipped //= saved["accumulation"]
+            self.skipped *= trainer.args.gradient_accumulation_steps
         self.steps_left_out = saved.get("steps_left_out", 0)
         self._earlier_s, self._evaluation_workers = saved["seconds"], saved["evaluation_workers"]
 

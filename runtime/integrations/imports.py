@@ -9,6 +9,8 @@ from types import ModuleType
 from typing import Any
 
 _Action = Callable[[ModuleType], None]
+# Called with the name of a module that is as its import has left it.
+BEFORE_ACTIONS: list[Callable[[str], None]] = []
 
 
 def when_imported(name: str, action: _Action) -> None:
@@ -52,5 +54,8 @@ class _Loader:
 
     def exec_module(self, module: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
+        name = module.__spec__.name
         self._loader.exec_module(module)
+        for observer in BEFORE_ACTIONS:
+            observer(name)
         self._action(module)

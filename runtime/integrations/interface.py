@@ -79,10 +79,17 @@ def main_module() -> str:
 class Attachment:
     """An adapter's access to ftrain, with the arguments of :func:`ftrain.attach`."""
 
-    def __init__(self, config: Any, override: bool, objects: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        config: Any,
+        override: bool,
+        objects: Mapping[str, Any],
+        replicas: str | None = None,
+        shard_data: bool | None = None,
+    ) -> None:
         from ftrain.runtime.integrations.driver import StepDriver  # imports torch
 
-        self._driver = StepDriver(config, override, objects)
+        self._driver = StepDriver(config, override, objects, replicas, shard_data)
         self._arguments = {"config": config, "override_hyperparameters": override, **objects}
         self._session: Session | None = None
 
@@ -99,6 +106,16 @@ class Attachment:
         """
         from ftrain.runtime.session import Session, driven
 
+        if self._driver.group is not None:
+            raise SessionError(
+                "this trainer's adapter does not support replica groups: launch without "
+                "--replica-groups and --join, or use ftrain.Session in your own loop"
+            )
+        if self._driver.accumulation:
+            raise SessionError(
+                "this trainer's adapter can't apply launch.global_accumulation: leave it out, and "
+                "set the global batch size in the trainer's own configuration"
+            )
         if shared := arguments.keys() & self._arguments.keys():
             raise SessionError(
                 f"ftrain.attach() and the trainer's adapter both pass {min(shared)}=… to the "

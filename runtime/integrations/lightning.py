@@ -18,7 +18,9 @@ from torch.optim.swa_utils import AveragedModel
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.integrations.accumulation import set_up_lightning
 from ftrain.runtime.integrations.interface import Attachment
+from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_fit
 from ftrain.runtime.integrations.lightning_state import FitProgress, stateless_objects
 from ftrain.runtime.integrations.patching import Patches
 
@@ -46,6 +48,7 @@ class LightningAdapter:
         package = "pytorch_lightning" if old_name else "lightning.pytorch"
         self._trainer, self._driver, self._package = trainer, attachment.driver, package
         self._progress = FitProgress(trainer, package)
+        self._patches = Patches()
         _require_supported(trainer, package)
 
     def __call__(self, fit: _Call, *arguments: Any, **named: Any) -> Any:
@@ -53,10 +56,13 @@ class LightningAdapter:
         trainer, driver = self._trainer, self._driver
         loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         driver.require_unused("fit")
-        with Patches() as patches:
+        with self._patches as patches:
             patches.wrap(trainer, "_run", self._run_trainer)
             fit_module = sys.modules[f"{self._package}.loops.fit_loop"]
             patches.wrap(fit_module, "_select_data_fetcher", self._select_data_fetcher)
+            if driver.accumulation:
+                set_up_lightning(trainer, self._package, driver.accumulation, patches)
+                self._progress.constant_batch = True
             patches.wrap(loop, "run", self._run)
             patches.wrap(loop, "on_run_start", self._on_run_start)
             patches.wrap(loop, "on_run_end", self._on_run_end)
@@ -65,9 +71,13 @@ class LightningAdapter:
             patches.wrap(epoch_loop.automatic_optimization, "run", self._optimize)
             patches.wrap(epoch_loop.manual_optimization, "run", self._optimize)
             patches.wrap(epoch_loop.val_loop, "run", self._validate)
+            if driver.group is not None:
+                join_trainer(trainer, driver.group, patches, fit_module)
             return fit(*arguments, **named)
 
     def _run_trainer(self, run: _Call, model: Any, ckpt_path: Any = None, **named: Any) -> Any:
+        if self._driver.group is not None and ckpt_path not in ("last", "hpc"):  # these may be none
+            self._driver.group.checkpoint = ckpt_path
         # The checkpoint that the run began with may be deleted by now.
         return run(model, ckpt_path=None if self._driver.will_resume() else ckpt_path, **named)
 
@@ -99,6 +109,9 @@ class LightningAdapter:
             for name, value in vars(callback).items()
             if isinstance(value, AveragedModel)
         }
+        total_steps = trainer.max_steps if automatic and trainer.max_steps > 0 else None
+        if driver.group is not None:
+            total_steps = prepare_fit(trainer, driver.group, self._patches)
         driver.open(
             self._progress,
             trainer.world_size,
@@ -108,7 +121,7 @@ class LightningAdapter:
             optimizer=trainer.optimizers[0] if automatic else trainer.optimizers,
             scheduler=[config.scheduler for config in trainer.lr_scheduler_configs],
             scaler=getattr(trainer.precision_plugin, "scaler", None),
-            total_steps=trainer.max_steps if automatic and trainer.max_steps > 0 else None,
+            total_steps=total_steps,
             **averages,
         )
         driver.lifecycle.overlap_closures = True

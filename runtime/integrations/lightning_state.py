@@ -28,6 +28,7 @@ class FitProgress:
         self.epoch = 0  # of the newest batch that was asked for
         self.loader_epoch = 0  # in which the training loader was created
         self.step_batches = 1  # the most that a step has had
+        self.constant_batch = False  # the accumulation follows the world size
         self._metrics = LoggedMetrics(trainer, package)
         self._loaded: dict[str, Any] = {}
         # Lightning fills in the others' folders when fit() begins.
@@ -42,6 +43,7 @@ class FitProgress:
             "epoch": self.epoch,
             "loader_epoch": max(0, loop._last_train_dl_reload_epoch),
             "step_batches": self.step_batches,
+            "accumulation": trainer.accumulate_grad_batches,
             "counters": {name: dict(_numbers(one)) for name, one in self._counters(loop, "fit")},
             "batches_that_stepped": loop.epoch_loop._batches_that_stepped,
             "fetched": fetcher.fetched if fetcher is not None else 0,
@@ -65,6 +67,10 @@ class FitProgress:
         for name, counter in self._counters(trainer.fit_loop, "fit"):
             vars(counter).update(saved["counters"].get(name, {}))
         trainer.fit_loop.epoch_loop._batches_that_stepped = saved["batches_that_stepped"]
+        if self.constant_batch and (before := saved.get("accumulation")):
+            total = trainer.fit_loop.epoch_loop.batch_progress.total  # validation goes by it
+            for name, batches in list(_numbers(total)):
+                setattr(total, name, batches * trainer.accumulate_grad_batches // before)
         for callback in trainer.checkpoint_callbacks:
             own = {"dirpath": callback.dirpath} if callback in self._own_folders else {}
             vars(callback).update(saved["checkpoints"].get(callback.state_key, {}) | own)

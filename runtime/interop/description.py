@@ -11,6 +11,7 @@ import torch
 
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.overrides import tensors_of
+from ftrain.runtime.state.sharding import ModelPart
 
 
 class _NotExportableError(Exception):
@@ -32,7 +33,8 @@ def describe(model: torch.nn.Module, *, pretrained: bool) -> dict[str, Any]:
             tied[name] = first[id(tensor)]
         elif hasattr(tensor, "ds_shape"):
             shapes[name] = tuple(tensor.ds_shape)
-    return {"tied": tied, "shapes": shapes, "pretrained": _pretrained(model) if pretrained else {}}
+    whole = model.whole_model() if isinstance(model, ModelPart) else model
+    return {"tied": tied, "shapes": shapes, "pretrained": _pretrained(whole) if pretrained else {}}
 
 
 def state_dict_name(name: str) -> str:

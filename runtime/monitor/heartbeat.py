@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Where, Word
+from ftrain.runtime.process_group import current_group
 
 _BEAT_S = 0.05
 _SAMPLE_AFTER_NS = 500_000_000  # a step younger than this is nobody's concern
@@ -30,7 +31,7 @@ def collectives_enqueued() -> int:
     if not dist.is_available() or not dist.is_initialized():
         return -1
     try:
-        group: Any = dist.distributed_c10d._get_default_group()
+        group = current_group(dist.distributed_c10d._get_default_group())
         return int(group._get_sequence_number_for_group()) - _transfers.get(group, 0)
     except (RuntimeError, AttributeError, ValueError):
         return -1
@@ -46,6 +47,7 @@ def _counting(transfer: Callable[..., Any]) -> Callable[..., Any]:
             return transfer(group, *args, **kwargs)
         before = collectives_enqueued()
         work = transfer(group, *args, **kwargs)
+        group = current_group(group)
         _transfers[group] = _transfers.get(group, 0) + (collectives_enqueued() > before)
         return work
 
@@ -87,12 +89,12 @@ def telemetry_page(environment: RankEnvironment, total_steps: float) -> Telemetr
 class Heartbeat:
     """Counts up a word of the telemetry page every 50 ms, as long as the GIL can be had.
 
-    Each beat also calls ``poll``.
+    Each beat also calls the ``polls``.
     """
 
-    def __init__(self, page: TelemetryPage, poll: Callable[[], None] | None = None) -> None:
+    def __init__(self, page: TelemetryPage, *polls: Callable[[], None] | None) -> None:
         self._page = page
-        self._poll = poll
+        self._polls = [poll for poll in polls if poll is not None]
         self._main = threading.main_thread().ident or 0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ftrain-heartbeat", daemon=True)
@@ -106,8 +108,8 @@ class Heartbeat:
     def _run(self) -> None:
         page = self._page
         while not self._stop.wait(_BEAT_S):
-            if self._poll is not None:
-                self._poll()
+            for poll in self._polls:
+                poll()
             now = time.monotonic_ns()
             page[Word.COLLECTIVES] = collectives_enqueued()
             if now - page[Word.STEP_BEGAN_NS] > _SAMPLE_AFTER_NS:

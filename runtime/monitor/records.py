@@ -48,6 +48,7 @@ class StepRecords:
         self.on_step_loss: Callable[[int, float], None] = lambda step, loss: None  # likewise
         self.on_timed: Callable[[float], None] = lambda median_s: None  # likewise, for each step
         self.on_duration: Callable[[tuple[int, float]], None] = lambda timed: None  # step, seconds
+        self.discarding = False  # values that arrive from a GPU may be wrong
         self._path = directory / f"rank{rank}.jsonl"
         recover_pending(self._path)
         self._queue = FileQueue("ftrain-steps") if background else None
@@ -101,6 +102,8 @@ class StepRecords:
             self._late.wait(timeout_s)
 
     def _write(self, record: dict[str, Any]) -> None:
+        if self.discarding:
+            return
         if isinstance(value := record.get("loss"), torch.Tensor):  # else `step` has read it
             self._take_loss(record["step"], plain(value))
         record = {name: plain(value) for name, value in record.items()}

@@ -94,6 +94,9 @@ class StepObserver:
     def phase_changed(self, phase: Phase) -> None:
         """At any time: the rank has entered ``phase``."""
 
+    def discarding(self) -> None:
+        """At any time, in any thread: later values are wrong, and only :meth:`close` follows."""
+
     def close(self) -> None:
         """The generation or the Session is closed."""
 

@@ -30,6 +30,9 @@ from ftrain.runtime.numerics.spikes import SpikeObserver
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.state.replica_comparison import ReplicaObserver
+from ftrain.runtime.state.resizing import ResizeObserver
+from ftrain.runtime.trackers.hooks import tracker_history
+from ftrain.runtime.trackers.observer import TrackerObserver
 from ftrain.runtime.unsaved.check import UnsavedObserver
 
 if TYPE_CHECKING:
@@ -50,6 +53,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         *([_PipelineObserver(lifecycle, stage)] if stage is not None else []),
         _JoinObserver(lifecycle),
         ReplicaObserver(lifecycle),
+        *([ResizeObserver(lifecycle)] if context and _is_elastic(context.config) else []),
         _DiagnosisObserver(lifecycle),
         _ProgressObserver(lifecycle),
         *([NonFiniteObserver(lifecycle), SpikeObserver(lifecycle)] if numerics.enabled else []),
@@ -57,10 +61,16 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),
         *([AuditObserver(lifecycle)] if numerics.audit_every_steps else []),
         UnsavedObserver(lifecycle),
+        *([TrackerObserver(lifecycle, history)] if (history := tracker_history()) else []),
         _FaultObserver(lifecycle),
         *([NumericalFaultObserver(lifecycle, context)] if context is not None else []),
         *([BudgetObserver(lifecycle)] if context is not None else []),
     ]
+
+
+def _is_elastic(config: FtrainConfig) -> bool:
+    launch = config.launch
+    return 0 < launch.min_nodes < (launch.local_nodes or launch.nnodes)
 
 
 def _checks_restarts(config: FtrainConfig) -> bool:
@@ -81,6 +91,7 @@ class _PipelineObserver(StepObserver):
     def restored(self) -> None:
         with self._lifecycle.in_phase(Phase.UNTRACKED):
             self._stage.rebuild(self._generation.rebuilds)
+        self._page[Word.REBUILD_STAGE] = self._stage.pipeline.stage
         self._page[Word.REBUILD_WEIGHT] = round(self._stage.first_weight * WEIGHT_ONE)
         if self._generation.rebuilds and self._run.finished:
             self._lifecycle.warn(

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
+from ftrain.runtime.state.sharding import local_part
+
 
 def gradient_norm(parameters: Iterable[torch.Tensor]) -> float:
     """The L2 norm of all their gradients together."""
@@ -14,9 +16,11 @@ def gradient_norm(parameters: Iterable[torch.Tensor]) -> float:
 
 
 def gradient_norm_on(parameters: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
-    """:func:`gradient_norm` as a float64 scalar on ``device``."""
+    """:func:`gradient_norm` as a float64 scalar on ``device``; of a DTensor, the local shard's."""
     norms = [
-        torch.linalg.vector_norm(p.grad, dtype=torch.promote_types(p.grad.dtype, torch.float32))
+        torch.linalg.vector_norm(
+            local_part(p.grad), dtype=torch.promote_types(p.grad.dtype, torch.float32)
+        )
         for p in parameters
         if p.grad is not None
     ]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -15,16 +16,33 @@ from ftrain.checkpoint.device import fork_rng
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.configs.schema import RecoveryConfig
+from ftrain.runtime.pipeline import causal_lm, fsdp
 from ftrain.runtime.pipeline.averaging import gradient_norm_on, swapped_order
 from ftrain.runtime.pipeline.batch_check import BatchCheck, checksum
+from ftrain.runtime.pipeline.forward_check import ForwardCheck
+from ftrain.runtime.pipeline.outline import Outline
 from ftrain.runtime.pipeline.partition import Partition, within
+from ftrain.runtime.pipeline.ranks import Ranks
 from ftrain.runtime.pipeline.route import SCHEDULES, LossFunction, Route, StageModule, split
 from ftrain.runtime.pipeline.shared import SharedParameters, summing_gradients
-from ftrain.runtime.state.sharding import ModelPart, is_dtensor
+from ftrain.runtime.pipeline.weights import Weights, materialize
+from ftrain.runtime.state.sharding import (
+    ModelPart,
+    dtensor_holding,
+    is_dtensor,
+    local_part,
+    ranks_of,
+)
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+Batch = tuple[Tensor, Tensor, dict[str, Any]]
 
 
 class Pipeline(ModelPart):
-    """This rank's stage of a model that applies ``first``, its ``blocks`` and ``last`` in order.
+    """This rank's stage of a Hugging Face causal language model, or of any model that applies
+    ``first``, its ``blocks`` and ``last`` in order.
 
     ::
 
@@ -36,14 +54,16 @@ class Pipeline(ModelPart):
             optimizer.step()
             optimizer.zero_grad()
 
-    Rank ``r`` runs stage ``r % stages`` of replica ``r // stages``.  The constructor, :meth:`step`,
-    :meth:`evaluate` and :meth:`clip_grad_norm_` are collectives.
+    Rank ``r`` runs stage ``r % stages``, and with ``shard`` stage ``r // replicas``.  The
+    constructor, :meth:`step`, :meth:`evaluate` and :meth:`clip_grad_norm_` are collectives.
 
     Args:
-        model: the whole model.  Its ``forward`` is not called, and only this stage's part is kept.
+        model: the whole model.  Only this stage's part is kept.
         first, last: names of the modules before and after the blocks.
-        blocks: name of the container of the blocks; each maps one tensor to one tensor.
-        loss_fn: ``loss_fn(output, targets)``, the mean loss of a micro-batch.
+        blocks: name of the container of the blocks; each maps a tensor, or a tuple of tensors, to
+            the next one's input.  Leave it out for a Hugging Face causal language model.
+        loss_fn: ``loss_fn(output, targets)``, the mean loss of a micro-batch.  Default for a
+            Hugging Face model: its own loss.
         stages: default: one for each rank.  With fewer, stages have data-parallel replicas.
         microbatches: parts of each batch; default: twice the number of stages.
         schedule: "1f1b" or "gpipe".
@@ -51,6 +71,12 @@ class Pipeline(ModelPart):
             swapped.  ``recovery=checkfree_plus`` switches it on.
         device: where the stage is moved; default: where it is.
         init_fn: for a model on the meta device: initialises a module's parameters and buffers.
+            Default for a Hugging Face model: its own initialisation.
+        weights: a folder or Hugging Face Hub repository with safetensors files, from which each
+            stage loads its own tensors.
+        shard: shard each stage over its replicas with FSDP2.  A dict holds arguments for
+            ``fully_shard``, such as ``mp_policy``.
+        check: compare the pipeline with the model's ``forward`` on the first batch.
 
     Raises:
         SessionError: the model can't be split this way, or CheckFree could not rebuild it.
@@ -60,8 +86,8 @@ class Pipeline(ModelPart):
         self,
         model: nn.Module,
         *,
-        blocks: str,
-        loss_fn: LossFunction,
+        blocks: str | None = None,
+        loss_fn: LossFunction | None = None,
         first: str | Sequence[str] = (),
         last: str | Sequence[str] = (),
         stages: int | None = None,
@@ -70,59 +96,79 @@ class Pipeline(ModelPart):
         swap: bool = False,
         device: torch.device | str | None = None,
         init_fn: Callable[[nn.Module], None] | None = None,
+        weights: str | os.PathLike[str] | None = None,
+        shard: bool | Mapping[str, Any] = False,
+        check: bool = True,
     ) -> None:
         super().__init__()
         environment = rank_environment()
-        if environment.world_size > 1 and not dist.is_initialized():
+        options = dict(shard) if isinstance(shard, Mapping) else {} if shard else None
+        if (environment.world_size > 1 or options is not None) and not dist.is_initialized():
             raise SessionError("call torch.distributed.init_process_group() before Pipeline()")
         context = environment.context
         self.recovery = context.config.recovery if context is not None else RecoveryConfig()
-        self._rank = dist.get_rank() if dist.is_initialized() else 0
-        self._world_size = world_size = dist.get_world_size() if dist.is_initialized() else 1
-        self.stages = world_size if stages is None else stages
-        if not isinstance(self.stages, int) or self.stages < 1 or world_size % self.stages:
-            raise SessionError(f"Pipeline(stages={stages!r}) must divide the {world_size} ranks")
-        self.replica, self.stage = divmod(self._rank, self.stages)
-        self.replicas = world_size // self.stages
+        self.ranks = ranks = Ranks(stages, consecutive=options is not None)
+        self.stages, self.stage, self.group = ranks.stages, ranks.stage, ranks.pipeline
+        self.replicas, self.replica = ranks.replicas, ranks.replica
         self.microbatches = 2 * self.stages if microbatches is None else microbatches
         swap = swap or self.recovery.plus
-        self.partition = Partition(model, _names(first), blocks, _names(last), self.stages, swap)
+        self._causal_lm, self._loss_fn, self._unchecked = blocks is None, loss_fn, check
+        first, last = _names(first), _names(last)
+        if blocks is None:
+            before, blocks, after = causal_lm.parts_of(model)
+            first, last = first or before, last or after
+            init_fn = init_fn or causal_lm.initializer(model)
+        elif loss_fn is None:
+            raise SessionError("Pipeline(blocks=...) needs a loss_fn")
+        self.partition = Partition(model, first, blocks, last, self.stages, swap)
+        if not self._causal_lm:
+            self.partition.warn_of_unused(model)
         _check_schedule(schedule, self.microbatches, self.stages, swap)
         if self.recovery.checkfree:
             self.partition.require_rebuildable(model)
         self.module = self.partition.extract(model, self.stage)
-        self.device = self._place(device, init_fn)
+        self.device = _target_device(model, self.module, device)
+        self._outline = self._make_outline(model) if self._causal_lm or check else None
+        files = None if weights is None else Weights(weights, model, self.partition)
+        self._place(init_fn, files, options, move=device is not None)
         self.gradient_norm: float | Tensor = 0.0
         """Of the blocks in the newest step(), measured for CheckFree only; a tensor on a GPU."""
         self.batch_check = BatchCheck(self.stages)
-        self._loss_fn = loss_fn
-        self._connect()
+        self._labels = torch.ones(())  # that the batch has in all replicas
         orders = [list(range(self.stages)), swapped_order(self.stages)][: 1 + swap]
         each = self.microbatches // len(orders)
         self._routes = [self._route(order, schedule, each) for order in orders]
         self._evaluation = self._route(orders[0], "gpipe", self.microbatches)
+        self._own_modules = self._by_path(self.partition.units_of(self.stage))
+        self._units: list[Any] | None = None  # FSDP2's, once they are fixed
+        self._shards: dict[Tensor, tuple[tuple[int, ...], tuple[int, ...]]] = {}  # holders, owners
+        if options is None:
+            self._share(())
+        else:
+            self.fix_sharding()
+        for shared in self.shared:
+            shared.broadcast()
 
     def step(self, inputs: Tensor, targets: Tensor, **kwargs: Any) -> Tensor:
         """Run forward and backward, and add to the gradients.  Returns the mean loss on every rank.
 
         All stages of a replica pass the same batch.  ``kwargs`` go to every block; tensors among
-        them are split like the batch.
+        them are split like the batch.  A Hugging Face model takes ``input_ids``, ``labels`` and
+        the other arguments of its ``forward``, such as ``attention_mask``.
         """
-        batch = self._batch(inputs, targets, kwargs)
+        batch = self._begin(inputs, targets, kwargs)
         parts = split(*batch, len(self._routes))
         losses: list[Tensor] = []
         with summing_gradients(self.shared):
             for route, part in zip(self._routes, parts, strict=True):
                 losses += route.run(*part, backward=True)
-        if self.recovery.checkfree:
-            norm = gradient_norm_on(self.block_parameters().values(), self.device)
-            self.gradient_norm = norm if norm.is_cuda else float(norm)
-        return self._total(losses, batch[1])
+        self._reshard()
+        return self._total(losses, batch[1], measure=self.recovery.checkfree)
 
     @torch.no_grad()
     def evaluate(self, inputs: Tensor, targets: Tensor, **kwargs: Any) -> Tensor:
         """The mean loss in evaluation mode, with the stages in their usual order."""
-        batch = self._batch(inputs, targets, kwargs)
+        batch = self._begin(inputs, targets, kwargs)
         modes = {module: module.training for module in self.modules()}
         self.eval()
         try:
@@ -130,16 +176,22 @@ class Pipeline(ModelPart):
         finally:
             for module, training in modes.items():
                 module.training = training
-        loss = self._total(losses, batch[1])
+            self._reshard()
+        loss = self._total(losses, batch[1], measure=False)
         self.batch_check.verify(wait=True)
         return loss
 
     def clip_grad_norm_(self, max_norm: float) -> Tensor:
         """Clip by the L2 norm of the whole model's gradient, and return that norm."""
-        own = (p for p, ranks in self.holders() if ranks[0] == self._rank)
-        norms = self._gather(gradient_norm_on(own, self.device))
+        self.fix_sharding()
+        norms = self.ranks.gather(gradient_norm_on(self._counted_here(), self.device))
         norm = norms.square().sum().sqrt().to(torch.get_default_dtype())
-        nn.utils.clip_grads_with_norm_(self.parameters(), max_norm, norm)
+        whole = [parameter for parameter in self.parameters() if parameter not in self._shards]
+        nn.utils.clip_grads_with_norm_(whole, max_norm, norm)
+        if shards := [local_part(p.grad) for p in self._shards if p.grad is not None]:
+            factor = (max_norm / (norm + 1e-6)).clamp(max=1.0)  # as torch's
+            for shard in shards:
+                shard.mul_(factor)
         return norm
 
     def forward(self, *args: Any, **kwargs: Any) -> Tensor:
@@ -150,80 +202,231 @@ class Pipeline(ModelPart):
         """The parameters of this stage's blocks, in the order in which stages correspond."""
         return self.partition.block_parameters(self.module, self.stage)
 
+    @functools.cached_property
+    def mesh(self) -> DeviceMesh:
+        """This stage's replicas, for ``fully_shard``.  The first use is a collective."""
+        from torch.distributed.device_mesh import DeviceMesh
+
+        ranks, group = self.ranks, self.ranks.peers or dist.group.WORLD
+        if self.replicas == 1:
+            group = [dist.new_group([rank]) for rank in range(ranks.count)][ranks.own]
+        assert group is not None
+        return DeviceMesh.from_group(group, self.device.type)
+
+    @property
+    def sharded(self) -> bool:
+        """Whether FSDP2 shards some of this stage's parameters."""
+        return bool(self._shards)
+
+    def fix_sharding(self) -> None:
+        """Adopt what ``fully_shard`` was applied to, before the Session or the first step; the
+        first call is a collective.  Raises SessionError for unsupported or later sharding."""
+        units = fsdp.units_in(self)
+        if self._units is None:
+            self._adopt_sharding(units)
+            self._units = units
+        self._reshard()
+        if units != self._units or sum(map(is_dtensor, self.parameters())) != len(self._shards):
+            raise SessionError(
+                "the pipeline was sharded after its Session or its first step: call fully_shard "
+                "right after Pipeline(), before creating the optimizer"
+            )
+
     def holders(self) -> Iterator[tuple[nn.Parameter, Sequence[int]]]:
-        """Each parameter, with the ranks that hold it."""
+        """Each parameter, with the ranks that hold it or the same shard of it."""
         ranks = {p: shared.ranks for shared in self.shared for p in shared.parameters}
-        return ((p, ranks.get(p, (self._rank,))) for p in self.parameters())
+        for p in self.parameters():
+            yield p, self._shards[p][0] if p in self._shards else ranks.get(p, (self.ranks.own,))
+
+    def owners(self, parameter: Tensor) -> Sequence[int]:
+        """The ranks that hold any shard of a sharded parameter."""
+        return self._shards[parameter][1]
+
+    def whole_model(self) -> nn.Module:
+        """A Hugging Face model without its weights; otherwise this stage."""
+        return self._outline.model if self._causal_lm and self._outline is not None else self
 
     def held_elsewhere(self, name: str) -> bool:
         """Whether the tensor or module of this name is part of other stages only."""
         units = self.partition.units
         return within(name, units) and not within(name, self.partition.units_of(self.stage))
 
+    # ---- set-up
+
+    def _make_outline(self, model: nn.Module) -> Outline:
+        init_fn = causal_lm.initializer(model) if self._causal_lm else None
+        with torch.no_grad(), fork_rng(self.device):
+            outline = Outline(model, self.partition.units, self.device, init_fn)
+        if self._causal_lm and outline.obstacle:
+            raise SessionError(f"{outline.obstacle}: pass the plain model, and compile its blocks")
+        return outline
+
     def _place(
-        self, device: torch.device | str | None, init_fn: Callable[[nn.Module], None] | None
-    ) -> torch.device:
-        parameters = dict(self.module.named_parameters())
-        if sharded := [name for name, parameter in parameters.items() if is_dtensor(parameter)]:
-            raise SessionError(
-                f"{sharded[0]} is sharded, which Pipeline does not support: give Session the stage "
-                "of your own torch.distributed.pipelining schedule"
-            )
-        if any(parameter.is_meta for parameter in parameters.values()):
-            if init_fn is None:
+        self,
+        init_fn: Callable[[nn.Module], None] | None,
+        files: Weights | None,
+        shard: Mapping[str, Any] | None,
+        *,
+        move: bool,
+    ) -> None:
+        """Initialise, load and shard one module at a time, since the stage may not fit whole."""
+        partition, meta = self.partition, any(p.is_meta for p in self.parameters())
+        # Ranks that are seeded alike would otherwise begin with identical stages.
+        seed = int(torch.randint(2**62, (), device="cpu")) if meta else 0
+        made: dict[Tensor, Tensor] = {}
+        for unit in partition.units_of(self.stage):
+            module = self.module.get_submodule(unit)
+            saved = module.state_dict().keys() if meta and files else ()
+            caches = any(b.is_meta and name not in saved for name, b in module.named_buffers())
+            initialize = meta and (files is None or caches)
+            if initialize and init_fn is None:
                 raise SessionError("the model is on the meta device: pass Pipeline(init_fn=...)")
-            target = torch.device(device or "cpu")
-            self.module.to_empty(device=target)
-            for name in dict(self.module.named_parameters(remove_duplicate=False)):
-                owner, _, leaf = name.rpartition(".")  # to_empty() unties parameters
-                tied = self.module.get_parameter(self.partition.first_name[name])
-                setattr(self.module.get_submodule(owner), leaf, tied)
-            # Ranks that are seeded alike would otherwise begin with identical stages.
-            seed = int(torch.randint(2**62, ()))
-            for unit in self.partition.units_of(self.stage):
-                with torch.no_grad(), fork_rng(target):
-                    torch.manual_seed(seed + self.partition.units.index(unit))
-                    self.module.get_submodule(unit).apply(init_fn)
-        elif device is not None:
-            self.module.to(device)
-        return next((p.device for p in self.parameters()), torch.device(device or "cpu"))
+            materialize(module, self.device, made)
+            if move or meta or shard is not None:
+                module.to(self.device)
+            if initialize and init_fn is not None:
+                with torch.no_grad(), fork_rng(self.device):
+                    torch.manual_seed(seed + partition.units.index(unit))
+                    module.apply(init_fn)
+            if files is not None:
+                files.load(module, unit)
+            if shard is not None and self.replicas > 1:
+                own = tuple(self.ranks.of_stage[self.stage])
+                SharedParameters(own, self.ranks.peers, list(module.parameters())).broadcast()
+            if shard is not None and unit in partition.blocks[self.stage]:
+                whole = set(module.parameters())  # they are freed
+                made = {old: new for old, new in made.items() if new not in whole}
+                self._fully_shard(module, shard)
+        materialize(self.module, self.device, made)  # the other names of tied parameters
+        if shard is not None:
+            self._fully_shard(self.module, shard)
 
-    def _connect(self) -> None:
-        """Create the process groups, in one order on all ranks, and equalise shared parameters."""
+    def _fully_shard(self, module: nn.Module, options: Mapping[str, Any]) -> None:
+        from torch.distributed.fsdp import fully_shard  # slow to import
 
-        @functools.cache
-        def group_of(ranks: tuple[int, ...]) -> dist.ProcessGroup | None:
-            return dist.new_group(ranks) if 1 < len(ranks) < self._world_size else None
+        fully_shard(module, **{"mesh": self.mesh, **options})
 
-        world, stages = tuple(range(self._world_size)), self.stages
-        self.group = [group_of(world[at : at + stages]) for at in world[::stages]][self.replica]
-        names: dict[frozenset[int], list[str]] = {}
-        for name, holders in self.partition.stages_of.items():
-            names.setdefault(frozenset(holders), []).append(name)
+    def _adopt_sharding(self, units: Sequence[Any]) -> None:
+        ranks, partition = self.ranks, self.partition
+        own = ranks.of_stage[self.stage]
+        for unit in units:
+            unit.reshard()
+        problem = next(fsdp.problems(self.module, partition, own, self.device), "")
+        if self in units:
+            problem = f"fully_shard was applied to the Pipeline itself: {fsdp.ADVICE}"
+        layouts = fsdp.layouts(self.module, own)
+        found = ranks.gather_values([problem, layouts], self.device)
+        problem = next((text for text, _ in found if text), "") or fsdp.difference(
+            [[found[rank][1] for rank in of_stage] for of_stage in ranks.of_stage],
+            partition,
+            checkfree=self.recovery.checkfree,
+        )
+        if problem:
+            raise SessionError(problem)
+        if not (sharded := {name for _, of_rank in found for name in of_rank}):
+            return
+        fsdp.sum_gradients(units)
+        self._share(sharded)
+        for name, parameter in self.module.named_parameters():
+            if is_dtensor(parameter):
+                stages = partition.stages_of.get(name, [self.stage])
+                equal = map(own.index, ranks_of(dtensor_holding(parameter, ranks.count).key))
+                self._shards[parameter] = ranks.at(stages, list(equal)), ranks.at(stages)
+        if self.replicas > 1 and self.stages > 1:
+            groups = [dist.new_group(list(one), backend="gloo") for one in ranks.of_stage]
+            for route in (*self._routes, self._evaluation):
+                route.sharing = groups[self.stage]
+
+    def _share(self, sharded: Collection[str]) -> None:
+        """Find the ranks that sum each gradient.  FSDP2 sums a sharded one over the replicas."""
+        names: dict[tuple[int, ...], list[str]] = {}
+        for name, stages in self.partition.stages_of.items():
+            for replicas in [[r] for r in range(self.replicas)] if name in sharded else [[]]:
+                names.setdefault(self.ranks.at(stages, replicas), []).append(name)
         self.shared: list[SharedParameters] = []
-        for of_stages, members in names.items():
-            ranks = tuple(rank for rank in world if rank % stages in of_stages)
-            group = group_of(ranks)
-            if self._rank in ranks and len(ranks) > 1:
+        for ranks, members in names.items():
+            group = self.ranks.group(ranks)
+            if self.ranks.own in ranks and len(ranks) > 1:
                 parameters = [self.module.get_parameter(name) for name in members]
                 self.shared.append(SharedParameters(ranks, group, parameters))
-        for shared in self.shared:
-            shared.broadcast()
 
     def _route(self, order: list[int], schedule: str, microbatches: int) -> Route:
         partition = self.partition
-        first = partition.first if order[0] == self.stage else []
-        last = partition.last if order[-1] == self.stage else []
-        units = first, partition.blocks[self.stage], last
-        module = StageModule(*([self.module.get_submodule(u) for u in part] for part in units))
-        return Route(module, order, self.group, schedule, microbatches, self._scaled_loss)
+        first, last = order[0] == self.stage, order[-1] == self.stage
+        blocks = partition.blocks[self.stage]
+        units = partition.first * first, blocks, partition.last * last
+        compute: Callable[..., Any]
+        if self._causal_lm and self._outline is not None:
+            modules = self._by_path([unit for part in units for unit in part])
+            compute = causal_lm.CausalLMStage(
+                self._outline, partition, blocks, modules, first=first, last=last
+            )
+        else:
+            compute = StageModule(*([self.module.get_submodule(u) for u in part] for part in units))
+        return Route(
+            compute, self.module, order, self.group, schedule, microbatches, self._scaled_loss
+        )
+
+    def _by_path(self, units: Sequence[str]) -> dict[str, nn.Module]:
+        """These modules and all in them."""
+        return {
+            path: module
+            for unit in units
+            for path, module in self.module.get_submodule(unit).named_modules(None, unit, False)
+        }
+
+    # ---- a step
+
+    def _begin(self, inputs: Tensor, targets: Tensor, kwargs: Mapping[str, Any]) -> Batch:
+        self.fix_sharding()
+        inputs, targets, options = self._batch(inputs, targets, kwargs)
+        if self._causal_lm:
+            if taken := options.keys() & {"input_ids", "inputs_embeds", "labels"}:
+                raise SessionError(f"leave out {min(taken)}: call pipeline.step(input_ids, labels)")
+            options["input_ids"] = inputs
+        if self._unchecked:
+            self._check((inputs, targets, options))
+        if self._loss_fn is None:
+            self._labels = causal_lm.count_labels(targets)
+            if self.replicas > 1:
+                dist.all_reduce(self._labels, group=self.ranks.peers)
+        return inputs, targets, options
+
+    def _check(self, batch: Batch) -> None:
+        assert self._outline is not None
+        if self._loss_fn is None:
+            causal_lm.require_unshifted(*batch[:2])
+        parts = self._outline, self.partition, self.ranks, self.device, self._own_modules
+        check = ForwardCheck(*parts, self._evaluation.compute, causal_lm=self._causal_lm)
+        first = split(*batch, self.microbatches)[0]
+        if self._loss_fn is None:
+            self._labels = causal_lm.count_labels(first[1])
+        try:
+            check.run(
+                self.module,
+                first,
+                self._loss_fn or self._scaled_loss,
+                own_loss=self._loss_fn is None,
+            )
+        finally:
+            self._reshard()
+        self._unchecked, self._outline = False, self._outline if self._causal_lm else None
 
     def _scaled_loss(self, output: Any, targets: Tensor) -> Tensor:
-        return self._loss_fn(output, targets) / (self.microbatches * self.replicas)
+        if self._loss_fn is not None:
+            return self._loss_fn(output, targets) / (self.microbatches * self.replicas)
+        return causal_lm.summed_loss(self.whole_model(), output, targets, self._labels)
 
-    def _batch(
-        self, inputs: Tensor, targets: Tensor, kwargs: Mapping[str, Any]
-    ) -> tuple[Tensor, Tensor, dict[str, Any]]:
+    def _reshard(self) -> None:
+        """After a forward pass, FSDP2's modules may still show whole parameters."""
+        for unit in self._units or ():
+            unit.reshard()
+
+    def _counted_here(self) -> list[nn.Parameter]:
+        """The parameters and shards of which this rank is the first holder."""
+        return [parameter for parameter, ranks in self.holders() if ranks[0] == self.ranks.own]
+
+    def _batch(self, inputs: Tensor, targets: Tensor, kwargs: Mapping[str, Any]) -> Batch:
         tensors = {key: value for key, value in kwargs.items() if isinstance(value, Tensor)}
         for name, value in {"inputs": inputs, "targets": targets, **tensors}.items():
             if not isinstance(value, Tensor) or not value.dim() or len(value) != len(inputs):
@@ -246,21 +449,36 @@ class Pipeline(ModelPart):
         staged = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
         return staged.to(self.device, non_blocking=True)
 
-    def _total(self, losses: Sequence[Tensor], targets: Tensor) -> Tensor:
-        """The loss of all replicas; NaN if the stages' batches differ, which is also raised."""
+    def _total(self, losses: Sequence[Tensor], targets: Tensor, *, measure: bool) -> Tensor:
+        """The loss of all replicas; NaN if the stages' batches differ, which is also raised.
+
+        ``measure``: also set :attr:`gradient_norm`.
+        """
         own = checksum(targets)
         loss = sum((one.detach().double().sum() for one in losses), torch.zeros_like(own))
-        rows = self._gather(torch.stack([loss, own]))
-        total = rows[:, 0].sum().to(torch.get_default_dtype())
-        return total.masked_fill(self.batch_check.add(rows[:, 1]), math.nan)
+        values = [loss, own]
+        if measure:
+            blocks = set(self.block_parameters().values())
+            counted = (parameter for parameter in self._counted_here() if parameter in blocks)
+            values.append(gradient_norm_on(counted, self.device))
+        rows = self.ranks.gather(torch.stack(values))
+        if measure:
+            norm = rows[:, self.stage, 2].norm()
+            self.gradient_norm = norm if norm.is_cuda else float(norm)
+        total = rows[..., 0].sum().to(torch.get_default_dtype())
+        return total.masked_fill(self.batch_check.add(rows[..., 1]), math.nan)
 
-    def _gather(self, own: Tensor) -> Tensor:
-        """Every rank's tensor, stacked."""
-        if self._world_size == 1:
-            return own[None]
-        rows = own.new_empty((self._world_size, *own.shape))
-        dist.all_gather(list(rows), own)
-        return rows
+
+def _target_device(
+    model: nn.Module, stage: nn.Module, device: torch.device | str | None
+) -> torch.device:
+    if sharded := [name for name, parameter in model.named_parameters() if is_dtensor(parameter)]:
+        raise SessionError(
+            f"{sharded[0]} is sharded already: create the Pipeline first, and {fsdp.ADVICE}"
+        )
+    if device is None:
+        return next((p.device for p in stage.parameters() if not p.is_meta), torch.device("cpu"))
+    return torch.empty(0, device=device).device  # with the current GPU's index
 
 
 def _names(value: Any) -> list[str]:

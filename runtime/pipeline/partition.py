@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
+from typing import Any
 
 from torch import nn
 
@@ -12,6 +13,14 @@ from ftrain.comms.errors import SessionError
 from ftrain.recovery.protocol.checkfree import STAGES_MIN
 
 _SWAP_STAGES_MIN = 4
+
+
+class Stage(nn.Module):
+    """A stage's modules under their paths in the model."""
+
+    def forward(self, compute: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """All work on the modules passes through here, so that this can be FSDP2's root module."""
+        return compute(*args, **kwargs)
 
 
 class Partition:
@@ -66,6 +75,9 @@ class Partition:
                     f"no stage would hold the parameter {name}: put it into a module that "
                     "Pipeline's first, blocks or last names"
                 )
+
+    def warn_of_unused(self, model: nn.Module) -> None:
+        """Warn of modules that are part of no stage."""
         used = {module for unit in self.units for module in model.get_submodule(unit).modules()}
         if unused := [
             name for name, m in model.named_modules() if not m._modules and m not in used
@@ -89,7 +101,7 @@ class Partition:
         A tied parameter also gets the name that it has on earlier stages, and that comes first:
         all ranks have to save it under one name.
         """
-        root, mine = nn.Module(), self.units_of(stage)
+        root, mine = Stage(), self.units_of(stage)
         for unit in self.units:
             if unit in mine:
                 _insert(root, unit, model.get_submodule(unit))

@@ -36,6 +36,9 @@ def repartition(
         side = "the saved run" if min(odd) in there else "this script's model"
         raise StateError(f"{min(odd)} is only in {side}: use another run directory")
     stages = (saved_layout(saved[0]) or [1])[0]
+    if saved_layout(saved[0])[3:]:  # a stage's ranks were consecutive
+        replicas = len(saved) // stages
+        saved = [one for replica in range(replicas) for one in saved[replica::replicas]]
     first = pipeline.replica * stages % len(saved)
     states = [small["state"] for small in (*saved[first:], *saved[:first])]  # own replica first
     own = saved[state.rank % len(saved)]

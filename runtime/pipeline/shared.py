@@ -10,12 +10,14 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from ftrain.runtime.state.sharding import local_part
+
 _BUCKET_BYTES = 32 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class SharedParameters:
-    """Parameters that exactly these ranks hold, in the same order on each."""
+    """Parameters, or the shards of them, that these ranks hold in the same order."""
 
     ranks: tuple[int, ...]
     group: dist.ProcessGroup | None
@@ -25,24 +27,34 @@ class SharedParameters:
     def broadcast(self) -> None:
         """Give every rank the values of the first."""
         for bucket in _buckets(self.parameters):
-            flat = torch.cat([parameter.reshape(-1) for parameter in bucket])
+            own = [local_part(parameter) for parameter in bucket]
+            flat = torch.cat([tensor.reshape(-1) for tensor in own])
             dist.broadcast(flat, self.ranks[0], self.group)
-            for parameter, part in zip(bucket, _parts(flat, bucket), strict=True):
-                parameter.copy_(part)
+            for tensor, part in zip(own, _parts(flat, own), strict=True):
+                tensor.copy_(part)
 
     @torch.no_grad()
     def sum_gradients(self) -> None:
         """Sum over the ranks.  A parameter that no rank used keeps no gradient."""
         for bucket in _buckets([p for p in self.parameters if p.requires_grad]):
-            own = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in bucket]
+            dense = [_dense_gradient(p) for p in bucket]
+            own = [local_part(gradient) for gradient in dense]
             has = [p.grad is not None for p in bucket]
             # Only a rank with an unused parameter waits for its GPU, to learn who else used it.
             used = own[0].new_ones(len(has)) if all(has) else own[0].new_tensor(has)
             flat = torch.cat([*(gradient.reshape(-1) for gradient in own), used])
             dist.all_reduce(flat, group=self.group)
             users = has if all(has) else flat[-len(bucket) :].tolist()
-            for p, gradient, part, n in zip(bucket, own, _parts(flat, bucket), users, strict=True):
-                p.grad = gradient.copy_(part) if n else None
+            for tensor, part in zip(own, _parts(flat, own), strict=True):
+                tensor.copy_(part)
+            for parameter, gradient, n in zip(bucket, dense, users, strict=True):
+                parameter.grad = gradient if n else None
+
+
+def _dense_gradient(parameter: nn.Parameter) -> torch.Tensor:
+    if parameter.grad is None:
+        return torch.zeros_like(parameter)
+    return parameter.grad if parameter.grad.layout is torch.strided else parameter.grad.to_dense()
 
 
 @contextmanager
@@ -71,7 +83,7 @@ def _buckets(parameters: Sequence[nn.Parameter]) -> Iterator[list[nn.Parameter]]
         yield bucket
 
 
-def _parts(flat: torch.Tensor, bucket: Sequence[nn.Parameter]) -> Iterator[torch.Tensor]:
+def _parts(flat: torch.Tensor, bucket: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
     start = 0
     for parameter in bucket:
         yield flat[start : start + parameter.numel()].view(parameter.shape)

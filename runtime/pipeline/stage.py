@@ -14,14 +14,18 @@ import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import StageRebuild
+from ftrain.recovery.protocol.checkfree import stage_marker
 from ftrain.runtime.pipeline.averaging import average_into, neighbour_weights
 from ftrain.runtime.pipeline.module import Pipeline
+from ftrain.runtime.pipeline.skipping import skip
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.overrides import inner_optimizers
-from ftrain.runtime.state.sharding import key_of
+from ftrain.runtime.state.sharding import is_dtensor, key_of, local_part
 from ftrain.runtime.state.training_state import TrainingState
 
 STAGE = "pipeline.stage"  # its name among the Session's objects
@@ -44,14 +48,19 @@ class StageState:
 
     @property
     def layout(self) -> list[int]:
-        """Stages, replicas, and whether the embeddings have a second copy."""
-        return [self.pipeline.stages, self.pipeline.replicas, int(self.pipeline.partition.swap)]
+        """Stages, replicas, and whether the embeddings have a second copy; then 1 if a stage's
+        ranks are consecutive."""
+        ranks, swap = self.pipeline.ranks, self.pipeline.partition.swap
+        return [ranks.stages, ranks.replicas, int(swap), *[1] * ranks.consecutive]
 
     @property
     def share(self) -> str:
-        """The share key of this stage's blocks and their optimizer state."""
-        pipeline = self.pipeline
-        return key_of(range(pipeline.stage, pipeline.stages * pipeline.replicas, pipeline.stages))
+        """The key of this stage's ranks, which hold its blocks and their optimizer state."""
+        return key_of(self.pipeline.ranks.of_stage[self.pipeline.stage])
+
+    def rank_of(self, stage: int) -> int:
+        """The rank that runs a stage in this replica."""
+        return self.pipeline.ranks.of_stage[stage][self.pipeline.replica]
 
     def state_dict(self) -> dict[str, Any]:
         """The state at this boundary."""
@@ -70,21 +79,29 @@ class StageState:
     # ---- CheckFree
 
     def prepare(self, state: TrainingState, local_ranks: int, warn: Callable[[str], None]) -> None:
-        """Before the restore: refuse state that CheckFree could not rebuild."""
+        """Before the restore: refuse a stale optimizer, and state that CheckFree can't rebuild."""
         pipeline = self.pipeline
-        if not pipeline.recovery.checkfree:
+        if not pipeline.recovery.checkfree and not pipeline.sharded:
             return
         optimizers = dict(state.optimizers)
         for name, optimizer in state.optimizers.items():
             optimizers |= inner_optimizers(name, optimizer)
         trained = {p for o in optimizers.values() for g in o.param_groups for p in g["params"]}
+        shards = {p for p in pipeline.parameters() if is_dtensor(p) and p.requires_grad}
+        if shards and shards.isdisjoint(trained) and trained - set(pipeline.parameters()):
+            raise SessionError(
+                "the optimizer holds none of the pipeline's sharded parameters: create it after "
+                "fully_shard, which replaces them"
+            )
+        if not pipeline.recovery.checkfree:
+            return
         for name, parameter in pipeline.block_parameters().items():
             if not parameter.requires_grad or parameter not in trained:
                 raise SessionError(
                     f"CheckFree can't rebuild {name}: it is frozen or in no optimizer, so training "
                     "would never correct the approximation. Use parity"
                 )
-        known = (f"{self.name}/", *(f"{name}/{self.name}/" for name in optimizers))
+        known = (f"{self.name}/", *(f"{name}/{self.name}/" for name in optimizers), f"{STAGE}/")
         foreign = [name for name, optimizer in optimizers.items() if is_zero(optimizer)] + [
             tensor.name
             for tensor in state.layout().tensors
@@ -95,11 +112,21 @@ class StageState:
                 f"CheckFree can't rebuild {foreign[0]}, which is neither part of the Pipeline nor "
                 "replicated on all ranks: leave it out, or use parity"
             )
-        if local_ranks > 1 and pipeline.replicas == 1:
+        ranks = pipeline.ranks
+        together = ranks.replicas % local_ranks if ranks.consecutive else local_ranks > 1
+        if together and (pipeline.replicas == 1 or pipeline.sharded):
+            advice = "one stage per node" if ranks.consecutive else "one rank per node"
             warn(
                 "adjacent stages run on one node, and CheckFree can't rebuild them if that node is "
-                "lost: launch one rank per node, or use parity"
+                f"lost: launch {advice}, or use parity"
             )
+        if pipeline.sharded and pipeline.replicas > 1:
+            key, place = (
+                stage_marker(ranks.of_stage[pipeline.stage]),
+                Placement.whole((1,), self.share),
+            )
+            marker = StateTensor(f"{STAGE}/marker", torch.zeros(1, device="cpu"), key, place)
+            state.attach(STAGE, [marker], str(self.layout))
         self._fresh = {o: dict(kept_by(o)) for o in optimizers.values()}  # Adagrad's is not empty
 
     def rebuild(self, rebuilds: Sequence[StageRebuild]) -> None:
@@ -109,10 +136,15 @@ class StageState:
             if pipeline.stage == rebuild.stage:
                 self._receive(rebuild.sources)
             elif pipeline.stage in rebuild.sources:
-                for tensor in (self._norm(), *pipeline.block_parameters().values()):
-                    data = tensor.detach().contiguous()
+                for tensor in (self._norm(), *self._averaged()):
+                    data = local_part(tensor).contiguous()
                     dist.send(data, group=pipeline.group, group_dst=rebuild.stage)
         self._fresh = {}
+
+    def _averaged(self) -> list[torch.Tensor]:
+        """With ``initial`` none: the restore has left a lost stage as the script made it."""
+        parameters = self.pipeline.block_parameters().values()
+        return [] if self.pipeline.recovery.rebuild == "initial" else list(parameters)
 
     def _norm(self) -> torch.Tensor:
         norm = float(self.pipeline.gradient_norm)
@@ -128,8 +160,11 @@ class StageState:
             return received
 
         weights = neighbour_weights(list(map(float, from_each(self._norm()))), config.norm_power)
+        for parameter in self._averaged():
+            average_into(own := local_part(parameter), from_each(own), weights)
+        for path in pipeline.partition.blocks[pipeline.stage] if config.rebuild == "skip" else ():
+            skip(pipeline.module.get_submodule(path))
         for parameter in pipeline.block_parameters().values():
-            average_into(parameter, from_each(parameter), weights)
             for optimizer, fresh in self._fresh.items():
                 kept_by(optimizer).pop(parameter, None)
                 if parameter in fresh:
@@ -191,4 +226,6 @@ def find_stage(
             "a Pipeline can't train in replica groups: for data parallelism, pass "
             "Pipeline(stages=N) and launch a multiple of N ranks"
         )
+    if found:
+        found[0].pipeline.fix_sharding()
     return found[0] if found else None

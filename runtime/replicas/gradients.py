@@ -24,7 +24,7 @@ from ftrain.runtime.replicas.buckets import make_buckets
 from ftrain.runtime.replicas.marks import Marks
 from ftrain.runtime.replicas.reduced import groups_of, tell_of_reduced
 
-_WORDS = 4  # behind the last bucket, before those of the parameters
+_WORDS = 5  # behind the last bucket, before those of the parameters
 _MODULO = 4096  # of steps and marks, so that sums of them are exact in float32
 
 
@@ -49,6 +49,7 @@ class Gathering:
     skipped: bool = False  # a body of the loop had no backward pass
     gone: frozenset[int] = frozenset()  # groups that left in order in the step's rounds before
     saw_off: bool = False  # it was asked who left
+    ends: bool = False  # this group asks to end the run; after the sum: any group does
 
     @property
     def left(self) -> frozenset[int]:
@@ -220,7 +221,7 @@ class Gradients:
         if self._brings_sum(now):
             weight += self.done
             flags = [here + before for here, before in zip(flags, self._flags, strict=True)]
-        words.copy_(torch.tensor([weight, now.step % _MODULO, *self._mark(), *flags]))
+        words.copy_(torch.tensor([weight, now.step % _MODULO, now.ends, *self._mark(), *flags]))
 
     def _mark(self) -> tuple[int, int]:
         """Whether it is known how this group came from the sum before to this one, and a number
@@ -232,8 +233,8 @@ class Gradients:
 
     def _take(self, now: Gathering) -> Outcome:
         """All groups have the sum: make of it what the batch's rule says."""
-        weight, steps, known, marks, *flags = map(int, self._buckets[-1].words.tolist())
-        members = now.op.handle.members
+        weight, steps, ends, known, marks, *flags = map(int, self._buckets[-1].words.tolist())
+        members, now.ends = now.op.handle.members, ends > 0
         if steps != len(members) * (now.step % _MODULO):
             raise SessionError(
                 f"the replica groups average gradients of different steps (here {now.step}): every "

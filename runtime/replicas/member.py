@@ -81,7 +81,7 @@ class FleetMember:
         )
         self._fleet, self._server = connection.fleet, connection.server
         self._formation = connection.formation
-        self._batch = batch
+        self.batch = batch
         self._gradients = Gradients(
             self._fleet, place.group, batch, parameters, modules, waiting, rates
         )
@@ -169,7 +169,15 @@ class FleetMember:
         """What somebody who comes now has to know of the step that is under way."""
         return {"members": list(self.members), "passes": self._gradients.done}
 
-    def begin(self, step: int, describe: Describe) -> tuple[int, int, int] | None:
+    @property
+    def ends(self) -> bool:
+        """Whether any group has asked in the newest sum to end the run."""
+        now = self._gradients.now
+        return now is not None and now.outcome is not None and now.ends
+
+    def begin(
+        self, step: int, describe: Describe, *, ends: bool = False
+    ) -> tuple[int, int, int] | None:
         """A boundary: the next backward's gradients are those of a new round.  Returns how many
         groups have samples leased in it, this one's place among them, and how many batches they
         take together; None while gradients are still being gathered.
@@ -190,12 +198,12 @@ class FleetMember:
         since = now.op.handle.view if now is not None else self._fleet.view
         place = before.index(own) if own in before else None
         done = self._gradients.done
-        plan = self._batch.round(done, len(before), place)
-        self._gradients.now = Gathering(op, step, plan, before, since)
+        plan = self.batch.round(done, len(before), place)
+        self._gradients.now = Gathering(op, step, plan, before, since, ends=ends)
         if now is not None and now.outcome is Outcome.MORE:  # it is the same step
             self._gradients.now.gone = now.gone | now.left
-        constant = self._batch.policy is BatchPolicy.CONSTANT
-        quota = self._batch.accumulate - done if constant else len(before)
+        constant = self.batch.policy is BatchPolicy.CONSTANT
+        quota = self.batch.accumulate - done if constant else len(before)
         return len(before), place or 0, quota
 
     def end(self) -> tuple[tuple[int, int], ...]:

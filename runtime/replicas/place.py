@@ -36,6 +36,11 @@ def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlac
             "this run is one of several replica groups (--replica-groups or --join), and the script"
             ' does not average with them: say Session(replicas="sync"), or "diloco"'
         )
+    if fleet.replicas not in ("", replicas):
+        raise SessionError(
+            f"the launch has fleet.replicas={fleet.replicas}, and the script passes "
+            f"replicas={replicas!r}: leave the key out"
+        )
     if replicas == "sync" and environment.config.diloco != DilocoConfig():
         raise SessionError(
             'the launch has diloco settings, which Session(replicas="sync") would ignore: pass '

@@ -49,6 +49,11 @@ class ReplicaStrategy:
     def __init__(self, context: StrategyContext) -> None:
         self._context = context
         self._passes = 0  # completed backward passes of the current optimizer step
+        self._end_requested = False
+        # What must be equal in all groups, whatever the strategy.  A trainer adds its own.
+        self._run_terms: dict[str, object] = {"total_steps": context.run.total_steps}
+        for one in context.run.training.objects.values():
+            self._run_terms |= getattr(one, "__dict__", {}).get("ftrain_replica_terms", {})
 
     @property
     def connected(self) -> bool:
@@ -84,6 +89,31 @@ class ReplicaStrategy:
 
         Raises RunEndedError if they have finished the run without this group.
         """
+
+    def request_end(self) -> None:
+        """Ask all groups to end the run early.  At the boundary where they learn of it, each
+        lowers its ``total_steps`` to the current step."""
+        self._end_requested = True
+
+    def _end_here(self) -> None:
+        run = self._context.run
+        run.total_steps, self._end_requested = run.step, False
+
+    def _end_state(self) -> dict[str, Any]:
+        """For :meth:`state`: an early end that was requested or has happened."""
+        ended = self._context.run.total_steps != self._run_terms["total_steps"]
+        return {"end": [str(self._run_terms), ended]} if ended or self._end_requested else {}
+
+    def _load_end(self, saved: Mapping[str, Any]) -> None:
+        """A run whose limits have changed since continues."""
+        terms, ended = saved.get("end", ("", False))
+        if terms == str(self._run_terms):
+            self._end_requested = True
+            if ended:
+                self._end_here()
+
+    def expect_passes(self, passes: int) -> None:
+        """Each following step has this many backward passes in one loop body, as a trainer's do."""
 
     def begin_step(self) -> None:
         """Prepare the next step, before its batch is drawn."""

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from ftrain.checkpoint.tensors import StateTensor
+from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import PeerLostError, RunEndedError, SessionError
 from ftrain.runtime.replicas.gradients import sparse_gradient_error
 from ftrain.runtime.replicas.member import FleetMember, FleetPlace, parameters_of
@@ -63,12 +63,13 @@ class SyncStrategy(ReplicaStrategy):
 
     def state(self) -> dict[str, Any]:
         """The members of the newest average, and the backward passes done in this step."""
-        return self._member.standing if self._member is not None else {}
+        return (self._member.standing if self._member is not None else {}) | self._end_state()
 
     def join(self, saved: Mapping[str, Any]) -> None:
         """Join the fleet, and take its state unless this group's own is as new."""
         context, run, place = self._context, self._run, self._place
         self._last_groups = tuple(saved.get("members", ()))
+        self._load_end(saved)
         if run.finished:
             place = replace(place, join_timeout_s=_LAST_JOIN_S, patient=False)
         member = fleet_member(
@@ -76,7 +77,7 @@ class SyncStrategy(ReplicaStrategy):
             run.training.optimizers,
             run.ddp.modules,
             context.batch,
-            terms={"total_steps": run.total_steps, **run.data.terms()},
+            terms={**self._run_terms, **run.data.terms()},
             waiting=context.waiting,
             stopping=context.stopping,
             end=_request_stop,
@@ -100,10 +101,15 @@ class SyncStrategy(ReplicaStrategy):
             size = f"{member.bytes_healed / 1e6:.1f} MB"
             context.note(f"took the fleet's state of step {run.step} ({size}{own})")
 
+    def expect_passes(self, passes: int) -> None:
+        """The average follows the last of them."""
+        if self._member is not None:
+            self._member.batch = replace(self._context.batch, accumulate=passes)
+
     def begin_step(self) -> None:
         """Open the next average, and shard the data over the groups that are present."""
         if self._member is not None and (
-            lease := self._member.begin(self._run.step, self._describe)
+            lease := self._member.begin(self._run.step, self._describe, ends=self._end_requested)
         ):
             self._run.data.deal(*lease)
 
@@ -137,6 +143,11 @@ class SyncStrategy(ReplicaStrategy):
             self._run.data.give_back(lost)
         return counts
 
+    def at_boundary(self) -> None:
+        """End the run if any group has asked for that in this step's average."""
+        if self._member is not None and self._member.ends:
+            self._end_here()
+
     def finish(self) -> None:
         """Wait briefly for lost groups, so that they get the final state."""
         if self._member is not None and (self._run.finished or self._run.data.dealt):
@@ -155,7 +166,14 @@ class SyncStrategy(ReplicaStrategy):
 
     def _load(self, encoded: bytes) -> tuple[tuple[StateTensor, ...], Mapping[str, Any]]:
         fleet = self._run.load_from_peer(encoded, self._place.group)
-        return tuple(self._run.training.unfilled()), fleet
+        self._load_end(fleet)
+        # Frozen parameters travel only if they differ, also those that are in an optimizer.
+        named = self._run.training.named_parameters().items()
+        frozen = {name for name, parameter in named if not parameter.requires_grad}
+        return tuple(
+            replace(one, changes=Changes.NEVER) if one.name in frozen else one
+            for one in self._run.training.unfilled()
+        ), fleet
 
 
 def _request_stop() -> NoReturn:

@@ -33,6 +33,7 @@ from ftrain.checkpoint.scatter import Home
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share
+from ftrain.runtime.initial_weights.skipping import overwriting
 from ftrain.runtime.pipeline.repartition import repartition, saved_layout
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.imported import IMPORTED, take_model
@@ -182,6 +183,10 @@ class Restoration:
         own = self.own or next(iter(self._images), None)
         if topology and own is not None and own.identity.topology != topology:
             _refuse_model(own, {tensor.name: tensor for tensor in tensors})
+        with overwriting(tensor.tensor for tensor in tensors):
+            self._fill(tensors)
+
+    def _fill(self, tensors: Sequence[StateTensor]) -> None:
         self._gpus = gpus_of(tensor.tensor for tensor in tensors)
         every = targets_of(tensors)
         self._targets = {

@@ -124,7 +124,7 @@ class Kept:
 
     def start(self, *, resumed: bool) -> str:
         """The training loop begins; returns a warning about values that the run did not save."""
-        self._started = True
+        resumed, self._started = resumed and not self._started, True  # else it is in place
         lacking = [
             re.split(r"[:#]", key)[-1].rpartition(".")[2]
             for key, place in self._places.items()

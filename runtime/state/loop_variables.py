@@ -14,6 +14,7 @@ from typing import Any
 
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.summaries import Summaries, is_scripts
+from ftrain.runtime.state.temporaries import temporaries
 
 _Key = tuple[object, str]  # the scope, and the name
 
@@ -34,26 +35,35 @@ class LoopVariables:
         self._names = set(found) if self._names is None else self._names
         self._values = {key: summaries.of(found[key]) for key in found if key in self._names}
 
-    def changed(self, saved: Iterable[object]) -> str:
-        """The name of a variable that may have changed since then; "" if there is none."""
+    def changed(self, saved: Iterable[object]) -> list[str]:
+        """The names of the variables that may have changed since then, and may be read again."""
         summaries = Summaries(set(map(id, saved)))
-        for key, value in _variables():
-            if key in KEPT.names:  # a restore sets it
-                continue
-            if key in self._values and self._values[key] != summaries.of(value):
-                return key[1]
-        return ""
+        found = [
+            key
+            for key, value in dict(_variables()).items()
+            if key in self._values and key not in KEPT.names  # a restore sets those
+            if self._values[key] != summaries.of(value)
+        ]
+        if not found or (frame := next(script_frames(inspect.currentframe()), None)) is None:
+            return [name for _, name in found]
+        scope, harmless = list(_scopes(frame))[-1], temporaries(frame)
+        return [name for where, name in found if where != scope or name not in harmless]
 
 
 def _variables() -> Iterator[tuple[_Key, object]]:
     for frame in script_frames(inspect.currentframe()):
-        module = str(frame.f_globals.get("__name__"))
-        scopes = {module: frame.f_globals}
-        if frame.f_code.co_flags & inspect.CO_OPTIMIZED or frame.f_locals is not frame.f_globals:
-            scopes[f"{module}:{frame.f_code.co_qualname}"] = local_variables(frame)
-        for scope, variables in scopes.items():
+        for scope, variables in _scopes(frame).items():
             named = list(variables.items())
             yield from (((scope, name), value) for name, value in named if name[:1] != "_")
+
+
+def _scopes(frame: FrameType) -> dict[str, dict[str, Any]]:
+    """The innermost one is the last."""
+    module = str(frame.f_globals.get("__name__"))
+    scopes = {module: frame.f_globals}
+    if frame.f_code.co_flags & inspect.CO_OPTIMIZED or frame.f_locals is not frame.f_globals:
+        scopes[f"{module}:{frame.f_code.co_qualname}"] = local_variables(frame)
+    return scopes
 
 
 def script_frames(frame: FrameType | None) -> Iterator[FrameType]:

@@ -144,11 +144,11 @@ class Extraction:
 
         kind: type = type(value)
         if not is_plain_class(kind):
-            return _mapped(value, walk)
+            return mapped(value, walk)
         _, first = self._objects.setdefault(id(value), (value, name))
         label = kind.__module__, kind.__qualname__, first
         self._in_objects += 1
-        attributes = _mapped(attributes_of(value), walk)
+        attributes = mapped(attributes_of(value), walk)
         self._in_objects -= 1
         return {_OBJECT: label, **attributes}
 
@@ -260,7 +260,7 @@ class Insertion:
             return self._parameters[saved[_PARAMETER]]
         there = {} if live is None else dict(_children(live))
         if type(saved) is not dict or _OBJECT not in saved:
-            return _mapped(saved, lambda _, key, child: self.insert(child, there.get(key)))
+            return mapped(saved, lambda _, key, child: self.insert(child, there.get(key)))
         module, qualname, name = saved[_OBJECT]
         if name not in self._objects:
             kind = defined_class(module, qualname)
@@ -342,7 +342,7 @@ def exported(saved: Any) -> Any:
         if _TENSOR in saved:
             return None
         saved = {key: value for key, value in saved.items() if key != _OBJECT}
-    return _mapped(saved, lambda _, key, child: exported(child))
+    return mapped(saved, lambda _, key, child: exported(child))
 
 
 @lru_cache(maxsize=1024)
@@ -370,7 +370,7 @@ def _children(value: Any) -> Iterable[tuple[Any, Any]]:
     return ()
 
 
-def _mapped(value: Any, function: Callable[[int, Any, Any], Any]) -> Any:
+def mapped(value: Any, function: Callable[[int, Any, Any], Any]) -> Any:
     """``value``, or a copy if ``function(position, key, child)`` replaces one of its children."""
     changed = {
         key: new

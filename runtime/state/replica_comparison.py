@@ -10,8 +10,8 @@ the script's, if a rank takes other steps than the rest.
 
 from __future__ import annotations
 
-import itertools
 import time
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,6 +20,7 @@ import torch.distributed as dist
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.diagnosis.replicas import start_digest
 from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.process_group import current_group
 from ftrain.runtime.state.replication import Unequal
 from ftrain.runtime.state.sharding import declared_replicated, key_of
 
@@ -27,7 +28,7 @@ _COMPARISONS = 2  # the first update may have a learning rate of 0, or be the sy
 _TIMEOUT_S = 10.0  # for the other ranks; then the comparison finds nothing
 _POLL_S = 0.002
 _BITS = 20  # of each of the three counts in the store's counter
-_numbers = itertools.count()  # of this process's comparisons, which is the same on all ranks
+_made: Counter[int] = Counter()  # this process's comparisons by epoch, the same on all ranks
 _MESSAGES = {
     Unequal.OPTIMIZER_STATE: "optimizer state differs",
     Unequal.PARAMETERS: "parameters differ",
@@ -50,12 +51,14 @@ class ReplicaObserver(StepObserver):
         if len(ranks) == 1 or declared_replicated(module) is not None:
             return
         training.comparisons += 1
-        prefix = f"ftrain/replicas/{self._generation.backend.epoch}/{next(_numbers)}"
+        epoch = self._generation.backend.epoch
+        _made[epoch] += 1
+        prefix = f"ftrain/replicas/{epoch}/{_made[epoch]}"
         with lifecycle.in_phase(Phase.UNTRACKED):
             digests = [start_digest(part) for part in training.shared_with(key_of(ranks))]
             for arrived, _ in digests:
                 arrived.synchronize()
-            store = module.process_group.get_group_store()
+            store = current_group(module.process_group).get_group_store()
             found = compare(store, prefix, len(ranks), [result() for _, result in digests])
         if found > training.unequal:
             training.set_unequal(found)

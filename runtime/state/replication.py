@@ -8,7 +8,7 @@ a run is resized.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
 from typing import Any
@@ -118,15 +118,20 @@ def require_same_state(states: Sequence[Mapping[str, Any]]) -> None:
     """
     first: dict[str, tuple[list[str], bytes]] = {}
     for state in states:
-        for name, layout in decode_tree(state["layout"]).items():
-            for parameter, places in layout["state"].items() if "per_rank" in layout else ():
-                path = f"{name}/{parameter}"
-                found = sorted(places), encode_tree(_values(state["numbers"].get(path, {})))
-                if first.setdefault(path, found) != found:
-                    raise StateError(
-                        f"{path} is each rank's own in the saved run, and the ranks' differ: "
-                        f"launch with {len(states)} ranks, as it was saved"
-                    )
+        for path, found in per_rank_entries(state):
+            if first.setdefault(path, found) != found:
+                raise StateError(
+                    f"{path} is each rank's own in the saved run, and the ranks' differ: "
+                    f"launch with {len(states)} ranks, as it was saved"
+                )
+
+
+def per_rank_entries(state: Mapping[str, Any]) -> Iterator[tuple[str, tuple[list[str], bytes]]]:
+    """For each parameter of a per-rank optimizer: its tensors' keys, and its other values."""
+    for name, layout in decode_tree(state["layout"]).items():
+        for parameter, places in layout["state"].items() if "per_rank" in layout else ():
+            path = f"{name}/{parameter}"
+            yield path, (sorted(places), encode_tree(_values(state["numbers"].get(path, {}))))
 
 
 def _values(tree: Any) -> Any:

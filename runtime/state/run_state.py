@@ -11,6 +11,8 @@ from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.formats.codec import Named, decode_tree
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import StateError
+from ftrain.runtime import entry
+from ftrain.runtime.compiler.shapes import SHAPES
 from ftrain.runtime.data.dataset_watch import DatasetWatch
 from ftrain.runtime.data.position import DataPosition
 from ftrain.runtime.monitor.loss_watch import LossWatch
@@ -47,6 +49,7 @@ class RunState:
         self.restored_spikes: Mapping[str, Any] = {}
         self.ddp = Layouts(training.models.values())
         self.hooks = HookStates(self.ddp.modules)
+        SHAPES.follow()
         self._check = ValueCheck()
         self._has_large_tree = False
         self.step = 0
@@ -101,6 +104,8 @@ class RunState:
         }
         if kept := KEPT.state():
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
+        if shapes := SHAPES.state():
+            small["compiled_shapes"] = shapes
         encoded: SmallState
         if self._has_large_tree:
             encoded = LateTree.take(small)
@@ -125,8 +130,15 @@ class RunState:
             return
         self._load_own(small, None if rank < small["world"][1] else rank)
         same_ranks = small["world"] == [rank, self.training.world_size]
-        # After a resize, another rank may have loaded the state of one with other data.
-        if not self.dataset.load(small, note if same_ranks or rank == 0 else lambda _: None):
+
+        def report(text: str) -> None:
+            # After a resize, another rank may have loaded the state of one with other data.
+            if same_ranks or rank == 0:
+                note(text)
+                if (launcher := entry.launcher()) is not None:
+                    launcher.report_dataset(text)
+
+        if not self.dataset.load(small, report):
             self.epoch_random = None
         self.restored_spikes = small.get("spikes", {})
         self._load_position(small)
@@ -137,6 +149,7 @@ class RunState:
             note("the saved run has no loss scale, so the GradScaler starts at its initial one")
         if same_ranks:
             self.hooks.restored = small.get("hooks", {})
+            SHAPES.load(small.get("compiled_shapes", b""))
         elif rank == 0 and small.get("hooks"):
             note("the number of ranks has changed, so DDP's communication hook is reset")
 

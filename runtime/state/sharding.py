@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
@@ -44,7 +44,15 @@ class ModelPart(torch.nn.Module, ABC):
 
     @abstractmethod
     def holders(self) -> Iterable[tuple[torch.Tensor, Collection[int]]]:
-        """Each parameter, with the ranks on which it is equal."""
+        """Each parameter, with the ranks on which it is equal; for a DTensor, its local shard."""
+
+    def owners(self, parameter: torch.Tensor) -> Collection[int]:
+        """The ranks that hold any shard of a DTensor."""
+        return parameter.device_mesh.mesh.flatten().tolist() if is_dtensor(parameter) else ()
+
+    def whole_model(self) -> torch.nn.Module:
+        """The module whose class and configuration an export describes."""
+        return self
 
     @abstractmethod
     def held_elsewhere(self, name: str) -> bool:
@@ -139,7 +147,7 @@ def holdings(
         for module in model.modules():
             if isinstance(module, ModelPart):
                 for tensor, holders in module.holders():
-                    found[id(tensor)] = Holding.of_plain(tensor, holders, world_size)
+                    found[id(tensor)] = _part_holding(module, tensor, holders, world_size)
             if isinstance(module, DistributedDataParallel):
                 if ddp_differs or _trains_locally(module):
                     continue
@@ -149,6 +157,15 @@ def holdings(
                     if name not in ignored and not is_dtensor(parameter):
                         found[id(parameter)] = Holding.of_plain(parameter, ranks, world_size)
     return found
+
+
+def _part_holding(
+    part: ModelPart, tensor: torch.Tensor, holders: Collection[int], world_size: int
+) -> Holding:
+    if not is_dtensor(tensor):
+        return Holding.of_plain(tensor, holders, world_size)
+    owner = Holding.of_plain(tensor, part.owners(tensor), world_size).place.owner
+    return Holding(key_of(holders), replace(dtensor_holding(tensor, world_size).place, owner=owner))
 
 
 def declared_replicated(module: Any) -> bool | None:
@@ -172,7 +189,11 @@ def moment_holding(
     ``own``: the ranks' key, if each rank keeps the moments of parameters of its own (ZeRO-1).
     """
     if is_dtensor(value):
-        return dtensor_holding(value, world_size)
+        alike = is_dtensor(parameter) and all(
+            getattr(value, name) == getattr(parameter, name)
+            for name in ("shape", "placements", "device_mesh")
+        )
+        return holding if alike else dtensor_holding(value, world_size)
     if is_dtensor(parameter):
         if value.shape == local_part(parameter).shape:
             return holding

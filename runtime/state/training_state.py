@@ -278,6 +278,13 @@ class TrainingState:
                 )
         return ""
 
+    def resize_obstacle(self) -> str:
+        """Why no other number of ranks can load this state whatever its values; else ""."""
+        for name, optimizer in self._optimizers.items():
+            if is_zero(optimizer):
+                return f"{name} is a {type(optimizer).__name__}"
+        return ""
+
     def _inline_bytes(self, name: str) -> float:
         if name in self.objects and self._keeps_tensors(self.objects[name]):
             return inf

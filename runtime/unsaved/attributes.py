@@ -87,6 +87,11 @@ class TrainerAttributes:
             if trained or place.path in self._synced:
                 self._changing.add(place.path)
 
+    @property
+    def changing(self) -> frozenset[str]:
+        """The paths that the newest :meth:`save` has included."""
+        return frozenset(self._changing)
+
     def covered(self) -> Iterator[tuple[Any, Any, Any]]:
         """What needs no other warning: each holder and name, and what is restored in place."""
         owner = self._subclass.owner

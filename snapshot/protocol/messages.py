@@ -53,6 +53,7 @@ class Setup:
     scrub_every_s: float = 0.0  # between looks whether what is protected is as it was; 0: none
     lean_if_short: bool = False  # a rank gets two slots if `slots` of them do not fit
     state_dir: str = ""  # where injected disk faults are described
+    handoff_dir: str = ""  # where spares learn the slots' sizes; "": they don't allocate any
 
 
 @dataclass(frozen=True, slots=True)

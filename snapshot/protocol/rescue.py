@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from ftrain.comms.protocol.messages import Held, HeldParity, VersionId
 
+RESCUE_S_MAX = 600.0  # for the whole save
+
 
 @dataclass(frozen=True, slots=True)
 class RescueRequest:

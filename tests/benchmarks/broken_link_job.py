@@ -141,8 +141,10 @@ def reroute(count, connections, trials=1):
             assert 1 < abs(members.ring.index(sender) - members.ring.index(receiver)) < count - 1
             members.network.part()
             longest_s = members.add_up_until(f"{link} works again")
-            members.all_add_up()
-            assert members.ring == home
+            end_s = time.monotonic() + WAIT_S
+            while members.ring != home:  # a pause can make the ring avoid another link for a while
+                assert time.monotonic() < end_s, (members.ring, members.lines)
+                members.all_add_up()
             print(f"paused for {pauses_s[-1]:.2f} s; longest sum on the way back {longest_s:.2f} s")
     print(f"pause: median {median(pauses_s):.2f} s, {min(pauses_s):.2f} to {max(pauses_s):.2f} s")
 

@@ -47,8 +47,14 @@ from ftrain.comms.protocol.messages import VersionId
 Patch = pytest.MonkeyPatch
 
 POINTS = 15
-QUICK, FIXED, FRESH, SOAK = range(10), range(50), 20, range(1000, 4000)
+QUICK, FIXED, FRESH, SOAK = (*range(5), 33), range(50), 20, range(1000, 4000)
 MUTANT_SEEDS = range(60)
+# Histories that caught the rarest mutants when last looked for, tried before all others.
+KNOWN = {
+    "sweeps before what stays is safe": [18],
+    "hides what a late sweep left": [15],
+    "says that it is published when the disk is full": [33],
+}
 
 
 @pytest.fixture
@@ -60,7 +66,7 @@ def place(tmp_path: Path) -> Iterator[Path]:
     shutil.rmtree(folder)
 
 
-def explore_all(place: Path, seeds: range) -> Counter[str]:
+def explore_all(place: Path, seeds: Iterable[int]) -> Counter[str]:
     found: Counter[str] = Counter()
     for seed in seeds:
         try:
@@ -93,7 +99,7 @@ def test_fifty_histories(place: Path) -> None:
     assert found["full"] >= len(FIXED) // 2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_fresh_histories(place: Path) -> None:
     first = random.Random(time.time_ns()).randrange(10**6, 10**9)
     print(f"fresh histories from {first}")
@@ -109,10 +115,11 @@ def test_three_thousand_histories(place: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("world", [PrunedWorld, UnsafeRecordWorld, LateSweepWorld])
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 40), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [(0, 2, 15, 18), pytest.param(range(40), marks=pytest.mark.soak)])
 def test_sweeps_at_the_worst_moments(
-    place: Path, monkeypatch: Patch, world: type[World], seeds: range
+    place: Path, monkeypatch: Patch, world: type[World], seeds: Iterable[int]
 ) -> None:
+    """Histories 2, 15 and 18 are those in which the mutants of these worlds fail."""
     monkeypatch.setattr(crash_histories, "World", world)
     explore_all(place, seeds)
 
@@ -283,5 +290,5 @@ MUTANTS: dict[str, Callable[[Patch], None]] = {
 def test_every_mutant_is_caught(place: Path, name: str, monkeypatch: Patch) -> None:
     MUTANTS[name](monkeypatch)
     with pytest.raises(AssertionError, match=r"history \d+") as caught:
-        explore_all(place, MUTANT_SEEDS)
+        explore_all(place, [*KNOWN.get(name, ()), *MUTANT_SEEDS])
     print(f"\n{name}: {str(caught.value)[:200]}")

@@ -29,6 +29,7 @@ MessageTimeout=20
 KillWait=60
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
+DefMemPerNode=1
 MpiDefault=none
 MailProg=/bin/true
 SchedulerParameters=sched_interval=2,batch_sched_delay=0
@@ -43,9 +44,9 @@ def _with_address(number):
 
 
 class SlurmCluster:
-    """The nodes are called n0, n1 and so on."""
+    """The nodes are n0, n1 and so on. Those in ``loopback_names`` map their name to 127.0.1.1."""
 
-    def __init__(self, folder: Path, nodes: int) -> None:
+    def __init__(self, folder: Path, nodes: int, loopback_names=()) -> None:
         if os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)):
             pytest.skip("needs root and the packages slurm-wlm and munge, which .ci/run installs")
         self.folder, self.nodes = folder, [f"n{number}" for number in range(nodes)]
@@ -53,6 +54,7 @@ class SlurmCluster:
         self._environment |= {"OMP_NUM_THREADS": "1"}
         self._processes: dict[str, subprocess.Popen] = {}
         self._control: list[str] = []
+        self._loopback_names = loopback_names
 
     def __enter__(self):
         try:
@@ -105,7 +107,11 @@ class SlurmCluster:
 
     def _host(self, name, parent):
         """Create a host's namespaces; returns the prefix of commands that run there."""
-        names = f"hostname {name} && mount --bind {self.folder}/hosts /etc/hosts"
+        hosts = (self.folder / "hosts").read_text()
+        if name in self._loopback_names:
+            hosts = re.sub(rf"\S+ {name}\n", f"127.0.1.1 {name}\n", hosts)
+        (self.folder / f"hosts-{name}").write_text(hosts)
+        names = f"hostname {name} && mount --bind {self.folder}/hosts-{name} /etc/hosts"
         setup = f"ip link set lo up && {names}"
         holder = self._processes[f"{name} namespaces"] = subprocess.Popen(
             [*parent, "unshare", *NAMESPACES, "sh", "-c", f"{setup} && echo ready && exec cat"],

@@ -3,8 +3,15 @@
 No cluster runs here.  :class:`Pods` plays the Job controller and the kubelet with local processes.
 """
 
+import json
 import os
+import shutil
+import ssl
 import subprocess
+import sys
+import threading
+from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 import yaml
@@ -13,6 +20,10 @@ from etcd_server import EtcdCluster
 from kubernetes_validate import ValidationError, validate
 from kubernetes_validate.utils import latest_version
 from s3_server import free_port
+from secured_etcd import authority, certificate
+
+from ftrain.comms.errors import UsageError
+from ftrain.runtime.config.resolve import resolve
 
 OLDEST = "1.33"
 
@@ -59,11 +70,83 @@ def kubeflow_job():
 @pytest.mark.parametrize("version", [OLDEST, latest_version()])
 def test_the_objects_fit_the_schemas_of_kubernetes(version):
     job, _ = kubeflow_job()
-    for document in (*documents("indexed_job.yaml"), job):
+    for document in (*documents("indexed_job.yaml"), *documents("dead_hosts.yaml"), job):
         validate(document, version, strict=True)
     job["spec"]["podFailurePolicy"]["rules"][1]["onExitCode"] = {}
     with pytest.raises(ValidationError, match="onExitCode"):
         validate(job, version, strict=True)
+
+
+@pytest.mark.parametrize("manifest", [indexed_job, kubeflow_job])
+def test_a_job_outlasts_the_back_off_and_ends_at_a_usage_error(manifest):
+    spec = manifest()[0]["spec"]
+    (container,) = spec["template"]["spec"]["containers"]
+    overrides = [word for word in container["command"] if word.startswith("launch.")]
+    assert resolve(overrides).launch.join_timeout_s > 2 * 600  # Kubernetes waits 600 s at most
+    rule = spec["podFailurePolicy"]["rules"][-1]
+    assert (rule["action"], rule["onExitCodes"]["values"]) == ("FailJob", [UsageError.exit_code])
+    assert "cpu" in container["resources"]["requests"].keys() - container["resources"]["limits"]
+    assert "ftrain-node" in spec["template"]["metadata"]["labels"]
+
+
+@pytest.mark.slow
+def test_only_a_pod_that_outlasts_its_grace_period_is_marked_as_failed(tmp_path):
+    """One round of dead_hosts.yaml's program, against a stand-in for the API server."""
+
+    def pod(name, phase, due_s=None):
+        metadata = {"name": name}
+        if due_s is not None:
+            due = datetime.now(UTC) + timedelta(seconds=due_s)
+            metadata["deletionTimestamp"] = due.strftime("%Y-%m-%dT%H:%M:%SZ")
+        return {"metadata": metadata, "status": {"phase": phase}}
+
+    pods = [pod("trains", "Running"), pod("drains", "Running", 120), pod("dead", "Running", -31)]
+    pods += [pod("done", "Succeeded", -600), pod("marked", "Failed", -600)]
+    requests = []
+
+    class Api(BaseHTTPRequestHandler):
+        def answer(self):
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            if self.headers["Authorization"] == "Bearer ours":
+                requests.append((self.command, self.path, body and json.loads(body)))
+            content = json.dumps({"items": pods}).encode()
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(content)))
+            self.end_headers()
+            self.wfile.write(content)
+
+        do_GET = do_PATCH = answer
+
+    authority(tmp_path, "ca")
+    certificate(tmp_path, "server", "ca", "IP:127.0.0.1")
+    shutil.copy(tmp_path / "ca.pem", tmp_path / "ca.crt")
+    (tmp_path / "token").write_text("ours")
+    (tmp_path / "namespace").write_text("team")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    (container,) = documents("dead_hosts.yaml")[-1]["spec"]["template"]["spec"]["containers"]
+    (program,) = container["args"]
+    with HTTPServer(("127.0.0.1", 0), Api) as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        for real, local in {
+            "kubernetes.default.svc": f"127.0.0.1:{server.server_port}",
+            "/var/run/secrets/kubernetes.io/serviceaccount": str(tmp_path),
+            "time.sleep(20)": "break",
+        }.items():
+            assert real in program
+            program = program.replace(real, local)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            environment = {**os.environ, "no_proxy": "*"}
+            subprocess.run([sys.executable, "-c", program], env=environment, check=True)
+        finally:
+            server.shutdown()
+            thread.join()
+    assert requests == [
+        ("GET", "/api/v1/namespaces/team/pods?labelSelector=ftrain-node", b""),
+        ("PATCH", "/api/v1/namespaces/team/pods/dead/status", {"status": {"phase": "Failed"}}),
+    ]
 
 
 def stated(parsed, document):
@@ -124,7 +207,7 @@ class Pods(Run):
             )
 
     def keep_running(self):
-        rules = self.spec["podFailurePolicy"]["rules"]
+        rules = [r for r in self.spec["podFailurePolicy"]["rules"] if r["action"] == "Ignore"]
         (ignored,) = [r["onExitCodes"]["values"] for r in rules if "onExitCodes" in r]
         for index in range(self.spec["completions"]):
             if index in self.pods and (code := self.pods[index].poll()):

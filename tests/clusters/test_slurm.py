@@ -1,10 +1,12 @@
 """The Slurm recipes under a real Slurm."""
 
+import os
 import re
+import shutil
 import time
 
 import pytest
-from cluster_run import PATIENT, RECIPES, Run, undisturbed_weights, wait_for, weights_in
+from cluster_run import PATH, PATIENT, RECIPES, Run, undisturbed_weights, wait_for, weights_in
 from slurm_cluster import SlurmCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.waits]
@@ -23,6 +25,17 @@ for step, _ in session.steps():
     time.sleep(0.5 * pathlib.Path("slow").exists())
 pathlib.Path(f"weights-{host}").write_text(str(model.weight.tolist()))
 """
+# In place of Pyxis: records its options, and only a step that has them finds the command `ftrain`.
+PYXIS_SRUN = """#!/bin/bash
+for word; do
+    shift
+    case $word in
+        --container-*) echo "$word" >> container-options; PATH={path} ;;
+        *) set -- "$@" "$word" ;;
+    esac
+done
+exec {srun} "$@"
+"""
 
 
 class SlurmRun(Run):
@@ -30,7 +43,7 @@ class SlurmRun(Run):
         super().__init__(folder)
         self.slurm, self.number = slurm, ""
 
-    def submit(self, *settings, spares=1):
+    def submit(self, *settings, spares=1, **variables):
         self.number = self.slurm.run(
             *("sbatch", "--parsable", f"--nodes={2 + spares}", "--time=60"),
             *(RECIPES / "train.sbatch", *PATIENT, *settings, "train.py"),
@@ -38,7 +51,17 @@ class SlurmRun(Run):
             RUN_DIR=str(self.run_dir),
             RANKS_PER_NODE="1",
             SPARES=str(spares),
+            **variables,
         )
+
+    def without_ftrain_on_the_host(self):
+        """A PATH for the batch script."""
+        srun = self.folder / "bin/srun"
+        srun.parent.mkdir()
+        srun.write_text(PYXIS_SRUN.format(path=PATH, srun=shutil.which("srun")))
+        srun.chmod(0o755)
+        rest = [one for one in os.get_exec_path() if not shutil.which("ftrain", path=one)]
+        return os.pathsep.join([str(srun.parent), *rest])
 
     def limit(self, minutes):
         self.slurm.run("scontrol", "update", f"JobId={self.number}", f"TimeLimit={minutes}")
@@ -60,17 +83,26 @@ class SlurmRun(Run):
 
 
 @pytest.fixture
-def run(tmp_path, tmp_path_factory):
-    with SlurmCluster(tmp_path_factory.mktemp("slurm"), nodes=4) as slurm:
+def run(request, tmp_path, tmp_path_factory):
+    loopback_names = getattr(request, "param", ())
+    with SlurmCluster(tmp_path_factory.mktemp("slurm"), 4, loopback_names) as slurm:
         found = SlurmRun(tmp_path, slurm)
         yield found
         print(found.shown)
 
 
+@pytest.mark.parametrize("run", [["n0"]], indirect=True, ids=["container, n0 is 127.0.1.1"])
 def test_the_time_limit_comes_a_node_dies_and_the_job_is_cancelled(run):
     submitted_s = time.monotonic()
-    run.submit()
+    container = {"CONTAINER_IMAGE": "example.invalid#train:1", "CONTAINER_MOUNTS": "/data:/data:ro"}
+    run.submit(PATH=run.without_ftrain_on_the_host(), **container)
     run.trains(generations=1)
+    assert run.job["MinMemoryNode"] == "0"  # all of it, and not the cluster's default
+    assert (run.folder / "container-options").read_text().split() == [
+        "--container-image=example.invalid#train:1",
+        f"--container-mounts={run.folder}:{run.folder},{run.run_dir}:{run.run_dir},/data:/data:ro",
+        f"--container-workdir={run.folder}",
+    ]
     run.limit(minutes=3 + round((time.monotonic() - submitted_s) / 60))
     run.wait_for(run.exit_codes)  # three minutes before the limit
     saved = run.steps()[-1] + 1

@@ -124,7 +124,9 @@ def test_children_inherit_neither_place_nor_secret(monkeypatch: pytest.MonkeyPat
     for name in (*TORCHRUN, CONTEXT_VARIABLE, "FTRAIN_SECRET", "MASTER_PORT"):
         monkeypatch.setenv(name, "1")
     monkeypatch.setenv("MY_OWN", "kept")
+    monkeypatch.setenv("SLURM_EXPORT_ENV", "ALL,FTRAIN_SECRET=1,A=1")
     inherited = inherited_environment()
+    assert inherited["SLURM_EXPORT_ENV"] == "ALL,FTRAIN_SECRET,A=1"
     assert inherited["MY_OWN"] == "kept"
     assert inherited["PATH"] == os.environ["PATH"]
     assert not {*TORCHRUN, CONTEXT_VARIABLE, "FTRAIN_SECRET", "MASTER_PORT"} & set(inherited)

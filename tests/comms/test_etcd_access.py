@@ -80,8 +80,9 @@ def test_who_may_not_gets_a_sentence(secured: Secured) -> None:
         (
             {"ca": "", "certificate": "", "key": ""},
             StoreUnreachableError,
-            "did not answer within 3 s",
+            "did not answer within 3 s.*if it uses TLS, set store.ca",
         ),
+        ({"certificate": "", "key": ""}, StoreUnreachableError, "set store.certificate and"),
         ({"ca": str(folder / "missing.pem")}, ConfigError, "missing.pem can't be read"),
     ]
     for wrong, kind, said in cases:

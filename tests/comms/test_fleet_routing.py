@@ -8,7 +8,9 @@ import pytest
 from fleet_options import Options
 from fleet_world import LIMITS, World, WrongError
 
+from ftrain.comms.fleet.protocol.coordinator import Phase
 from ftrain.comms.fleet.protocol.link_faults import SilentLinks
+from ftrain.comms.fleet.protocol.messages import Stage
 from ftrain.comms.fleet.protocol.peers import Peers
 from ftrain.comms.fleet.protocol.routing import RingRouter, ring_avoiding
 
@@ -188,6 +190,35 @@ def test_a_detour_that_meets_another_dead_link_is_changed_again():
     part(world, *min(map(sorted, pairs_of(first) - pairs_of(ring(world)))))
     progress(world)
     assert (len(ring(world)), halts(world)) == (6, 2)
+
+
+def test_a_dead_link_is_reported_although_a_bystander_complains_first(monkeypatch):
+    """Group 2 gives up on group 1 and closes its connection to group 3, whose report is faster."""
+    monkeypatch.setattr(SilentLinks, "tick", lambda self, members: None)
+    world = started(0, 4)
+    bystander = world.peers[3].machine
+
+    def reported():
+        if bystander.status.stage is Stage.BUILT:
+            bystander.lost(bystander.status.number, 2, "it closed the connection")
+        return verdicts(world)
+
+    part(world, 1, 2)
+    until(world, reported, 500)
+    assert verdicts(world) == [((1, 2), "reroute")]
+
+
+def test_a_link_is_retried_again_after_a_retry_that_timed_out(monkeypatch):
+    world = started(0, 4)
+    home = ring(world)
+    part(world, 1, 2)
+    until(world, lambda: world.coordinator.phase is Phase.PREPARING)
+    with monkeypatch.context() as patch:
+        patch.setattr(world, "_build", lambda peer, ring: None)
+        until(world, lambda: world.coordinator.phase is Phase.STEADY)
+    world.apart.clear()
+    until(world, lambda: world.notices[-1].text.endswith("1 to 2 works again"), 500)
+    assert ring(world) == home
 
 
 def test_a_fleet_starts_and_a_member_joins_despite_dead_links():

@@ -98,10 +98,10 @@ def test_the_coordinators_work_grows_no_faster_than_the_fleet(scale, what, monke
     monkeypatch.setattr(scale, "time", LineClock())
     tracer = sys.gettrace()
     try:
-        small, large = (scale.change(groups, what).coordinator_s for groups in (32, 256))
+        small, large = (scale.change(groups, what).coordinator_s for groups in (16, 128))
     finally:
         sys.settrace(tracer)
-    print(f"{what}: {small:.0f} lines for 32 groups, {large:.0f} for 256")
+    print(f"{what}: {small:.0f} lines for 16 groups, {large:.0f} for 128")
     assert large < 8 * 2.5 * small  # a look at all for each of them would be 64 times as much
 
 

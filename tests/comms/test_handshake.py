@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import random
 import struct
 
@@ -21,8 +22,10 @@ from ftrain.comms.protocol.handshake import (
     Identity,
     ServerHandshake,
 )
+from ftrain.comms.protocol.key_exchange import KeyExchange
 
 SECRET = b"the job secret"
+LONG = b"0123456789abcdef" * 2
 AGENT = Identity("run", "agent", 3, 77)
 COORDINATOR = Identity("run", "coordinator", -1, 5)
 rng = random.Random(7)
@@ -64,9 +67,10 @@ def converse(left: Handshake, right: Handshake, pieces: random.Random | None = N
     return spoken
 
 
-def test_both_agree_on_peers_and_keys() -> None:
+@pytest.mark.parametrize("secret", [SECRET, LONG])
+def test_both_agree_on_peers_and_keys(secret: bytes) -> None:
     for pieces in (None, random.Random(1)):
-        one, two = client(), server()
+        one, two = client(secret=secret), server(secret=secret)
         assert len(converse(one, two, pieces)) == 4
         assert one.agreement is not None
         assert two.agreement is not None
@@ -75,6 +79,31 @@ def test_both_agree_on_peers_and_keys() -> None:
         assert one.agreement.send_key == two.agreement.receive_key
         assert one.agreement.receive_key == two.agreement.send_key
         assert one.agreement.send_key != one.agreement.receive_key
+
+
+def test_a_recording_does_not_confirm_a_guess_of_a_short_secret() -> None:
+    def confirms(spoken: list[bytes], key: bytes) -> bool:
+        proof = hmac.digest(key, b"client proof" + spoken[0] + spoken[1], "sha256")
+        return spoken[2].endswith(proof)
+
+    assert confirms(converse(client(secret=LONG), server(secret=LONG)), LONG)  # no key exchange
+    # The keys and their shared value are the example in section 6.1 of RFC 7748.
+    alice = bytes.fromhex("77076d0a7318a57d3c16c17251b26645df4c2f87ebc0992ab177fba51db92c2a")
+    bob = bytes.fromhex("5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb")
+    shared = bytes.fromhex("4a5d9d5ba4ce2de1728e3bf480350f25e07e21c947d19e3376f09b3c1e161742")
+    one, two = ClientHandshake(AGENT, SECRET, alice), ServerHandshake(COORDINATOR, SECRET, bob)
+    spoken = converse(one, two)
+    assert not confirms(spoken, SECRET)
+    assert confirms(spoken, hmac.digest(shared, SECRET, "sha256"))
+    assert not [value for value in (alice, bob, shared) if value in b"".join(spoken)]
+
+
+def test_a_public_key_that_cancels_the_exchange_gets_no_proof() -> None:
+    assert KeyExchange(nonce()).shared(bytes(32)) is None
+    guest = client()
+    answer = give(guest, give(ServerHandshake(COORDINATOR, LONG, bytes(32)), guest.start()))
+    assert "invalid public key" in str(guest.error)
+    assert answer == module._message(module._REFUSED, bytes([module._WHY_SECRET]))
 
 
 def test_every_session_has_its_own_keys() -> None:
@@ -91,6 +120,7 @@ def test_every_session_has_its_own_keys() -> None:
     ("guest", "ours", "theirs"),
     [
         (client(secret=b"wrong"), "does not hold the job secret", "the job secret differs"),
+        (client(secret=LONG), "does not hold the job secret", "the job secret differs"),
         (client(Identity("other", "agent", 3, 77)), "belongs to run 'other'", "another run"),
     ],
 )

@@ -153,6 +153,21 @@ def host(root: Path, *, available_kb: int, cgroup: str, files: dict[str, str]) -
     return root
 
 
+@pytest.mark.parametrize(
+    ("cgroup", "files", "cores"),
+    [
+        ("0::/pod", {"pod/cpu.max": "max 100000"}, 64),
+        ("0::/pod/main", {"pod/cpu.max": "850000 100000", "pod/main/cpu.max": "max 100000"}, 8),
+        ("0::/", {"cpu.max": "50000 100000"}, 1),
+        ("3:cpu,cpuacct:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "1000"}, 64),
+        ("3:cpu,cpuacct:/", {"cpu/cpu.cfs_quota_us": "4000", "cpu/cpu.cfs_period_us": "1000"}, 4),
+    ],
+)
+def test_a_cpu_quota_limits_the_usable_cores(tmp_path, monkeypatch, cgroup, files, cores):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)))
+    assert process.usable_cores(host(tmp_path, available_kb=1, cgroup=cgroup, files=files)) == cores
+
+
 def test_memory_is_what_the_tightest_limit_leaves(tmp_path: Path) -> None:
     assert 0 < process.available_memory_bytes() < 2**50
     plain = host(tmp_path / "plain", available_kb=1000, cgroup="0::/\n", files={})

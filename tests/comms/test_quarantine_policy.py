@@ -471,3 +471,28 @@ def test_a_handover_that_takes_half_the_grace_period_becomes_a_stop():
     job.rest()
     job.wait(200)
     assert job.disk.stop_cause == "SIGTERM at node 1, and no spare took over in time"
+
+
+def fail_to_import(job, *nodes, restarts_max=1):
+    """The ranks of these nodes fail before their first step; returns the job's end, if any."""
+    if job.machine.phase is Phase.FORMING:
+        job.form()
+    for node in nodes:
+        rank, now = job.machine.members.index(node), job.machine.hard.epoch
+        failure = RankFailure(rank, "exception", "ImportError: x", now, restarts_max=restarts_max)
+        job.say(node, epoch=now, failures=(failure,))
+    job.rest()
+    return next((effect for effect in job.effects if isinstance(effect, EndJob)), None)
+
+
+def test_an_import_error_is_tried_twice_unless_a_spare_may_help_or_it_follows_a_crash():
+    for job, nodes in ((Steered(spares=0), [1]), (Steered(), [0, 1])):
+        assert fail_to_import(job, *nodes) is None
+        assert "a restart does not fix" in fail_to_import(job, *nodes).reason
+    job = Steered()
+    assert [fail_to_import(job, 1, restarts_max=0) for _ in range(2)] == [None, None]
+    job.go()
+    assert job.state == ((0, 2), [1])
+    job = Steered(spares=0)
+    job.crash(1, go=False)
+    assert [fail_to_import(job, 1) for _ in range(2)] == [None, None]

@@ -232,7 +232,12 @@ def test_bounds_are_bounds() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "gap_max"), [("any rates", 0.02), ("half unknown, some broken", 0.02), ("hosts", 0.15)]
+    ("name", "gap_max"),
+    [
+        pytest.param("any rates", 0.02, marks=pytest.mark.soak),
+        ("half unknown, some broken", 0.02),
+        ("hosts", 0.15),
+    ],
 )
 def test_a_thousand_members(name: str, gap_max: float) -> None:
     rng = random.Random(1)

@@ -93,13 +93,13 @@ def test_printed_configuration_is_valid_input_and_the_command_line_wins(capsys):
     overrides = [
         *("faults=chaos", "faults.kind=smp", "launch.tee=1:3", "launch.run_id=007"),
         *("checkpoint.verify=off", "launch.preload=[a,b]", "snapshot.rack=null", "launch.nnodes=2"),
-        *(r"launch.log_dir=é 'a' \b \${x}" + "\\", "snapshot.slots=4", "detection.poll_s=1e-5"),
+        *(r"launch.role=é 'a' \b \${x}" + "\\", "snapshot.slots=4", "detection.poll_s=1e-5"),
     ]
     assert commands.main(["launch", "--cfg", "job", *overrides]) == 0
     write("config.yaml", capsys.readouterr().out)
     config = load()
     assert config == resolve(overrides) == resolve(to_overrides(config))
-    assert config.launch.log_dir == "é 'a' \\b ${x}\\"
+    assert config.launch.role == "é 'a' \\b ${x}\\"
     changed = load("-cd conf snapshot=off faults=none --run-id new --standalone")
     assert changed.snapshot == replace(config.snapshot, enabled=False)
     assert not changed.faults.schedule
@@ -153,9 +153,28 @@ def test_units_and_environment_variables(monkeypatch):
     assert changed_keys(config) == {key: value for key, (_, value) in values.items()}
 
 
-def test_a_run_in_a_directory_named_tilde_is_still_found():
-    Path("~/run").mkdir(parents=True)
-    assert load("--run-dir=~/run").launch.run_dir == "~/run"
+@pytest.mark.parametrize("folder", ["~", "$SCRATCH"])
+def test_a_run_in_a_directory_with_an_unexpanded_name_is_still_found(folder):
+    Path(folder, "run").mkdir(parents=True)
+    assert load(f"--run-dir={folder}/run").launch.run_dir == f"{folder}/run"
+
+
+@pytest.mark.parametrize("nodes", ["nnodes", "local_nodes"])
+def test_a_file_takes_the_values_that_options_take(nodes):
+    values = {nodes: "2:4", "nproc_per_node": "cpu", "rdzv_endpoint": "host0"}
+    values |= {"duplicate_stdout_filters": "loss,a,,b"}
+    write("config.yaml", "launch:\n" + "".join(f"  {k}: {v}\n" for k, v in values.items()))
+    config = load()
+    assert config == load(" ".join(f"--{key}={value}" for key, value in values.items()))
+    assert (config.launch.min_nodes, config.launch.rdzv_endpoint) == (2, "host0:29400")
+    assert load(f"-cd conf --{nodes}=3").launch.min_nodes == 0
+
+
+def test_etcd_endpoints_as_a_list_or_as_urls():
+    write("config.yaml", "store:\n  ca: ca.pem\n  endpoints:\n  - https://a:1/\n  - '[::1]'")
+    assert load().store.endpoints == "a:1,[::1]:2379"
+    assert load("-cd conf store.endpoints=[a:1,b]").store.endpoints == "a:1,b:2379"
+    assert load("store.endpoints=http://a:1,http://[::1]:2").store.endpoints == "a:1,[::1]:2"
 
 
 ALIASES = "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(9))
@@ -190,6 +209,17 @@ MISTAKES = [
     ("seed:\xa01", ":1: .*non-breaking space"),
     ("launch:\n  run_dir: runs/${name}\nname:", ":2: .*uses name, which has no value"),
     ("launch:\n  run_dir: runs/${vars.name}\nvars:", ":2: .*uses vars.name, which has no value"),
+    ("checkpoint:\n  dir: s3://bucket/run", ":2: .*not a s3:// URI.*checkpoint.remote=URI"),
+    ("launch:\n  run_dir: $SCRATCH/run", r":2: .*\$SCRATCH, .*write \${oc.env:SCRATCH}"),
+    ("launch:\n  log_dir: logs-$(POD)", r":2: .*write \${oc.env:POD}"),
+    ("checkpoint:\n  remote: s3://bucket/$RUN", r":2: .*write \${oc.env:RUN}"),
+    ("launch:\n  run_dir: ${HOME}/run", r":2: .*write \${oc.env:HOME}"),
+    ("launch:\n  role: " + "${oc.env:X," * 330 + "a" + "}" * 330, ".*nested too deeply"),
+    ("launch:\n  nnodes: 4:2", ":2: .*the smaller number first"),
+    ("launch:\n  nnodes: 2:4\n  min_nodes: 3", ":2: .*sets launch.min_nodes"),
+    ("store:\n  endpoints: https://a:2379", ":2: .*set store.ca"),
+    ("store:\n  endpoints: [http://a]\n  ca: ca.pem", ":2: .*leave store.ca out"),
+    ("store:\n  endpoints: http://me:pw@a:2379", ":2: store.endpoints has 'a:2379': .*password"),
     ("- seed", ":1: a config consists of"),
     ("#" * 300_000, " is over 256 KiB"),
     ("seed: " + "[" * 100_000, ":1: .*16 levels"),

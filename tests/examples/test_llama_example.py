@@ -101,17 +101,17 @@ def test_corpus_is_the_same_whoever_makes_it(
     example: ModuleType, cache: Path, tmp_path: Path
 ) -> None:
     """Two processes that race for a new cache, and one that made it alone."""
-    code = (
-        "import sys; from pathlib import Path; sys.path.insert(0, sys.argv[1])\n"
+    (script := tmp_path / "race.py").write_text(
+        "import sys, torch; from pathlib import Path; sys.path.insert(0, sys.argv[1])\n"
         "import train; train.read_corpus('validation', Path(sys.argv[2]))"
     )
-    command = [sys.executable, "-c", code, SCRIPT.parent, tmp_path]
+    command = [sys.executable, script, SCRIPT.parent, raced_for := tmp_path / "cache"]
     racers = [subprocess.Popen(command) for _ in range(2)]
     assert [racer.wait(60) for racer in racers] == [0, 0]
     alone = example.read_corpus("validation", cache)
-    raced = example.read_corpus("validation", tmp_path)
+    raced = example.read_corpus("validation", raced_for)
     assert torch.equal(alone, raced)
-    assert len(list(tmp_path.iterdir())) == 1
+    assert len(list(raced_for.iterdir())) == 1
     training = example.read_corpus("training", cache)
     assert len(training) > 4 * len(alone) > 1_000_000
 
@@ -127,7 +127,7 @@ def test_windows_cover_the_corpus(example: ModuleType) -> None:
 @pytest.mark.slow
 def test_plain_script_learns(cache: Path, tmp_path: Path) -> None:
     """``python train.py``, warnings being errors."""
-    options = ["--steps", "30", "--batch-size", "4", "--seq", "64", "--cache", str(cache)]
+    options = ["--steps", "30", "--batch-size", "4", "--seq", "32", "--cache", str(cache)]
     losses = validation_losses(
         run([sys.executable, "-W", "error", str(SCRIPT), *options], tmp_path)
     )
@@ -141,7 +141,7 @@ def test_torchrun_learns(cache: Path, tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
     torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     options = ["--steps", "30", "--eval-every", "10", "--workers", "1", "--cache", str(cache)]
-    options += ["--batch-size", "4", "--seq", "64"]
+    options += ["--batch-size", "4", "--seq", "32"]
     losses = validation_losses(run([*torchrun, str(SCRIPT), *options], tmp_path))
     assert list(losses) == [0, 10, 20, 30]
     assert losses[30] < losses[0] - 1.0

@@ -29,6 +29,7 @@ NOT_CAPTURE = (
     "runtime/pipeline/batch_check.py",
     "runtime/rollback.py",  # that its collectives have ended; the restore has a wait of its own
     "runtime/state/replica_comparison.py",
+    "runtime/state/resizing.py",
     "runtime/unsaved/changes.py",
 )
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}

@@ -27,6 +27,7 @@ from resume_runs import (
     write_options,
 )
 
+import ftrain
 from ftrain.runtime.monitor.uneven import JoinWatch
 
 SCRIPT = "resume_torch_job.py"
@@ -97,16 +98,17 @@ def test_a_checkpoint_of_two_gpus_resumes_on_three(tmp_path, whole, crashed_fsdp
     assert_same(resume(tmp_path, SCRIPT, case, ranks=3), expected[case])
 
 
-@pytest.mark.gpus(3)
+@pytest.mark.gpus(4)
 def test_checkfree_averages_the_neighbours_and_a_step_never_waits_for_the_gpu(tmp_path):
     write_options(tmp_path, ftrain=True, fault_at=FAULT_AT)
-    tokens = "--local-nodes=3", "recovery=checkfree"
+    tokens = "--local-nodes=4", "recovery=checkfree"
     with launching(tmp_path, "resume_checkfree_job.py", *tokens) as launch:
-        agents = [waiting(launch, rank)[1] for rank in range(3)]
+        agents = [waiting(launch, rank)[1] for rank in range(4)]
         os.kill(agents[1], signal.SIGKILL)
         finish(launch, "checkfree", range(1, FAULT_AT + 1))
-    found = results(tmp_path, "checkfree", 3)
-    before, rebuilt, after = (torch.tensor(one["state"]["restored"]) for one in found)
+    found = results(tmp_path, "checkfree", 4)
+    assert "was not compared" not in launch.shown
+    before, rebuilt, after = (torch.tensor(one["state"]["restored"]) for one in found[:3])
     (stage,) = events(launch, "incident")[0]["restore"]["stages"]
     first, second = stage["weights"]
     assert first != second
@@ -114,6 +116,25 @@ def test_checkfree_averages_the_neighbours_and_a_step_never_waits_for_the_gpu(tm
     for rank, one in enumerate(found):
         assert one["contexts"] == [rank]
         assert [one["synchronizations"][str(STEPS - back)] for back in (1, 2, 3)] == [0, 0, 0]
+
+
+def test_a_pipeline_loads_a_llama_onto_the_gpu(tmp_path, capsys):
+    from safetensors.torch import save_file
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = LlamaConfig(vocab_size=16, num_hidden_layers=1, attn_implementation="eager", **sizes)
+    reference, rows = LlamaForCausalLM(config), torch.arange(10).view(2, 5)
+    mask = (rows != 7).long()
+    reference(rows, attention_mask=mask, labels=rows).loss.backward()
+    save_file(reference.state_dict(), tmp_path / "model.safetensors")
+    with torch.device("meta"):
+        model = LlamaForCausalLM(config)
+    pipeline = ftrain.Pipeline(model, weights=tmp_path, device="cuda")
+    pipeline.step(rows, rows, attention_mask=mask)
+    assert "was not compared" not in capsys.readouterr().err
+    for name, parameter in pipeline.module.named_parameters():
+        torch.testing.assert_close(parameter.grad.cpu(), reference.get_parameter(name).grad)
 
 
 @pytest.mark.may_leak("NCCL keeps its bootstrap sockets")

@@ -3,8 +3,10 @@
 import hashlib
 import json
 import os
+import re
 import signal
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -16,6 +18,24 @@ WITH_FTRAIN = sys.argv[1:] != ["plain"]
 LEFT_OUT = () if WITH_FTRAIN else OPTIONS.get("left_out", ())  # what ftrain is expected to skip
 
 
+def wait_until_running():
+    """The coordinator falls back to a restart until it knows that every rank has stepped."""
+    while re.findall(r'"phase":"(\w+)"', Path("run/events.jsonl").read_text())[-1] != "running":
+        time.sleep(0.005)
+
+
+def drain():
+    """Have this node drained, and return once the ranks are told to pause."""
+    import ftrain
+    from ftrain.comms.protocol.phases import Phase
+    from ftrain.runtime.session import _current
+
+    os.kill(os.getppid(), signal.SIGTERM)
+    with _current().in_phase(Phase.DECLARED), ftrain.allow_idle():
+        while not _current().rollback.pending:
+            time.sleep(0.01)
+
+
 def at(place, number):
     """Rank 1 is killed the first time that it reaches a place in the option ``kills``, and raises
     every time at one in ``raises``."""
@@ -25,7 +45,12 @@ def at(place, number):
     if [place, number] in OPTIONS.get("raises", ()):
         raise ValueError("label out of range")
     if [place, number] in OPTIONS.get("kills", ()):
+        if OPTIONS.get("in_place"):
+            wait_until_running()
         marker.touch()
+        if [place, number] == OPTIONS.get("drain"):
+            drain()
+            return
         os.kill(os.getpid(), signal.SIGKILL)
 
 

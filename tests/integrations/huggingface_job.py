@@ -1,5 +1,6 @@
 """A Trainer subclass with dropout, random masking, accumulation, evaluation and callbacks."""
 
+import json
 import os
 
 import torch
@@ -37,6 +38,11 @@ class Temperature(TrainerCallback, ExportableState):
         self.value += metrics["eval_loss"] / 100
         at("evaluate", state.global_step)
 
+    def on_log(self, args, state, control, logs, **_):
+        if "loss" in logs:
+            with open(f"logged{args.process_index}.jsonl", "a") as file:
+                file.write(json.dumps({"step": state.global_step, "loss": logs["loss"]}) + "\n")
+
     def on_epoch_end(self, args, state, control, **_):
         self.value *= 0.95
         at("epoch_end", round(state.epoch))
@@ -57,6 +63,8 @@ class Subclass(Trainer):
             note_samples(self.state.global_step, inputs["input_ids"][:, 0].tolist())
             if self.accelerator.sync_gradients:  # the step's earlier batches are accumulated
                 at("accumulation", self.state.global_step)
+        else:
+            at("evaluating", self.state.global_step)
         loss, outputs = super().compute_loss(model, inputs, return_outputs=True, **more)
         loss = loss / temperature.value
         if model.training and self.state.global_step in OPTIONS.get("overflows", ()):
@@ -75,7 +83,8 @@ class Subclass(Trainer):
 
 
 def collate(features):
-    LOADS.extend(features if len(features) == 2 else ())  # evaluation has larger batches
+    if len(features) == 2 and not OPTIONS.get("in_place"):  # evaluation has larger batches
+        LOADS.extend(features)
     tokens = torch.stack([one["input_ids"] for one in features])
     if torch.utils.data.get_worker_info() is not None:
         return {"input_ids": tokens, "labels": tokens}

@@ -31,7 +31,7 @@ def test_the_documented_port_ends_as_the_unported_script(tmp_path, monkeypatch):
     run = tmp_path / "killed"
     only_torch = os.environ.get("WARM_START_LIBRARIES", "").partition(";")[0]
     monkeypatch.setenv("WARM_START_LIBRARIES", only_torch)  # the fork server imports the rest
-    assert with_kills(run, ported, kills, "launch.preload=[deepspeed]") == expected
+    assert with_kills(run, ported, kills, "launch.preload=[deepspeed,datasets]") == expected
     assert "is not preloaded" not in (run / "run" / "events.jsonl").read_text()
 
 

@@ -121,7 +121,7 @@ def test_a_script_that_attaches_by_itself_and_refuses_its_output_directory(tmp_p
         assert "arguments differ" not in launch.shown
     with launched(tmp_path, OWN_CALL, "--attach", "train.py", "--overwrite") as launch:
         assert launch.wait() == 0
-        assert "the program's arguments differ from those of the last launch" in launch.shown
+        assert "arguments differ from the last launch: --overwrite" in launch.shown
         assert restores(launch)[-1] == "durable"
         assert "updates: 16" in launch.shown
         assert "not attached" not in launch.shown
@@ -242,7 +242,6 @@ def test_a_command_of_trl_runs_its_script():
         ("train-sh", "train-sh is none"),
         ("torchrun --nproc-per-node=2 a.py -x", "--attach --nproc-per-node 2 a.py -x"),
         ("-m torch.distributed.run -m a", "--attach --nproc-per-node N -m a"),
-        ("--replica-groups=2 a.py", "does not support replica groups"),
     ],
 )
 def test_a_program_that_cannot_be_attached_is_refused(command, text):

@@ -1,7 +1,7 @@
 """``ftrain.attach`` on Hugging Face's Trainer, compared with the same script without ftrain."""
 
 import pytest
-from framework_runs import FRAMEWORKS, killed, most_loads, plain, preloaded, samples
+from framework_runs import FRAMEWORKS, killed, most_loads, plain, preloaded, rows, samples
 
 JOB = "huggingface_job.py"
 # An epoch has 7 steps.  Steps 5, 10, 15 and 20 evaluate and save.
@@ -15,12 +15,33 @@ def _warm(warm_imports):
         yield
 
 
-def test_kills_change_nothing(tmp_path):
-    expected = plain(tmp_path / "plain", JOB)
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    return plain(folder, JOB), folder
+
+
+def test_kills_change_nothing(tmp_path, reference):
+    expected = reference[0]
     assert expected[0]["steps"] == 21
     kills = [MID_EPOCH, MID_ACCUMULATION, *EPOCH_EDGE]
     assert killed(tmp_path / "killed", JOB, kills) == expected
     assert most_loads(tmp_path / "killed") <= 12  # no resume loads the epoch again
+
+
+@pytest.mark.slow
+def test_a_surviving_trainer_goes_on_and_its_callbacks_see_no_discarded_step(tmp_path, reference):
+    """Steps 12 and 18 log.  No evaluation is discarded, so the kill there leads to a restart."""
+    drain = ["accumulation", 7]
+    kills = [MID_EPOCH, drain, ["accumulation", 11], ["evaluating", 15], ["accumulation", 17]]
+    tokens = "--nproc-per-node=1", "--local-nodes=2", "--spares=1", "launch.stop_grace_s=600"
+    tokens += "recovery.in_place=true", "launch.drain=true", "detection.node_failures_max=0"
+    tokens += "snapshot.slots=8", "detection.node_lease_s=60", "detection.hang_s=120"
+    assert killed(tmp_path, JOB, kills, *tokens, in_place=True, drain=drain) == reference[0]
+    incidents = [one for one in rows(tmp_path / "run/events.jsonl") if one["kind"] == "incident"]
+    assert [one["new_ranks"] for one in incidents] == [[1], [1], [1], [], [1]]
+    logged, true = (rows(folder / "logged0.jsonl") for folder in (tmp_path, reference[1]))
+    assert all(row in true for row in logged)
 
 
 WORKERS = {"dataloader_num_workers": 1, "dataloader_persistent_workers": True}

@@ -76,6 +76,14 @@ else:
     with refused("total_steps=…. is not an option"):
         ftrain.attach(huggingface(), total_steps=3)
 
+    constant = {"launch": {"run_dir": "constant", "global_accumulation": 2}}
+    split = huggingface(accelerator_config={"split_batches": True})
+    with refused("global_accumulation can't be used with split_batches"):
+        ftrain.attach(split, config=constant).train()
+    scheduled = lightning(callbacks=[pl.callbacks.GradientAccumulationScheduler({0: 2})])
+    with refused("global_accumulation can't be used with GradientAccumulationScheduler"):
+        fit(ftrain.attach(scheduled, config=constant))
+
     class OwnLoop(transformers.Trainer):
         def _inner_training_loop(self, **_):
             self.training_step(self.model, {"x": torch.ones(4)})

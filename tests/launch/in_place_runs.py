@@ -1,4 +1,4 @@
-"""Runs in_place_job.py under torchrun and under ``ftrain launch``."""
+"""Runs in_place_job.py and survivors_job.py under torchrun and under ``ftrain launch``."""
 
 import json
 import subprocess
@@ -9,6 +9,8 @@ from pathlib import Path
 from launching import launched, rows
 
 SOURCE = Path(__file__).with_name("in_place_job.py").read_text()
+SURVIVORS = Path(__file__).with_name("survivors_job.py").read_text()
+IN_PLACE = ("recovery.in_place=true", "detection.node_failures_max=0", "launch.drain=true")
 PATIENT = ("detection.hang_s=120", "detection.node_lease_s=60")  # for a busy machine
 
 
@@ -23,10 +25,10 @@ def results(folder, ranks):
     return [[row["result"] for row in own] for own in recorded(folder, "done", ranks)]
 
 
-def plain_pytorch(folder, ranks, **options):
+def plain_pytorch(folder, ranks, source=SOURCE, **options):
     folder.mkdir(exist_ok=True)
     (folder / "options.json").write_text(json.dumps(options))
-    (folder / "train.py").write_text(SOURCE)
+    (folder / "train.py").write_text(source)
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     done = subprocess.run(
@@ -37,10 +39,31 @@ def plain_pytorch(folder, ranks, **options):
 
 
 @contextmanager
-def disturbed(folder, *tokens, **options):
+def disturbed(folder, *tokens, source=SOURCE, **options):
     (folder / "options.json").write_text(json.dumps(options))
-    with launched(folder, SOURCE, *PATIENT, *tokens) as launch:
+    with launched(folder, source, *PATIENT, *tokens) as launch:
         yield launch
+
+
+def surviving(folder, *tokens, **options):
+    """A launch of survivors_job.py."""
+    limits = "launch.stop_grace_s=600", "detection.stop_timeout_s=200", "snapshot.slots=8"
+    return disturbed(folder, *IN_PLACE, *limits, *tokens, source=SURVIVORS, **options)
+
+
+def losses(folder, ranks):
+    """Each rank's ``(step, loss)``, without repetitions and discarded steps."""
+    return [{(row["step"], row["loss"]) for row in own} for own in recorded(folder, "loss", ranks)]
+
+
+def assert_undisturbed(launch, ranks, **options):
+    """The weights, the script's log and ftrain's step records are those of plain PyTorch."""
+    plain = launch.folder / "plain"
+    assert results(launch.folder, ranks) == plain_pytorch(plain, ranks, SURVIVORS, **options)
+    assert losses(launch.folder, ranks) == losses(plain, ranks)
+    for rank, true in enumerate(losses(plain, ranks)):
+        steps = rows(launch.run_dir / "steps" / f"rank{rank}.jsonl")
+        assert {(row["step"], row["loss"]) for row in steps if "loss" in row} <= true
 
 
 def incidents(launch):

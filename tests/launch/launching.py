@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,9 @@ MARK = "LAUNCH_UNDER_TEST"  # inherited by every process of a launch
 class Launch:
     """One ``ftrain launch`` as a process of its own."""
 
-    def __init__(self, folder: Path, *tokens: str, script: str = "train.py") -> None:
+    def __init__(
+        self, folder: Path, *tokens: str, script: str = "train.py", arguments: Sequence[str] = ()
+    ) -> None:
         self.folder = folder
         self.run_dir = folder / "run"
         self._mark = f"{MARK}={uuid.uuid4()}"
@@ -30,7 +32,7 @@ class Launch:
         with self._log.open("wb") as log:
             program = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--run-dir", "run"]
             self.popen = subprocess.Popen(
-                [*program, *tokens, script],
+                [*program, *tokens, script, *arguments],
                 cwd=folder,
                 env={**os.environ, name: value},
                 stdin=subprocess.DEVNULL,
@@ -95,10 +97,12 @@ class Launch:
 
 
 @contextlib.contextmanager
-def launched(folder: Path, source: str, *tokens: str) -> Iterator[Launch]:
+def launched(
+    folder: Path, source: str, *tokens: str, arguments: Sequence[str] = ()
+) -> Iterator[Launch]:
     """Launch a script with this source; whatever is left at the end is killed and is a failure."""
     (folder / "train.py").write_text(source)
-    launch = Launch(folder, *tokens)
+    launch = Launch(folder, *tokens, arguments=arguments)
     try:
         yield launch
     except BaseException as error:

@@ -56,6 +56,60 @@ def test_missing_script(refused: Refused) -> None:
     assert "there is no script gone.py" in refused("launch", "gone.py")
 
 
+def test_an_interpreter_before_the_script(refused: Refused) -> None:
+    assert "leave out 'python3'" in refused("launch", "python3", "train.py")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("launch checkpoint.dir=s3://key:hidden@bucket/run train.py", "set checkpoint.remote=URI"),
+        ("launch --run-dir gs://bucket/run train.py", "set checkpoint.remote=URI"),
+        ("launch --log-dir s3:/bucket/run train.py", "not a s3:// URI"),
+        ("launch --run-dir $SCRATCH/run train.py", "contains $SCRATCH"),
+        ("launch --nnodes 2 --rdzv-endpoint tcp://localhost:1 train.py", "write host:port"),
+        ("explore --out s3://bucket/search -- train.py", "--out must be a local path"),
+        ("report run --parquet s3://bucket/tables", "--parquet must be a local path"),
+        ("checkpoints import --from torch train.py $RUNS/new", "contains $RUNS"),
+        ("init s3://bucket/project", "DIR must be a local path"),
+        ("init train.py", "a file is in the way"),
+        ("status", "there is no run in ./ftrain-runs"),
+    ],
+)
+def test_a_place_that_is_no_local_directory(refused, folder, line, message):
+    before = set(folder.iterdir())
+    said = refused(*line.split())
+    assert message in said
+    assert "hidden" not in said
+    assert set(folder.iterdir()) == before
+
+
+@pytest.mark.parametrize("command", ["status", "report"])
+def test_without_a_run_directory_the_newest_is_meant(command, folder, capsys):
+    for launched_s, name in enumerate(["a", "newest", "z/group-0"]):
+        job = folder / "ftrain-runs" / name / "job.json"
+        job.parent.mkdir(parents=True)
+        job.touch()
+        os.utime(job, (0, launched_s % 2))
+    assert main([command]) == 2
+    told, error = capsys.readouterr().err.splitlines()
+    assert told == "ftrain: showing ftrain-runs/newest"
+    assert "ftrain-runs/newest is not a run directory" in error
+
+
+def test_init_overwrites_nothing(folder, capsys):
+    mine = (folder / "train.py").read_text()
+    (folder / "train.sbatch").symlink_to("elsewhere")
+    assert main(["init", ".", "--slurm"]) == 0
+    assert capsys.readouterr().out.splitlines() == [
+        "wrote ftrain.yaml",
+        "kept train.py, which exists",
+        "kept train.sbatch, which exists",
+    ]
+    assert (folder / "train.py").read_text() == mine
+    assert not (folder / "elsewhere").exists()
+
+
 def test_directory(refused: Refused, folder: Path) -> None:
     (folder / "src").mkdir()
     assert "is a directory" in refused("launch", "src")

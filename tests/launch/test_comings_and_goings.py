@@ -53,7 +53,7 @@ def kill_until_back(fleet: Fleet, group: int) -> None:
 def test_twenty_joins_and_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All that take part in a step have the same state after it, and no sample is averaged twice
     or left out; some are killed at any moment and come back, too."""
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches, and a long one")
     seed = int(os.environ.get("FTRAIN_TEST_SEED", random.SystemRandom().randrange(10**9)))
     print(f"seed {seed}")
     rng = random.Random(seed)

@@ -8,6 +8,7 @@ import pytest
 
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.job import JobSpec
+from ftrain.comms.process import usable_cores
 from ftrain.comms.protocol.messages import Formation, NodePlace, RestorePlan
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, LaunchConfig
 from ftrain.launch.agent.rank_environment import (
@@ -90,7 +91,7 @@ def test_environment_is_torchruns(tmp_path: Path) -> None:
     assert read.context is not None
     assert read.context.formation == FORMATION
     assert read.context.incarnation == 9
-    assert job.secret in context
+    assert '"secret":""' in context
 
 
 def test_a_node_without_a_place_is_an_error() -> None:
@@ -116,7 +117,7 @@ def test_the_users_thread_counts_stay(tmp_path, monkeypatch):
 
 def test_threads_are_a_fair_share(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    cores = len(os.sched_getaffinity(0))
+    cores = usable_cores()
     assert threads_per_rank(make_job(tmp_path)) == max(1, cores // 2)
     assert threads_per_rank(make_job(tmp_path, local_nodes=2)) == max(1, cores // 4)
     assert threads_per_rank(make_job(tmp_path, threads_per_rank=5)) == 5

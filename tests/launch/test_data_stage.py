@@ -41,6 +41,8 @@ def test_kills_before_and_after_the_first_snapshot_of_the_new_stage(tmp_path):
     incidents = [one for one in rows(launch.run_dir / "events.jsonl") if one["kind"] == "incident"]
     assert incidents[-1]["check"] == "exact"
     assert "the dataset has changed" not in launch.shown
+    told = [one for one in rows(launch.run_dir / "events.jsonl") if one["kind"] == "dataset"]
+    assert told[0]["text"].startswith("data stage 1: the data starts anew")
 
     generator = torch.Generator().manual_seed(0)
     loader = DataLoader(torch.arange(100, 120), 4, shuffle=True, generator=generator)

@@ -52,6 +52,7 @@ def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
         assert launch.wait() == 0
         assert sizes(tmp_path) == [(0, 4), (4, 3), (3, 4)]
         assert read_status(launch.run_dir).world_size == 4
+        assert "can't be redistributed" not in launch.shown
         assert "resized from 4 to 3 nodes: the world size is 3 instead of 4" in launch.shown
         shrunk, grown = events(tmp_path, "incident")
         assert shrunk["steps_recomputed"] <= PARITY_LAG
@@ -113,6 +114,8 @@ def test_a_state_that_cannot_be_resharded_waits_for_its_size(tmp_path, monkeypat
     with launched(tmp_path, SOURCE, *options) as launch:
         wait_for(lambda: "the job stays at 2 nodes" in launch.shown, 150)
         assert "is each rank's own in the saved run" in launch.shown
+        at_start = launch.shown.partition("resized from")[0]
+        assert at_start.count("can't be redistributed to another number of ranks: model/") == 1
         (tmp_path / "slow").unlink()
         let_go(launch.run_dir, 1)
         assert launch.wait() == 0

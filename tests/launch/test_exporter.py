@@ -129,6 +129,13 @@ ALERTS = {
     "FleetShrunk": ("ftrain_fleet_groups", "2x70", "2x40 1x30"),
     "ExporterErrors": ("ftrain_exporter_errors_total", "1x70", "0+1x70"),
 }
+# Alert: the minutes for which a second launch ran, and the exit code of its last scrape.
+ENDS = {
+    "FtrainTargetDown": (40, -1),
+    "FtrainRunFailed": (40, 1),
+    "FtrainRunStopped": (40, 75),
+    "FtrainRunFinished": (60, 0),
+}
 
 
 def test_each_alert_fires_on_its_own_problem_only(tmp_path):
@@ -140,6 +147,14 @@ def test_each_alert_fires_on_its_own_problem_only(tmp_path):
             {"series": name, "values": bad if f"Ftrain{alert}" == rule["alert"] else good}
             for alert, (name, good, bad) in ALERTS.items()
         ]
+        if ended := ENDS.get(rule["alert"]):  # the target goes down, which is no second alert
+            series = [
+                {
+                    "series": 'ftrain_exit_code{job="ftrain"}',
+                    "values": f"0 -1x{ended[0]} {ended[1]}",
+                },
+                {"series": 'up{job="ftrain"}', "values": f"1x{ended[0] + 2} 0x70"},
+            ]
         check = {
             "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
             "eval_time": "70m",

@@ -42,6 +42,7 @@ def without_ranks(job):
 @pytest.mark.slow
 def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # noqa: F811
     options = [*OPTIONS, "checkpoint.durable_every_steps=0"]
+    options.append(f"notify.command=tee -a {tmp_path}/notified")
     with NamespaceJob(hosts, tmp_path, *options, steps=40, step_s=0.3) as job:
         begin(job)
         victim = job.leader()
@@ -57,6 +58,10 @@ def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # no
         status = [sys.executable, "-m", "ftrain.launch.cli", "status", "run"]
         done = subprocess.run(status, cwd=job.folders[job.leader()], capture_output=True, text=True)
         assert f"step {job.steps}" in done.stdout, done
+        kinds = [message["kind"] for message in rows(tmp_path / "notified")]
+        assert [kind for kind in kinds if kind in ("incident", "finished", "failed")] == [
+            *("incident", "finished")
+        ]
 
 
 def lose_and_bring_back(job, host, fault):

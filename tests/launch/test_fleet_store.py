@@ -43,7 +43,7 @@ def started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., EtcdCluster]]:
     """Starts etcd, and ends it."""
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches, and a long one")
     clusters: list[EtcdCluster] = []
 
     def start(nodes: int) -> EtcdCluster:
@@ -125,7 +125,7 @@ def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     """No next life of it tells the new coordinator that the last one is over."""
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches, and a long one")
     fleet, directory = Fleet(tmp_path, 2, *STEPS, options=SILENCE), tmp_path / "run" / "fleet"
     fleet.wait_for_step(1, 10)
     guest = joined(fleet, 7, *STEPS)
@@ -282,7 +282,7 @@ def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
 
 @pytest.mark.slow
 def test_certificates_and_a_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches, and a long one")
     with secured_etcd(tmp_path) as etcd:
         said = options(
             (etcd.node.endpoint,),

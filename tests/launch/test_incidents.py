@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -73,7 +74,9 @@ def test_clocks_of_other_hosts_are_not_believed() -> None:
         incident(MEMORY), heard_ns=100 * SECOND, closed_ns=102 * SECOND, one_host=False
     )
     assert record.restart_s == 2.0
-    assert record.phases_s == {}
+    assert record.phases_s == pytest.approx({"stopped": 1.74, "forked": 1.745, "stepped": 2.0})
+    late = replace(record, detection_s=8.6).line
+    assert late.endswith("paused for 10.6 s, 8.6 s of it before the failure was detected.")
 
 
 def raised(rank: int, text: str, at: int, cause: str = "ValueError: bad") -> RankFailure:

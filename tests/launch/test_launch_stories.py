@@ -43,6 +43,8 @@ def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFi
     with launched(tmp_path, TRAINING, "faults=kill_rank", "faults.at_step=10") as launch:
         assert launch.wait() == 0, launch.shown
         assert launch.shown.count("died: SIGKILL. Restarted from memory in") == 1
+        before = launch.shown.partition("died: SIGKILL. Restarted")[0]
+        assert re.search(r"restarting the ranks at step \d+: rank 0 \(node 0\) died", before)
         assert "trained to step 30" in launch.shown
         assert "goodput" in launch.shown
         assert "before this fault was injected" not in launch.shown
@@ -56,6 +58,8 @@ def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFi
         "died: SIGKILL",
         "goodput",
         "first step",
+        "command: train.py",
+        "injected: sigkill (rank 0)",
     ):
         assert word in told
 
@@ -96,7 +100,7 @@ def test_status_and_inject_on_a_running_job(
         assert main(["inject", run, "kind=sigkill", "rank=0"]) == 0
         assert f"pid {rank['pid']}" in capsys.readouterr().out
         (tmp_path / "go-on").touch()
-        wait_for(lambda: "died: SIGKILL" in launch.shown)
+        wait_for(lambda: "died: SIGKILL. Restarted" in launch.shown)
         launch.popen.kill()
         assert launch.gone_after(10.0)
     assert main(["status", run]) == 1
@@ -135,9 +139,14 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     assert f"trained to step {steps}" in again.shown
     assert "(50 in this launch)" in again.shown
     assert f"run directory {again.run_dir}; {begin}" in again.shown
-    third = Launch(tmp_path)
+    assert "arguments differ" not in again.shown
+    third = Launch(tmp_path, "seed=3", "train.py", "--lr=2", script="--hub-token=hush")
     assert third.wait() == 0, third.shown
-    assert f"ftrain: already complete at step {steps} (total_steps); nothing to do\n" in third.shown
+    assert f"ftrain: already complete at step {steps} (total_steps); nothing to do;" in third.shown
+    assert "nothing to do; to start a new run, give another --run-dir\n" in third.shown
+    assert "the last launch: --lr=2 (new), --hub-token=... (new). This launch" in third.shown
+    assert "hush" not in third.shown
+    assert "seed=3 seeds nothing" in third.shown
     assert "goodput" not in third.shown
 
 

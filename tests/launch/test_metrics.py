@@ -120,6 +120,11 @@ def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp
         assert before_s + offset_s - 1 < goodput_s < after_s + offset_s + 1
         assert scraped(port, "exporter_errors_total") == [0]
 
+        assert scraped(port, "exit_code") == [-1]
+        launch.popen.terminate()
+        assert launch.wait() == 75
+        until(lambda: query("last_over_time(ftrain_exit_code[1h]) == 75"))
+
 
 @pytest.mark.slow
 def test_prometheus_scrapes_a_fleet_on_one_port(tmp_path):

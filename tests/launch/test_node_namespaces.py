@@ -20,7 +20,7 @@ from ftrain.comms.environment import RACK_VARIABLE, SECRET_VARIABLE
 from ftrain.comms.events import read_events
 
 NODES, SPARES, STEPS, PAUSE_S = 3, 1, 150, 0.05
-SECRET = "correct horse battery staple"
+SECRET = "correct horse battery staple, and more"
 SCRIPT = Path(__file__).with_name("replicas_job.py")
 
 

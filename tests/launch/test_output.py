@@ -48,14 +48,14 @@ def test_lines_go_to_log_and_console(
 ) -> None:
     out = pump.open("stdout", tmp_path / "0", "[node0 rank0] ")
     err = pump.open("stderr", tmp_path / "0", "[node0 rank0] ")
-    send(out, b"one\ntw", b"o\n50%\r100%\r\n", b"no newline")
+    send(out, b"one\ntw", b"o\n\n50%\r100%\r\n", b"no newline")
     send(err, b"bad\n")
     pump.close(5.0)
-    assert (tmp_path / "0" / "stdout.log").read_bytes() == b"one\ntwo\n50%\r100%\r\nno newline"
+    assert (tmp_path / "0" / "stdout.log").read_bytes() == b"one\ntwo\n\n50%\r100%\r\nno newline"
     assert (tmp_path / "0" / "stderr.log").read_text() == "bad\n"
     shown = capfd.readouterr()
     prefix = "[node0 rank0] "
-    lines = ("one", "two", "50%", "100%", "no newline")
+    lines = ("one", "two", "", "50%", "100%", "no newline")
     assert shown.out == "".join(f"{prefix}{line}\n" for line in lines)
     assert shown.err == f"{prefix}bad\n"
 

@@ -28,6 +28,7 @@ build()
 @pytest.mark.slow
 def test_a_script_that_resumes_by_itself_is_restarted_while_it_gets_further(tmp_path):
     body = """
+print("attempt", rank, ftrain.attempt())
 first = 0
 if os.path.exists("own.pt"):
     first, weights = torch.load("own.pt")
@@ -47,6 +48,10 @@ for step in range(first, 50):
         assert [event["step"] // 10 for event in events] == [1, 2, 3, 4]
         assert "2 failures in a row" in launch.shown
         assert not any(event["progress_known"] for event in events)
+        for restarts, reason in enumerate(["", *(event["cause"] for event in events)]):
+            for rank in range(2):
+                said = f"attempt {rank} Attempt(number={restarts + 1}, {restarts=}, {reason=})"
+                assert said in launch.shown
         for wrong in ("start failed", "0 steps recomputed", "0 samples lost", "goodput"):
             assert wrong not in launch.shown
 

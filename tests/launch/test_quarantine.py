@@ -222,7 +222,7 @@ class Hosts:
 
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
-    monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple")
+    monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple, and more")
     found = Hosts(tmp_path, spares=1)
     yield found
     for launch in found.launches:

@@ -15,19 +15,22 @@ from ftrain.launch.agent.reaper import Reaper
 
 pytestmark = pytest.mark.usefixtures("no_other_children")
 
-# A child that leaves one process in its group, and one in a session of its own.
+# A child that leaves one process in its group, one in another, and two in sessions of their own.
 PARENT = """
-import subprocess, sys, time
+import socket, subprocess, sys, time
 first = subprocess.Popen(["sleep", "60"])
-second = subprocess.Popen(["sleep", "60"], start_new_session=True)
-print(first.pid, second.pid, flush=True)
+second = subprocess.Popen(["sleep", "60"], process_group=0)
+port = socket.create_server(("127.0.0.1", 0))
+server = subprocess.Popen(["sleep", "60"], start_new_session=True, pass_fds=[port.fileno()])
+helper = subprocess.Popen(["sh", "-c", "trap '' TERM; sleep 600"], start_new_session=True)
+print(first.pid, second.pid, server.pid, helper.pid, flush=True)
 time.sleep(60)
 """
 
 
 def run(test: Callable[[Reaper], Awaitable[None]]) -> None:
     async def main() -> None:
-        reaper = Reaper()
+        reaper = Reaper(flush_s=0.2)
         try:
             await test(reaper)
         finally:
@@ -111,7 +114,7 @@ def test_group_dies_with_its_leader_and_strays_are_found() -> None:
             [sys.executable, "-c", PARENT], stdout=subprocess.PIPE, text=True, process_group=0
         )
         assert leader.stdout is not None
-        first, second = (int(word) for word in leader.stdout.readline().split())
+        first, second, server, helper = (int(word) for word in leader.stdout.readline().split())
         leader.stdout.close()
         ends: list[int] = []
         reaper.watch(leader.pid, ends.append)
@@ -119,8 +122,11 @@ def test_group_dies_with_its_leader_and_strays_are_found() -> None:
         await wait_for(lambda: ends)
         leader.returncode = -9
         assert gone(first)
-        await wait_for(lambda: second in (reaper.strays() or ()))
+        assert set(reaper.strays()) - {first} == {second, server}
+        assert os.path.exists(f"/proc/{helper}")  # it may flush, and nobody waits for it
         assert await reaper.kill_strays()
         assert gone(second)
+        assert gone(server)
+        await wait_for(lambda: not os.path.exists(f"/proc/{helper}"))
 
     run(test)

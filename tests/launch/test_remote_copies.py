@@ -111,6 +111,7 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
     third = Launch(tmp_path, *tokens)
     assert third.wait() == 0, third.shown
     assert "already complete at step 120" in third.shown
+    assert "give another --run-dir and checkpoint.remote" in third.shown
 
     shutil.rmtree(third.run_dir)
     shutil.rmtree(undisturbed)
@@ -231,8 +232,8 @@ def test_a_store_that_refuses_is_said_before_anything_starts(
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "guessed")
     with launched(tmp_path, TRAINING, f"checkpoint.remote={s3.uri('bucket/run')}") as launch:
         assert launch.wait() == 2, launch.shown
-        assert launch.shown.startswith("ftrain: s3://bucket/run refuses access")
-        assert len(launch.shown.splitlines()) == 1
+        (line,) = (line for line in launch.shown.splitlines() if "waiting for" not in line)
+        assert line.startswith("ftrain: s3://bucket/run refuses access")
     with launched(tmp_path, TRAINING, "checkpoint.remote=/just/a/path") as launch:
         assert launch.wait() == 2, launch.shown
         assert launch.shown.startswith("ftrain: checkpoint.remote: '/just/a/path' is no place")

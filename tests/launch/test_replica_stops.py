@@ -102,7 +102,7 @@ def test_who_is_left_without_anybody_saves_the_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The host of the coordinator, and of the group that would have, is lost at the very end."""
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches, and a long one")
     script, death = ("--small", "--steps", "60", "--pause", "0.02"), "0:59:boundary"
     options = ("fleet.groups_min=2", f"fleet.port={free_port()}")
     (slow := tmp_path / "out-slow").touch()
@@ -164,7 +164,7 @@ def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
 def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
+    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches, and a long one")
     fleet = Fleet(tmp_path, 1, *PLAIN)
     fleet.wait_for_step(0, 5)
     guest = joined(fleet, 7, *PLAIN, "--pause", "60", options=("launch.stop_grace_s=4",))

@@ -116,6 +116,8 @@ def test_a_released_run_is_exported_whole(tmp_path, capsys):
     [incident] = job["incidents"]
     assert (incident["ranks"], incident["reason"]) == ([1], "step 5 of epoch 1 from memory")
     assert sum(incident["phase_durations_s"].values()) == pytest.approx(0.543130521)
+    assert sum(incident["pause_durations_s"].values()) == pytest.approx(0.543130521)
+    assert incident["injected"] == ["sigkill (rank 1)"]
     assert 0 < incident["detected_s"] - rows(RELEASED / "faults.jsonl")[0]["wall_s"] < 0.03
     logged = [row for rank in (0, 1) for row in rows(RELEASED / f"steps/rank{rank}.jsonl")]
     assert [row["value"] for row in table(tmp_path, "values")] == [row["loss"] for row in logged]
@@ -168,6 +170,48 @@ def test_a_recovery_that_was_cut_short_is_listed(tmp_path, capsys):
     [incident] = export(run, tmp_path, capsys)["jobs"][0]["incidents"]
     assert (incident["cause"], incident["recovered"]) == ("rank 1 (node 0) died: SIGKILL", False)
     assert slices(tmp_path / "trace.json", "job")[-1]["name"] == "restart"
+
+
+def test_a_pause_is_divided_in_full_and_injected_faults_are_marked(tmp_path, capsys):
+    """A hang, a restart that fails and a wait for a node; later a crash that nobody injected."""
+    run = make_run(tmp_path / "lr-sweep", 2)
+    record = json.loads((run / "run.json").read_text()) | {"run_id": "train-0123abcd"}
+    (run / "run.json").write_text(json.dumps(record))
+    log, faults = (functools.partial(append, run / f"{n}.jsonl") for n in ("events", "faults"))
+
+    def incident(at_s, epoch, **fields):
+        failure = {"rank": 1, "kind": "stall", "cause": "", "noticed_ns": 1}
+        log(at_s, "incident", epoch=epoch, failures=[failure], restart_s=20, **fields)
+
+    log(0, "launch", launch="a", command=f"train.py {MARKUP}")
+    log(1, "running", first_step=0)
+    for _ in range(2):
+        log(1, "dataset", text="the dataset has changed")
+    faults(7, "fault_begin", id="1", fault="hung_loader", rank=1, node=0, epoch=1)
+    faults(8, "fault_begin", id="2", fault="sigstop", rank=0, node=0, epoch=1)
+    faults(40, "fault_begin", id="3", fault="slow_rank", rank=1, node=0, epoch=3)
+    faults(41, "fault_begin", id="4", fault="smp", rank=-1, node=0, epoch=3)
+    log(10, "verdict", syndrome="noncommunication_hang", ranks=[1], action="restart", epoch=1)
+    phases = {10: "stopping", 11: "forming", 14: "stopping", 15: "gathering", 24: "forming"}
+    for at_s, phase in phases.items():
+        log(at_s, "phase", data={"phase": phase, "epoch": 1 + (at_s > 10) + (at_s > 20)})
+    ends = {"stopped": 5, "forked": 15, "restored": 18, "stepped": 20}
+    incident(30, 1, new_epoch=3, detection_s=3, phases_s=ends)
+    incident(70, 3, new_epoch=4)
+    [job] = export(run, tmp_path, capsys)["jobs"]
+    hang, crash = job["incidents"]
+    parts = {"detection": 3, "stopped": 2, "waited": 9, "retried": 3, "forked": 1, "restored": 3}
+    assert hang["pause_durations_s"] == parts | {"stepped": 2}
+    assert (hang["injected"], crash["injected"]) == (["hung_loader (rank 1)"], [])
+    assert crash["pause_durations_s"] == {"restart": 20}
+    assert [(one["lost_s"], one["injected"]) for one in job["verdicts"]] == [(23, hang["injected"])]
+    page = (tmp_path / "page.html").read_text()
+    assert "<title>lr-sweep · train.py &lt;/script&gt;" in page
+    assert (page.count("the dataset has changed"), page.count(">injected</em>")) == (1, 2)
+    assert main(["report", str(run)]) == 0
+    text = capsys.readouterr().out
+    assert "paused 23.00 s: detection 3.00, stop ranks 2.00, wait for nodes 9.00, failed" in text
+    assert (text.count("the dataset has changed"), text.count("injected: ")) == (1, 1)
 
 
 def test_protection_lag_is_the_steps_since_each_copy(resumed):

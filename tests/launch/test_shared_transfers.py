@@ -208,7 +208,7 @@ def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator:
     """Starts two hosts on a mount without locks, hard links and fallocate."""
-    monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple")
+    monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple, and more")
     (tmp_path / "train.py").write_text(TRAINING.replace("TOTAL", "3"))
     with ExitStack() as stack:
         thread = stack.enter_context(thread_without(PLAIN_MOUNT))

@@ -11,6 +11,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import UsageError
 from ftrain.comms.events import read_events
 from ftrain.launch.cli.inspection import list_versions
+from ftrain.launch.reporting.status import read_status, status_text
 
 OUTAGE = ("faults.kind=node", "faults.node=1", "faults.at_step=8", "faults.down_s=600")
 PIPELINE = """
@@ -51,9 +52,17 @@ def test_the_next_launch_resumes_with_the_undisturbed_weights(tmp_path, kind):
     nodes, timeout = f"--local-nodes={NODES}", f"launch.replace_timeout_s={int(kind == 'fsdp')}"
     with launched(tmp_path, source, nodes, *OUTAGE, timeout) as launch:
         if kind == "ddp":
-            wait_for(lambda: "nodes: node 1 was lost" in str(events(tmp_path, "phase")), 120)
+            wait_for(lambda: f"waiting for {NODES} nodes: node 1 was lost" in launch.shown, 120)
+            wait_for(lambda: [wait.name for wait in read_status(launch.run_dir).waits] == ["nodes"])
+            status = status_text(read_status(launch.run_dir), single_job=True)
+            for text in (status, launch.shown):
+                assert "no deadline (launch.replace_timeout_s sets one)" in text
             launch.popen.send_signal(signal.SIGTERM)
         assert launch.wait() == 75
+    assert not read_status(launch.run_dir).waits
+    newest = {event["data"]["name"]: event["data"] for event in events(tmp_path, "wait")}
+    assert all(wait["ended"] for wait in newest.values())
+    assert "nodes" in newest or kind == "fsdp"
     (checkpoint,) = DurableStore(tmp_path / "run/checkpoints").versions()
     assert checkpoint.step >= 1  # only memory had one; commits and parity lag on a busy machine
     (tmp_path / "slow").unlink()

@@ -50,14 +50,14 @@ IN_PLACE = """
 import torch, ftrain
 def main():
     model, seen = torch.nn.Linear(4, 1), []
-    model.calls = 0
+    model.calls = torch.zeros(())
     optimizer = torch.optim.AdamW(model.parameters())
     session = ftrain.Session(model=model, optimizer=optimizer, total_steps=16)
     ftrain.keep(lambda: seen)
     for step, _ in session.steps():
         seen.append(step)
         model.calls += 1
-        (model(torch.ones(4)).sum() / len(seen) / model.calls).backward()
+        (model(torch.ones(4)).sum() / len(seen) / model.calls.item()).backward()
         optimizer.step()
     assert seen == list(range(16)), seen
 main()

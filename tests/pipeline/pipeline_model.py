@@ -48,6 +48,17 @@ def pipeline_of(model, **options):
     return ftrain.Pipeline(model, loss_fn=loss_fn, **parts | options)
 
 
+def shard_by_hand(pipeline, root=True, **options):
+    from torch.distributed.fsdp import fully_shard
+
+    options = {"mesh": pipeline.mesh} | options
+    for path in pipeline.partition.blocks[pipeline.stage]:
+        fully_shard(pipeline.module.get_submodule(path), **options)
+    if root:
+        fully_shard(pipeline.module, **options)
+    return pipeline
+
+
 def loader_of(replicas=1, replica=0):
     """Batches of 16 over all replicas, 20 in an epoch."""
     return DataLoader(ROWS, 16 // replicas, sampler=DistributedSampler(ROWS, replicas, replica))

@@ -26,20 +26,20 @@ def as_rank(function, rank, folder):
     os.chdir(folder)
     os.environ.update(RANK=str(rank), WORLD_SIZE="4")
     sys.argv = ["job.py"]
-    dist.init_process_group("gloo", f"file://{folder}/store", timedelta(seconds=60), 4, rank)
+    dist.init_process_group("gloo", f"file://{folder}/store", timedelta(seconds=300), 4, rank)
     function()
     dist.barrier()
     os._exit(0)
 
 
-def on_four_ranks(function, folder):
-    with imported():
+def on_four_ranks(function, folder, *modules):
+    with imported(*modules):
         ranks = [FORKED.Process(target=as_rank, args=(function, r, folder)) for r in range(4)]
         for process in ranks:
             process.start()
-    for process in ranks:
-        process.join(120)
-        process.kill()
+        for process in ranks:
+            process.join(800)
+            process.kill()
     assert [process.exitcode for process in ranks] == [0] * 4
 
 

@@ -15,6 +15,7 @@ sys.path.append(str(HERE.parent / "launch"))
 from launching import launched, rows  # noqa: E402
 
 EXACT = {"atol": 0, "rtol": 0}
+LLAMA = ("transformers.models.llama.modeling_llama", "transformers.models.auto.modeling_auto")
 
 
 def fault(kind, rank, step, phase="any"):
@@ -24,17 +25,21 @@ def fault(kind, rank, step, phase="any"):
 class Run:
     """A launch of pipeline_job.py, to its end."""
 
-    def __init__(self, folder, steps, faults, *tokens, stages=4, nodes=4, per_node=1, code=0):
+    def __init__(
+        self, folder, steps, faults, *tokens, stages=4, nodes=4, per_node=1, code=0, **job
+    ):
         self.folder, self.steps, self.stages, self.ranks = folder, steps, stages, nodes * per_node
+        self.sharded = bool(job.get("shard"))
+        self.how = next((t.split("=")[1] for t in tokens if "recovery.rebuild" in t), "average")
         folder.mkdir(exist_ok=True)
         source = f"import sys; sys.path.append({str(HERE)!r}); import pipeline_job\n"
-        source += f"pipeline_job.main({steps}, stages={stages})"
+        source += f"pipeline_job.main({steps}, stages={stages}, **{job})"
         place = f"--local-nodes={nodes}", f"--nproc-per-node={per_node}"
         with launched(
             folder, source, *place, f"faults.schedule=[{','.join(faults)}]", *tokens
-        ) as job:
-            assert job.wait(600) == code  # the process group's timeout is 30 minutes
-            self.shown = job.shown
+        ) as launch:
+            assert launch.wait(600) == code  # the process group's timeout is 30 minutes
+            self.shown = launch.shown
         print(self.shown)
         events = rows(folder / "run/events.jsonl")
         self.plans = {
@@ -65,8 +70,9 @@ class Run:
         data = [batches(self.steps, replicas, replica) for replica in range(replicas)]
         copies = {}
         for (epoch, step, rank), state in self.states.items():
+            shard = rank // self.stages * self.sharded
             for name, weight in state["weights"].items():
-                assert torch.equal(copies.setdefault((epoch, step, name), weight), weight)
+                assert torch.equal(copies.setdefault((epoch, step, name, shard), weight), weight)
             if state["rows"] is not None:
                 assert torch.equal(state["rows"], data[rank // self.stages][step - 1])
                 self.check_update(epoch, step, rank)
@@ -99,14 +105,24 @@ class Run:
         weights = [square / sum(squares) for square in squares]
         for name in rebuilt:
             theirs = [
-                self.states[parent, step, s]["weights"][re.sub(r"\d", str(s), name, count=1)]
+                self.states[parent, step, rank - stage + s]["weights"][
+                    re.sub(r"\d", str(s), name, count=1)
+                ]
                 for s in near
             ]
             expected = sum(w * tensor.double() for w, tensor in zip(weights, theirs, strict=True))
+            if self.how == "initial":
+                expected = self.states[min(self.plans), 0, rank]["weights"][name].double()
+            elif self.how == "skip" and re.search(r"\.(down|down_proj|o_proj)\.", name):
+                expected = torch.zeros_like(expected)
             tolerance = 1e-6 * (len(near) - 1)
             assert_close(now["weights"][name].double(), expected, atol=tolerance, rtol=0)
             assert not now["optimizer"][name]
-        if incident := self.incidents.get(epoch):
+        if (incident := self.incidents.get(epoch)) and self.how == "initial":
+            assert {"stage": stage, "sources": [], "weights": []} in incident["restore"]["stages"]
+            assert f"Stage {stage} is approximate: the script's initial weights." in self.shown
+        elif incident:
+            assert ("with zero output layers" in self.shown) == (self.how == "skip")
             told = {"stage": stage, "sources": near, "weights": pytest.approx(weights, abs=1e-6)}
             assert told in incident["restore"]["stages"]
             assert re.search(rf"Stage {stage} is approximate: \S+ × stage {near[0]}", self.shown)
@@ -115,7 +131,9 @@ class Run:
         state = self.states[epoch, step, stage]
         if state["rows"] is None:
             return self.squared_norm(self.parent(epoch), step, stage)
-        blocks = [g for name, g in state["gradients"].items() if name.startswith("blocks.")]
+        ranks = range(stage, self.ranks, self.stages) if self.sharded else [stage]
+        gradients = (self.states[epoch, step, rank]["gradients"] for rank in ranks)
+        blocks = [g for one in gradients for name, g in one.items() if name.startswith("blocks.")]
         return sum(float(gradient.double().square().sum()) for gradient in blocks)
 
     def final(self):
@@ -138,11 +156,46 @@ def test_checkfree_plus_rebuilds_the_ends_until_adjacent_stages_are_lost(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "shard", [pytest.param(False, marks=pytest.mark.soak), True], ids=["whole", "fsdp"]
+)
+def test_stages_of_a_llama_are_rebuilt_with_either_attention(tmp_path, warm_imports, shard):
+    """With FSDP2, a node holds the two shards of a stage, and a crash is restored exactly."""
+    if shard:
+        faults = [fault("node", 0, 6), fault("node", 4, 11), fault("sigkill", 3, 16)]
+        settings, layout = ["recovery=checkfree_plus"], {"per_node": 2}
+    else:
+        faults = [fault("node", 1, 6), fault("node", 1, 11)]
+        settings, layout = ["recovery=checkfree"], {"stages": 3, "nodes": 3}
+    with warm_imports(*LLAMA):
+        steps = 5 * len(faults) + 5
+        run = Run(
+            tmp_path, steps, faults, *settings, "checkpoint=off", llama=True, shard=shard, **layout
+        )
+    assert run.levels == ["checkfree", "checkfree", "memory"][: len(faults)]
+    assert run.rebuilt == ([0, 2] if shard else [1, 1])
+    assert not shard or run.incidents[max(run.incidents)]["check"] in ("exact", "unchecked")
+    assert "adjacent stages" not in run.shown
+    assert "was not compared" not in run.shown
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("how", ["skip", "initial"])
+def test_a_sharded_llama_is_rebuilt_in_the_other_ways(tmp_path, warm_imports, how):
+    tokens = "recovery=checkfree", f"recovery.rebuild={how}", "checkpoint=off"
+    job = {"stages": 3, "nodes": 3, "per_node": 2, "llama": True, "shard": True}
+    with warm_imports(*LLAMA):
+        assert Run(tmp_path, 8, [fault("node", 2, 3)], *tokens, **job).rebuilt == [1]
+
+
+@pytest.mark.slow
 def test_the_documented_command(tmp_path):
     root = HERE.parents[1]
     line = re.search(r"^ftrain (launch .*)", (root / "docs/pipelines.md").read_text(), re.MULTILINE)
     words = [str(root / word) if word.endswith(".py") else word for word in line[1].split()]
-    command = [sys.executable, "-m", "ftrain.launch.cli", *words]
+    command = [sys.executable, "-m", "ftrain.launch.cli", *words, "--seq=8", "--microbatches=4"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     print(shown := done.stdout + done.stderr)
     assert done.returncode == 0
@@ -209,6 +262,14 @@ def test_every_fault_on_every_stage(tmp_path, tokens, node_levels):
         assert_close(
             run.final(), Run(tmp_path / "plain", 125, [], nodes=1, per_node=4).final(), **EXACT
         )
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_one_lost_shard_loses_a_stage_that_the_script_sharded(tmp_path):
+    faults = [fault("node", 4, 4)]
+    run = Run(tmp_path, 9, faults, "recovery=checkfree", stages=3, nodes=6, shard="by hand")
+    assert (run.levels, run.rebuilt) == (["checkfree"], [1])
 
 
 @pytest.mark.slow

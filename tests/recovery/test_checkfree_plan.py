@@ -5,11 +5,12 @@ from itertools import product
 import pytest
 
 from ftrain.checkpoint.protocol.agreement import key_of
+from ftrain.checkpoint.protocol.rank_sets import ranks_of
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.messages import Held, NodePlace, RestorePlan, Share, VersionId
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.recovery.protocol.bad_versions import BadVersions
-from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end
+from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end, lost_stages, stage_marker
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory
 from ftrain.runtime.config.resolve import resolve
@@ -66,6 +67,36 @@ def test_every_set_of_lost_nodes(stages, replicas, plus):
             assert [one.stage for one in found.stages] == [
                 stage for stage in range(stages) if picture[stage] == "x"
             ]
+
+
+@pytest.mark.parametrize("consecutive", [False, True])
+def test_one_lost_shard_loses_its_stage(consecutive):
+    """Four stages of three shards.  Each replica shares a shard of the tied embedding."""
+    grid = [range(3 * s, 3 * s + 3) if consecutive else range(s, 12, 4) for s in range(4)]
+    keys = {
+        rank: (str(rank), stage_marker(ranks), key_of(one[replica] for one in grid))
+        for ranks in grid
+        for replica, rank in enumerate(ranks)
+    }
+    shares = {rank: tuple(Share(key, rank, 0, 1) for key in keys[rank]) for rank in keys}
+    places = tuple(NodePlace(node, 1, node, 1, "", "") for node in range(12))
+    for gone, stages in (
+        ([grid[1][2]], [1]),
+        ([*grid[0], grid[2][1]], [0, 2]),
+        ([grid[1][0], grid[2][1]], []),
+    ):
+        held = {
+            node: [
+                Held(VersionId(1, 30), r, "", shares[r], r == node, 30)
+                for r in keys
+                if node not in gone
+            ]
+            for node in keys
+        }
+        found = plan(Memory(places, held), RecoveryConfig(checkfree=True, plus=True))
+        assert [one.stage for one in found.stages] == stages
+        lost = lost_stages(found, Memory(places, held))
+        assert [ranks_of(one.share) for one in lost] == [list(grid[stage]) for stage in stages]
 
 
 @pytest.mark.parametrize(

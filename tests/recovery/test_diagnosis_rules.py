@@ -167,6 +167,59 @@ def test_a_rank_without_a_core_is_reported_only_if_that_lasts():
     assert job.only().text.endswith("because it waits for a CPU core")
 
 
+def extra(seconds, section="compute_s"):
+    """For ``Job.train``: adds ``seconds(rank, step)`` to a section."""
+    return {section: lambda row: getattr(row, section) + seconds(row.rank, row.step)}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_rank_that_is_slow_in_some_steps_is_named_by_what_it_costs(seed):
+    job, every = Job(ranks=2 + seed % 5, seed=seed), (2, 3, 5, 20)[seed % 4]
+    rank, section = job.chance.randrange(1, job.ranks), ("compute_s", "loading_s")[seed % 3 > 0]
+    fault = extra(lambda r, step: 0.1 * every * (r == rank and step % every == 0), section)
+    job.train(20)
+    job.train(40 * every, jitter=0.1, **fault)
+    found = job.only()
+    assert (found.syndrome, found.ranks) == ("noncommunication_slow", (rank,))
+    assert found.evidence["section"] == ("compute" if section == "compute_s" else "data loading")
+    assert found.evidence["ratio"] == pytest.approx(1.85, rel=0.1)
+    assert f"in {found.evidence['late_steps']} of {found.evidence['steps']} steps" in found.text
+    job.train(20 + 6 * every)
+    assert [lost.ended for lost in job.losses].count(True) == 1
+    assert sum(lost.lost_s for lost in job.losses) == pytest.approx(4 * every, rel=0.15)
+
+
+def test_rank_0_is_named_for_frequent_delays_that_are_no_schedule():
+    chance = random.Random(0)
+    for fault in (
+        extra(lambda rank, step: 0.3 * (rank == 0 and step % 3 == 0), "loading_s"),
+        extra(lambda rank, step: 0.3 * (rank == 0 and chance.random() < 0.3)),
+    ):
+        job = Job(ranks=3)
+        job.train(150, **fault)
+        assert job.only().ranks == (0,)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pauses_that_are_shared_scheduled_or_cheap_are_no_fault(seed):
+    chance = random.Random(seed)
+    starved = extra(lambda rank, step: 0.3 * (rank == 1 and step % 2))
+    for pauses in (
+        extra(lambda rank, step: 0.5 * (chance.random() < 0.1)),  # garbage collection
+        extra(lambda rank, step: 0.5 * ((step + rank) % 4 == 0)),
+        extra(lambda rank, step: 0.05 * chance.paretovariate(1.5)),
+        extra(lambda rank, step: 0.3 * (rank == 0 and step % 3 == 0)),  # logging
+        extra(lambda rank, step: (rank == 0) * (step % 8 == 0) * 2.0, "loading_s"),  # evaluation
+        extra(lambda rank, step: (rank == 0) * ((step % 10 == 0) + (step % 25 == 0) * 1.5)),
+        extra(lambda rank, step: 0.3 * (rank in (0, 1) and step % 3 == 0)),
+        extra(lambda rank, step: (rank == 1) * (0.05 * (step % 5 == 0) + 60 * (step == 100))),
+        starved | {"cpu_wait_s": lambda row: 0.3 * (row.rank == 1 and row.step % 2)},
+    ):
+        job = Job(ranks=2 + seed, seed=seed)
+        job.train(160, **pauses)
+        assert job.verdicts == []
+
+
 # ---- slow links
 
 

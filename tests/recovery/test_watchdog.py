@@ -21,7 +21,7 @@ def test_scenario(scenario: Callable[[], None]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.soak) for n in (2, 3, 4))])
 def test_an_hour_of_healthy_training(seed: int) -> None:
     healthy(seed, hours=1.0)
 

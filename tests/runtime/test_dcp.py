@@ -192,6 +192,9 @@ def test_misuse_is_said_in_a_sentence(tmp_path: Path) -> None:
     dcp.save(state_of(1), storage_writer=writer, checkpoint_id="1")
     again = failure(lambda: save(state_of(1), storage_writer=writer, checkpoint_id="1"))
     assert "is published already" in again
+    for kind in (FtrainWriter, FtrainReader):
+        with pytest.raises(ValueError, match=r"not a s3:// URI.*checkpoint\.remote"):
+            kind(Path("s3://bucket/run"))
     with pytest.raises(ValueError, match="has to be the step"):
         dcp.save(state_of(1), storage_writer=writer, checkpoint_id="runs/1")
     assert "no checkpoint of step 7: it has 1" in failure(lambda: load(tmp_path, 7)).replace(

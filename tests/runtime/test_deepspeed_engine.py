@@ -252,6 +252,8 @@ def test_names_appear_once_what_they_stand_for_is_synced(
         replace(source, target)
         done.append(("named", target.name))
 
+    with pytest.raises(UsageError, match="not a s3:// URI"):
+        engine.create(CommitInfo("a", "s3://bucket/run", True))
     engine.makedirs(str(tmp_path / "a"))
     monkeypatch.setattr(os, "fsync", record_sync)
     monkeypatch.setattr(os, "replace", record_replace)

@@ -1,10 +1,14 @@
 """Exports of Transformers and PEFT models, loaded by those libraries."""
 
 import importlib.util
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-from forked_script import imported, python
+
+sys.path.append(str(Path(__file__).parents[1] / "integrations"))
+from framework_runs import FRAMEWORKS, start_python
 
 JOB = Path(__file__).with_name("pretrained_job.py")
 
@@ -12,8 +16,12 @@ JOB = Path(__file__).with_name("pretrained_job.py")
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(importlib.util.find_spec("peft") is None, reason="peft is not installed")
-def test_exports_load_as_they_are_and_compute_what_was_trained(tmp_path):
-    with imported():
-        done = python(tmp_path, str(JOB), timeout_s=250)
-    assert done.returncode == 0, done.stderr[-6000:]
-    assert done.stdout.count("passed ") == 6
+def test_exports_load_as_they_are_and_compute_what_was_trained(tmp_path, warm_imports):
+    (tmp_path / "train.py").write_text(JOB.read_text())
+    with warm_imports(*FRAMEWORKS), start_python(tmp_path, stdout=subprocess.PIPE) as process:
+        try:
+            printed = process.communicate(timeout=250)[0]
+        finally:
+            process.kill()
+    assert process.returncode == 0
+    assert printed.count(b"passed ") == 6

@@ -104,6 +104,46 @@ def test_a_variable_that_the_loop_changes_is_an_obstacle(launched, before, insid
     assert obstacles == ["" if inside == "pass" else changed] * 4
 
 
+@pytest.mark.parametrize(
+    ("before", "inside", "named"),
+    [
+        ("step = 0", "pass", ""),
+        ("v = None", "if step: v = {'loss': loss}; print(v)", ""),
+        ("v = None", "print(v is None); v = step", "variable `v`"),
+        ("v = w = 0", "w += 1; v = w + v", "variables `v`, `w`"),
+        ("v = 0\ndef read(): return v", "read(); v = step", "variable `v`"),
+        ("v = 0", "if step % 2: v = step\n    print(v)", "variable `v`"),
+    ],
+)
+def test_a_variable_that_is_assigned_before_it_is_read_is_none(
+    launched, tmp_path, before, inside, named
+):
+    session, optimizer = launched(torch.nn.Linear(1, 1), range(4))
+    obstacles, path = session.state.setdefault("obstacles", []), tmp_path / "train.py"
+    _script = {"__name__": "__main__", "session": session, "optimizer": optimizer}
+    source = SCRIPT.format(before=before, inside=inside).rpartition("    obstacles")[0]
+    path.write_text(source)
+    rollback = session._lifecycle.rollback
+    # Between two steps, and from a generator, whose frame is not taken for the loop's.
+    rollback.before_step = (obstacles.append(rollback.obstacle()) for _ in range(9)).__next__
+    with session:
+        exec(compile(source, str(path), "exec"), _script)
+    assert obstacles[-1].removeprefix("its loop changes the ").partition(", which")[0] == named
+
+
+def test_a_changed_attribute_of_a_module_rules_out_earlier_steps(launched):
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Dropout())
+    session, optimizer = launched(model, range(4))
+    rollback, reachable = session._lifecycle.rollback, session.state.setdefault("reachable", [])
+    with session:
+        for step, _ in session.steps():
+            if step >= 2:
+                model[1].p = 0.0
+            optimizer.step()
+            reachable.append([rollback.can_return_to(one) for one in (2, 3)])
+    assert reachable[1:] == [[True, True], [False, False], [False, True]]
+
+
 def test_held_values_are_refilled_and_later_ones_replaced():
     state = {"seen": [], "pair": (torch.zeros(1), random.Random(0)), "batch": torch.zeros(1)}
     held, seen, (total, generator) = HeldValue(state), state["seen"], state["pair"]

@@ -41,17 +41,19 @@ def test_settings_take_effect_or_are_named(tmp_path):
     body = """
 train(pathlib.Path("a.yml"), 3)
 train("a.yml")
+train("a.yml")
 train(["a.yml", "checkpoint.dir=other", "checkpoint.keep_last=1"])
 train({"checkpoint": False, "launch": {"run_dir": pathlib.Path("none")}})
 train({"checkpoint": {"keep_lats": 1}})
 """
     done = run(tmp_path, body)
-    assert done.stdout.split()[1::2] == ["0", "3", "0", "0"], done.stderr
+    assert done.stdout.split()[1::2] == ["0", "3", "7", "0", "0"], done.stderr
     assert saved(tmp_path / "run/checkpoints") == [4, 6, 7]
     assert saved(tmp_path / "other") == [7]
     assert saved(tmp_path / "none/checkpoints") == []
     assert not (tmp_path / "ftrain-runs").exists()
     assert "sets detection.hang_s: no effect without `ftrain launch`" in done.stderr
+    assert done.stderr.count("to start a new run, give another directory: Session(config=") == 1
     assert "did you mean 'checkpoint.keep_last'" in done.stderr
 
 

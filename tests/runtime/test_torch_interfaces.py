@@ -14,15 +14,19 @@ from torch.utils.data import DataLoader
 
 import ftrain
 from ftrain.runtime import torch_interfaces as private
-from ftrain.runtime.diagnosis.hooks import _OPERATORS
+from ftrain.runtime.collective_kernels import OPERATORS
 
 ROOT = Path(__file__).parents[2]
 # Of Python, NumPy, Hydra and transformers.  The adapters' frameworks have a version check.
-NOT_TORCH = ("config", "integrations", "libraries")  # folders that deal with other packages
+NOT_TORCH = ("config", "integrations", "libraries", "trackers")  # they deal with other packages
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_chooses_tags _get_layout
-    _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module"""
-OPTIONAL = "_dump_nccl_trace_json"  # of nccl_counts(), which is empty without it
+    _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module
+    _init_weights"""
+OPTIONAL = (
+    "_dump_nccl_trace_json",  # of nccl_counts(), which is empty without it
+    *("_set_storage_data_ptr_access_error_msg", "_clear_storage_data_ptr_access_error_msg"),
+)
 ALL = [
     pytest.param(
         feature,
@@ -130,14 +134,14 @@ def private_names(tree):
 
 def test_every_private_name_in_the_source_is_listed():
     listed = {name for f in private.FEATURES for i in f.interfaces for name in re.split("[:.#]", i)}
-    assert {name for name, _, _ in _OPERATORS} <= listed
+    assert {one.name for one in OPERATORS} <= listed
     unlisted = {}
     for path in (*ROOT.glob("runtime/**/*.py"), *ROOT.glob("checkpoint/**/*.py")):
         if path.parent.name not in NOT_TORCH and path.stem != "torch_interfaces":
             used, defined = private_names(ast.parse(path.read_text()))
             unlisted |= dict.fromkeys(used - defined, path.name)
             listed |= defined
-    listed |= {*OTHERS.split(), OPTIONAL}
+    listed |= {*OTHERS.split(), *OPTIONAL}
     assert {name: path for name, path in unlisted.items() if name not in listed} == {}
 
 

@@ -150,6 +150,9 @@ class Cluster:
         self._crash_half_started()
         if self.membership is not None and self.now >= self._coordinator_stalled_until:
             self._guarded(self.coordinator.tick)
+        if self.now % 8 == 0 and (machine := self.membership) is not None:
+            explained = list(machine.waits(1.0)) or machine.phase in ("running", "finished")
+            demand(bool(explained), f"a silent wait while {machine.phase}: {machine.reason}")
         every = self.options.flush_every_ticks
         if every and self.now % every == 0 and self.membership is not None:
             self.membership.request_flush()

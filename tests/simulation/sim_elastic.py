@@ -85,6 +85,7 @@ class ElasticCluster(Cluster):
     def _check_resize(self, hard, size: int) -> None:
         low, high = self.policy.nodes_min, self.limits.nodes
         demand(low <= size <= high, f"{size} nodes are not within {low} to {high}")
+        demand(size in (self.policy.sizes or [size]), f"{size} nodes can't keep the global batch")
         if not self.seats or any(self.delivered[kind] for kind in _EXCUSES):
             return
         options = self.options
@@ -122,7 +123,8 @@ class ElasticCluster(Cluster):
             machine = self.membership
             if machine.phase is Phase.FINISHED or machine.hard.quarantine.nodes:
                 return
-            if machine.phase is Phase.RUNNING and len(machine.members) == self.limits.nodes:
+            most = max(self.policy.sizes, default=self.limits.nodes)
+            if machine.phase is Phase.RUNNING and len(machine.members) == most:
                 return
             if machine._grows_from > machine._now:  # a full disk has put it off
                 return
@@ -145,6 +147,9 @@ def draw_elastic(seed: int) -> tuple[Schedule, ElasticPolicy]:
         last_call_ticks=rng.choice((1, 5, 20)),
         timeout_ticks=rng.choice((60, 10**6, 10**6)),
     )
+    if seed % 3 == 2:  # only some sizes keep the global batch
+        sizes = range(policy.nodes_min, nodes + 1)
+        policy = replace(policy, sizes=tuple(sorted(rng.sample(sizes, 2))))
     return Schedule(seed, options, tuple(sorted(faults, key=lambda fault: fault.at))), policy
 
 

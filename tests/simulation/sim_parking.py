@@ -33,6 +33,12 @@ class ParkingNode(SimNode):
         super()._perform(effect)
 
     def _fork(self, formation: Formation) -> None:
+        self._adopt(formation)
+        self.parked = self.waiting = frozenset()
+        self.told_to_park = False
+        super()._fork(formation)
+
+    def _adopt(self, formation: Formation) -> None:
         if formation.in_place:
             whole = self.parked and self.parked == set(self.ranks)
             demand(bool(whole), f"node {self.number} has no parked ranks for {formation.epoch}")
@@ -47,9 +53,6 @@ class ParkingNode(SimNode):
         else:
             demand(not self.parked, f"node {self.number} forks beside its parked ranks")
             self.earliest_step, self.vetoes = 1, False
-        self.parked = self.waiting = frozenset()
-        self.told_to_park = False
-        super()._fork(formation)
 
     def _ranks_gone(self, epoch: int) -> None:
         if self.parked and self.cluster.hardware.has("stuck", self.number):
@@ -81,6 +84,8 @@ class ParkingNode(SimNode):
 class ParkingCluster(Cluster):
     """Also has the faults ``bad_state`` and those of ``_OBSTACLES``."""
 
+    node_class = ParkingNode
+
     def __init__(self, schedule: Schedule, machines: Machines) -> None:
         super().__init__(schedule, machines)
         self._parked_at: dict[int, int] = {}  # by epoch
@@ -89,13 +94,15 @@ class ParkingCluster(Cluster):
     def _restart_the_dead(self) -> None:
         super()._restart_the_dead()
         for node in self.nodes:
-            node.__class__ = ParkingNode
+            node.__class__ = self.node_class
             node.driver._perform = node._perform
 
     def _form(self, membership, form) -> None:
         def formed(epoch, answer):
-            if isinstance(answer, Formation) and (parked := form.continues(answer.restore)):
-                answer = replace(answer, in_place=True, store_port=parked.store_port)
+            if isinstance(answer, Formation):
+                if not form.regroup and (parked := form.continues(answer.restore)):
+                    answer = replace(answer, store_port=parked.store_port)
+                answer = form.in_place(answer)
             membership.formed(epoch, answer)
 
         host = SimpleNamespace(formed=formed, phase=membership.phase, hard=membership.hard)

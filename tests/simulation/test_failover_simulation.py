@@ -71,4 +71,4 @@ class IgnoresTerms(NodeMember):
 )
 def test_a_mutant_is_caught(variant, violation):
     with pytest.raises(Violation, match=violation):
-        run(range(300), **variant)
+        run([29, *range(300)], **variant)  # 29 caught the rarest one when last looked for

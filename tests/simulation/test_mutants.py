@@ -31,6 +31,11 @@ QUICK = (
 # Seeds that caught the rarest ones when last looked for, tried before all others.
 KNOWN = {
     "announcement not resent": 211,
+    "another incarnation's order": 16,
+    "dropped version counts": 34,
+    "end saved only if heard of": 11,
+    "old announcements count": 9,
+    "send before persist": 51,
     "late stop ends unsaved": 111,
     "spares told like members": 145,
     "stale formation taken": 558,

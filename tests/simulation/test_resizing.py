@@ -62,6 +62,11 @@ class IgnoresTheMinimum(ElasticMembership):
         return 1, super()._limits()[1]
 
 
+class RunsAtAnySize(ElasticMembership):
+    def _size_for(self, nodes):
+        return nodes
+
+
 class NeverGrows(ElasticMembership):
     def _newcomers(self):
         return []
@@ -82,11 +87,11 @@ def test_mutants_are_caught(mutant, caught):
         run_seeds(range(100), mutant)
 
 
-def story(*faults, ticks=250, nodes_min=2, timeout_ticks=10**6, **options):
+def story(*faults, ticks=250, nodes_min=2, timeout_ticks=10**6, sizes=(), **options):
     """Three nodes and these faults, none of which ends by itself."""
     schedule = Schedule(1, Options(nodes=3, save_at_end=True, **options), faults)
     policy = ElasticPolicy(nodes_min=nodes_min, last_call_ticks=5, timeout_ticks=timeout_ticks)
-    return run(ElasticCluster(schedule, policy, ElasticMembership), ticks)
+    return run(ElasticCluster(schedule, replace(policy, sizes=sizes), ElasticMembership), ticks)
 
 
 def run(cluster, ticks):
@@ -110,6 +115,16 @@ def test_a_node_that_is_back_within_the_last_call_changes_nothing():
     cluster = story(Fault(50, "node_dies", 1, ticks=3))
     assert cluster.resizes == [(0, 3)]
     assert [incident.restore.level for incident in cluster.incidents] == ["memory"]
+
+
+def test_a_size_that_cannot_keep_the_global_batch_is_left_out():
+    lost = Fault(40, "node_dies", 1, ticks=70)
+    cluster = story(lost, nodes_min=1, sizes=(1, 3))
+    assert cluster.resizes == [(0, 3), (3, 1), (1, 3)]
+    assert len(cluster.incidents) == 2  # the node that waits causes no pause
+    schedule = Schedule(1, cluster.limits, (lost,))
+    with pytest.raises(Violation, match="can't keep the global batch"):
+        run(ElasticCluster(schedule, cluster.policy, RunsAtAnySize), 250)
 
 
 def test_a_spare_comes_before_shrinking():

@@ -93,7 +93,7 @@ def test_quick_seeds() -> None:
     assert len(delivered) >= KINDS_EXPECTED
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_fresh_seeds() -> None:
     first = random.Random(time.time_ns()).randrange(10**6, 10**9)
     print(f"fresh seeds from {first}")

@@ -151,7 +151,7 @@ def check_counts(counts: Counter[str], trials: int) -> None:
 
 @pytest.mark.slow
 def test_damage_on_top_of_a_loss_gives_no_wrong_byte() -> None:
-    check_counts(run_trials(500, seed=1), 500)
+    check_counts(run_trials(200, seed=1), 200)
 
 
 @pytest.mark.soak

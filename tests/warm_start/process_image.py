@@ -4,7 +4,6 @@ import _signal as signal
 import ctypes
 import marshal
 import os
-from contextlib import suppress
 
 _PAGE, _STACK_BYTES = 4096, 8 << 20
 _HOLE_BYTES = 1 << 30  # after the pages: realloc may extend a mapping of the last ones
@@ -43,6 +42,7 @@ def prepare(library):
     """Before the imports: compile switch.c, and keep malloc off the heap that `brk` manages."""
     if not os.path.exists(library):
         import subprocess
+        from contextlib import suppress
 
         source, draft = os.path.join(os.path.dirname(__file__), "switch.c"), f"{os.getpid()}.so"
         options = ["-shared", "-fPIC", "-O0", "-fno-stack-protector", "-fcf-protection=none"]
@@ -57,6 +57,8 @@ def prepare(library):
 
 def store(path, switch, sources):
     """Returns None here, and the message that :func:`load` was given in a process that loads."""
+    from contextlib import suppress  # not at the top, which every new process runs
+
     assert os.listdir("/proc/self/task") == [str(os.getpid())], "an import started a thread"
     assert len(os.listdir("/proc/self/fd")) == 4, "an import keeps a file open"
     ctypes.pythonapi.PyOS_BeforeFork()

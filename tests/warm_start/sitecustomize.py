@@ -2,15 +2,15 @@
 
 import os
 import sys
-from importlib.machinery import PathFinder
 
 _FORK_SERVER = "ftrain.launch.worker.fork_server"
 _FLEET_COORDINATOR = "ftrain.launch.coordinator.fleet_coordinator"
 # What each of ftrain's processes imports before it does anything.
 _PROCESSES = {
-    _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session ftrain.runtime.deepspeed.state",
+    _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session ftrain.runtime.deepspeed.state"
+    " ftrain.runtime.monitor.main_thread ftrain.runtime.monitor.step_counter rank_caches",
     "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job"
-    " ftrain.launch.supervisor.fleet ftrain.runtime.config.compose",
+    " ftrain.launch.supervisor.fleet ftrain.runtime.config.compose launcher_caches encodings.idna",
     "ftrain.launch.agent": "ftrain.launch.agent.node_agent encodings.idna",
     "ftrain.launch.coordinator": "ftrain.launch.coordinator.job_coordinator",
     _FLEET_COORDINATOR: _FLEET_COORDINATOR,
@@ -37,14 +37,14 @@ def _layers(command):
         preloads = "'pytest'" in command[1] or "'torch'" in command[1]
         return libraries if is_server and preloads else []
     if command and os.path.basename(command[0]) == "ftrain":
-        return [_PROCESSES["ftrain.launch.cli"]]
+        command = ["-m", "ftrain.launch.cli"]
     if command[:1] != ["-m"]:
         return libraries if _imports_torch(command) else []
     if command[1] == "torch.distributed.run":
         return [libraries[0], command[1]]
     if command[1] == "torchtitan.train":
         return libraries
-    own = [_PROCESSES[command[1]]] if command[1] in _PROCESSES else []
+    own = [f"{_PROCESSES[command[1]]} message_caches"] if command[1] in _PROCESSES else []
     return [*libraries, *own] if command[1] == _FORK_SERVER else own
 
 
@@ -58,6 +58,8 @@ def _start():
         import warm_interpreter
 
         warm_interpreter.become(options, layers, command)
+    from importlib.machinery import PathFinder
+
     later = sys.path[sys.path.index(os.path.dirname(__file__)) + 1 :]
     if hidden := PathFinder.find_spec("sitecustomize", later):  # the GPU emulator has one
         exec(hidden.loader.get_code("sitecustomize"), {"__name__": "hidden_sitecustomize"})

@@ -22,6 +22,9 @@ _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_
 _NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
 _STORE = "--store"
 _UNUSED_S = 3600  # after which an image is removed
+_PACKAGES = os.path.join(sys.prefix, "lib/python{}.{}/site-packages".format(*sys.version_info))
+_libraries = set()  # the stored modules that are neither Python's nor ftrain's
+_command_pid = 0
 
 
 def become(options, layers, command):
@@ -49,8 +52,7 @@ def _image(options, variables, layers):
     """The path of an image that is up to date. A failure to build it is remembered."""
     if len(layers) == 1:
         variables = {k: v for k, v in variables.items() if not k.startswith(_NOT_TORCHS)}
-    packages = os.path.join(sys.prefix, "lib", "python{}.{}".format(*sys.version_info))
-    installed = os.stat(os.path.join(packages, "site-packages")).st_mtime_ns
+    installed = os.stat(_PACKAGES).st_mtime_ns
     folder = os.path.join(sys.prefix, "warm-start", str(installed))
     checkout = os.environ["PYTHONPATH"] if "ftrain" in layers[-1] else ""
     kernel = os.uname()[2:]  # without the host's name, which some tests change
@@ -107,6 +109,11 @@ def _build(path, base, options, variables, modules):
 
 def main(path, base, modules):
     """Build an image. Every process that loads it, or one built on it, continues in here."""
+    import atexit
+
+    global _command_pid
+    atexit.register(_skip_teardown)  # before any other, so it runs last
+    from_pth_files = sys.path[sys.path.index(_PACKAGES) + 1 :]
     process_image.die_with_parent()  # which a test may kill
     command, set_by_imports = [_STORE, path, modules], {}
     if base:
@@ -120,7 +127,28 @@ def main(path, base, modules):
         if message is None:
             os._exit(0)
         command = _take_over(message, set_by_imports)
+        sys.path += [entry for entry in from_pth_files if entry not in sys.path]
+    _command_pid = os.getpid()
     _run(command)
+
+
+def _skip_teardown():
+    """Python would take the stored libraries apart, which for torch takes half a second.
+
+    The script's modules and ftrain's are finalized as usual, and so is all with a CUDA build.
+    """
+    import ctypes
+    import gc
+
+    torch = sys.modules.get("torch") if "torch" in _libraries else None
+    if os.getpid() != _command_pid or torch is None or torch.version.cuda:
+        return
+    gc.collect()  # while finalizers can still import
+    libc = ctypes.PyDLL(None)
+    libc.on_exit(libc._exit, None)  # instead of C++ destructors
+    libc["__cxa_atexit"](libc.fflush, None, None)
+    sys.setswitchinterval(60)  # nor may a daemon thread import from here on
+    libc.Py_IncRef(ctypes.py_object([sys.modules.pop(name, None) for name in _libraries]))
 
 
 def _import(names):
@@ -128,6 +156,7 @@ def _import(names):
     import gc
     import importlib
     import runpy  # noqa: F401
+    import weakref
     from contextlib import suppress
 
     gc.disable()
@@ -138,6 +167,11 @@ def _import(names):
         # torch loads ftrain's torchrun plug-in, but checkouts share the images of libraries.
         for name in [name for name in sys.modules if name.partition(".")[0] == "ftrain"]:
             del sys.modules[name]
+    others = {*sys.stdlib_module_names, "ftrain", "__main__", "__mp_main__", __name__}
+    _libraries.update(name for name in sys.modules if name.partition(".")[0] not in others)
+    for finalizer, entry in weakref.finalize._registry.items():
+        if getattr(entry.func, "__name__", "") == "_del_library":  # unregisters torch's operators
+            finalizer.atexit = False
     gc.freeze()
     gc.enable()
     sys.stdout.flush()
@@ -147,6 +181,10 @@ def _import(names):
 def _take_over(message, set_by_imports):
     """Make the stored interpreter that of this process; returns the command to run."""
     command, sys.executable, sys.orig_argv, sys.path[:], variables = eval(message, {})
+    for fd in os.listdir("/proc/self/fd"):
+        path = f"/proc/self/fd/{fd}"
+        if os.path.lexists(path) and os.readlink(path).endswith("/0-warm-start.pth"):
+            os.close(int(fd))  # the replaced interpreter was reading it
     os.environ.clear()
     os.environ.update(set_by_imports | variables)
     sys.path_importer_cache.clear()

@@ -56,6 +56,7 @@ from ftrain.comms.fleet.protocol.verdicts import decide, first_of
 from ftrain.comms.membership.protocol.effects import Announce
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.ready import Ready
+from ftrain.comms.protocol.waits import Wait
 
 
 class Phase(Enum):
@@ -112,6 +113,7 @@ class FleetCoordinator:
         self._next = View()  # that is being prepared
         self._ticks = 0  # in this phase
         self._stuck_ticks = 0
+        self._gathered = 0  # members that wait for the first view
         self._late_ticks: dict[Member, int] = {}
         self._unheeded = False  # something came that :meth:`ready` has to look at
         self._sets: dict[int, frozenset[Member]] = {}  # by view
@@ -131,6 +133,21 @@ class FleetCoordinator:
     def hard(self) -> FleetHard:
         """The newest hard state (persisted once :meth:`ready` was taken and done)."""
         return self._hard
+
+    def waits(self, tick_s: float) -> list[Wait]:
+        """Why the members that are there don't train.  Changes nothing."""
+        gathering = self._phase is Phase.GATHERING
+        there = self._gathered if gathering else len(self._hard.view.members)
+        if self._hard.ended_s or not there:
+            return []
+        if there < self._members_min:
+            what = f"{self._members_min} replica groups (fleet.groups_min), with {there} present"
+            return [Wait("groups", what, routine=gathering and self._ticks < self._gather_ticks)]
+        if not gathering:
+            return []
+        what = f"all {self._members_expected} replica groups, with {there} present"
+        left_s = (self._gather_ticks - self._ticks) * tick_s
+        return [Wait("groups", what, left_s, "fleet.gather_s", routine=True)]
 
     # ------------------------------------------------------------------ inputs
 
@@ -257,6 +274,7 @@ class FleetCoordinator:
 
     def _gathering(self) -> None:
         joiners = self._joiners()
+        self._gathered = len(joiners)
         late = self._ticks >= self._gather_ticks
         enough = self._members_min if late else max(self._members_min, self._members_expected)
         if len(joiners) >= enough:
@@ -389,7 +407,7 @@ class FleetCoordinator:
             self._halt(why)
             return True
         broken = [joiner for joiner in joiners if not self._peers.present((joiner,))]
-        late = self._ticks > self._limits.change_ticks or self._complaints(self._next)
+        late = self._ticks > self._limits.change_ticks or self._link_faults.has_failed(self._next)
         leaves = any(self._peers.leaves(member) for member in self._next.members)
         if not (broken or late or leaves):
             return False
@@ -403,7 +421,7 @@ class FleetCoordinator:
         if reorders or not detour:
             self._router.end_attempt()
         if reorders and not detour:
-            self._router.prefer(())  # that order is not tried again
+            self._router.abandon(self._next.numbers)
         # Who is refused has to come again, in another life.
         for joiner in broken or (joiners if late and not detour else ()):
             for peer in self._peers.numbers(joiner):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from ftrain.comms.fleet.protocol.messages import Member, View
+from ftrain.comms.fleet.protocol.messages import Member, Stage, View
 from ftrain.comms.fleet.protocol.peers import Peers
 from ftrain.comms.fleet.protocol.routing import Link
 from ftrain.comms.traffic.protocol.ring_links import ring_pairs
@@ -62,6 +62,20 @@ class LinkFaults:
         """The links of a view's ring that one of their ends could not connect."""
         failed = self._unconnected(view)
         return [link for link in ring_pairs(view.numbers) if frozenset(link) in failed]
+
+    def has_failed(self, view: View) -> bool:
+        """Whether the ring that is being built for a view has failed, and the cause has arrived.
+
+        A peer that can't connect to one neighbour closes its connection to the other.  That one's
+        report may arrive first and names the wrong link, so it counts only once all have reported.
+        """
+        statuses = self._peers.of(view.members)
+        failed = {s.peer for s in statuses if any(lost.number == view.number for lost in s.lost)}
+        others = (status.peer for status in statuses if status.peer not in failed)
+        return bool(failed) and (
+            bool(self._unconnected(view))
+            or all(self._peers.stage(peer, view.number) is not Stage.NONE for peer in others)
+        )
 
     def unbuilt(self, view: View) -> list[Link]:
         """A link to itself for each member that failed by itself, such as for lack of memory."""

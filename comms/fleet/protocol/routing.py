@@ -108,11 +108,25 @@ class RingRouter:
             if history.reported is None and (history.avoided or pair in certain):
                 history.reported = link
                 dead.append(link)
-            backoff = min(2**history.failures, _BACKOFF_MAX)
-            history.failures += backoff < _BACKOFF_MAX
-            history.retry_at, history.avoided = self._now + backoff * self._retry_ticks, True
+            self._avoid(history)
             self._recent.add(pair)
         return dead
+
+    def abandon(self, ring: Sequence[int]) -> None:
+        """This order could not be built.  It is tried again later if it has an avoided link, which
+        may come back; any other order is no longer preferred."""
+        histories = (self._links.get(frozenset(link)) for link in ring_pairs(ring))
+        avoided = [history for history in histories if history and history.avoided]
+        for history in avoided:
+            if history.retry_at <= self._now:
+                self._avoid(history)
+        if not avoided:
+            self.prefer(())
+
+    def _avoid(self, history: _History) -> None:
+        backoff = min(2**history.failures, _BACKOFF_MAX)
+        history.failures += backoff < _BACKOFF_MAX
+        history.retry_at, history.avoided = self._now + backoff * self._retry_ticks, True
 
     def connected(self, ring: Sequence[int]) -> list[Link]:
         """All links of this ring work; returns those that had been reported dead."""

@@ -117,6 +117,8 @@ def with_health_check(directive: Directive, number: int) -> Directive:
 def followed(report: NodeReport, directive: Directive, *, flush_answered: bool) -> bool:
     """Whether a node's report shows that it does what the directive says."""
     order = directive.order
+    if directive.park and report.state is NodeState.PARKED:
+        return report.epoch == directive.epoch
     if order is Order.STOP:
         return is_at_rest(report, directive.epoch) and report.health_check >= directive.health_check
     if report.epoch != directive.epoch:

@@ -6,7 +6,7 @@ answer even on failure.  It may answer late: the machine drops answers for an ea
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ftrain.comms.membership.protocol.replay import ReplayState
 from ftrain.comms.protocol.messages import (
@@ -17,6 +17,7 @@ from ftrain.comms.protocol.messages import (
     NodePlace,
     NodeReport,
     Notice,
+    Park,
     Phases,
     RankFailure,
     RestorePlan,
@@ -29,10 +30,13 @@ from ftrain.comms.protocol.messages import (
 
 @dataclass(frozen=True, slots=True)
 class ParkedRanks:
-    """All ranks of ``formation`` are parked, and can restore ``earliest_step`` or a later one."""
+    """Ranks of ``formation`` are parked, and can restore ``earliest_step`` or a later one."""
 
     formation: Formation
     earliest_step: int
+    nodes: frozenset[int]  # that have them
+    lost: frozenset[int] = frozenset()  # ranks of those nodes without a process
+    reason: Park = Park.ROLLBACK
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,18 +54,51 @@ class Form:
     donors: tuple[NodePlace, ...] = ()  # nodes without ranks whose snapshots ranks may read
     replay: ReplayState = field(default_factory=ReplayState)  # steps to skip and to check
     parked: ParkedRanks | None = None
+    fallback: str = ""  # why no ranks are parked despite recovery.in_place
 
     def continues(self, plan: RestorePlan) -> Formation | None:
         """The formation whose parked ranks can restore ``plan`` in place; None: ranks restart."""
+        return self.parked.formation if self.parked and not self.obstacle(plan) else None
+
+    def obstacle(self, plan: RestorePlan) -> str:
+        """Why parked ranks can't restore ``plan``; "" if they can, or none were to be parked."""
         parked = self.parked
-        if parked is None or plan.version is None or plan.stages:
-            return None
-        before, now = (
-            [(p.node, p.incarnation) for p in places]
-            for places in (parked.formation.places, self.places)
+        if parked is None:
+            return self.fallback
+        if plan.version is None or plan.stages:
+            return "there is no complete snapshot or checkpoint"
+        if plan.version.step < parked.earliest_step:
+            return f"the ranks' loop can't return to a step before {parked.earliest_step}"
+        if len(self.places) != len(parked.formation.places):
+            return "the number of nodes has changed"
+        return "a node was replaced" if self.new_ranks and not self.regroup else ""
+
+    @property
+    def regroup(self) -> bool:
+        """Whether parked ranks need new process groups."""
+        return self.parked is not None and self.parked.reason is not Park.ROLLBACK
+
+    @property
+    def new_ranks(self) -> tuple[int, ...]:
+        """The ranks that are not parked on the node that they now belong to."""
+        parked = self.parked
+        if parked is None:
+            return ()
+        stays = {(p.node, p.incarnation, p.first_rank) for p in parked.formation.places}
+        return tuple(
+            rank
+            for p in self.places
+            for rank in p.ranks
+            if rank in parked.lost
+            or p.node not in parked.nodes
+            or (p.node, p.incarnation, p.first_rank) not in stays
         )
-        exact = before == now and plan.version.step >= parked.earliest_step
-        return parked.formation if exact else None
+
+    def in_place(self, formation: Formation) -> Formation:
+        """``formation``, for parked ranks if they can continue, or else with the reason."""
+        if self.continues(formation.restore) is None:
+            return replace(formation, fallback=self.obstacle(formation.restore))
+        return replace(formation, in_place=True, regroup=self.regroup, new_ranks=self.new_ranks)
 
     @property
     def members(self) -> frozenset[int]:
@@ -177,7 +214,7 @@ class EndJob:
 
 @dataclass(frozen=True, slots=True)
 class ForkRanks:
-    """Fork this node's ranks; with ``formation.in_place``, give it to the parked ones instead.
+    """Fork this node's ranks, except for parked and standby ones that ``formation`` continues with.
 
     Answers: ``ranks_forked``, then ``ranks_stepped``, then ``ranks_done``; or ``rank_failed``.
     """
@@ -215,7 +252,28 @@ class HoldRanks:
     """Tell the ranks to hold at their next boundary. Answer: ``holding``, after they were told."""
 
     epoch: int
-    park: bool = False  # once released they park, and the answer is ``ranks_parked``
+    park: Park = Park.NO  # once released they park, and the answer is ``ranks_parked``
+
+
+@dataclass(frozen=True, slots=True)
+class AbortRanks:
+    """Kill the ``failed`` ranks, and have the others abort their collectives and park.
+
+    Answer: ``ranks_parked`` once the failed ones are gone, or ``cannot_park``.
+    """
+
+    epoch: int
+    failed: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class KeepStandby:
+    """Replace this spare's standby ranks with those of ``formation``; None: with none.
+
+    Answer: ``standby_changed``.
+    """
+
+    formation: Formation | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ftrain.comms.membership.protocol.drain import DRAIN_SIGNAL
 from ftrain.comms.membership.protocol.effects import Obstacle
 from ftrain.comms.membership.protocol.handover import RETRY_TICKS_MAX, TRIES, keeping
 from ftrain.comms.membership.protocol.membership import Membership
@@ -44,6 +43,7 @@ class ElasticPolicy:
     nodes_min: int
     last_call_ticks: int  # how long more nodes are waited for, once there are enough
     timeout_ticks: int  # how long the job waits for ``nodes_min`` nodes, or for a handover
+    sizes: tuple[int, ...] = ()  # the numbers of nodes that keep the global batch; (): any will do
 
 
 class ElasticMembership(Membership):
@@ -91,7 +91,12 @@ class ElasticMembership(Membership):
         size = self._hard.size
         if size.pinned:
             return size.proven, size.proven
-        return self._policy.nodes_min, self._nodes_max
+        sizes = self._policy.sizes
+        return (min(sizes), max(sizes)) if sizes else (self._policy.nodes_min, self._nodes_max)
+
+    def _size_for(self, nodes: int) -> int:
+        """How many of so many nodes can train.  The others wait as spares."""
+        return max((size for size in self._policy.sizes if size <= nodes), default=nodes)
 
     def _change_size(self, **changes: Any) -> None:
         self._hard = replace(self._hard, size=replace(self._hard.size, **changes))
@@ -112,24 +117,37 @@ class ElasticMembership(Membership):
         low, high = self._limits()
         if len(seats) >= low and self._now < self._grows_from:
             high = min(high, len(seats))
-        size = min(high, len(admitted))
+        size = self._size_for(min(high, len(admitted)))
         checking = self._quarantine.checking(present)
         if size == len(seats) >= low and not (checking and size < high):
             self._wait_ticks = 0 if self._handover.failed else self._wait_ticks  # no retry
             super()._gathering()
             return
-        self._parking = None  # parked ranks can't change their number
+        self._parking = self._move = None  # parked ranks can't change their number
+        self._fallback = "the number of nodes may change"
         # A new coordinator has not heard of all nodes yet.
         unknown = [*checking, *(self._roster.unheard() if seats else ())]
         self._vacancies = 0 if unknown else max(0, low - size)
         if size < low:
             self._wait_for_minimum(size, low, known=not unknown)
         elif size < high and (unknown or self._in_last_call(size)):
-            self._explain(f"{size} nodes are there: last call for up to {high}")
+            what = f"up to {high} nodes: {self._describe_nodes(size)}"
+            self._await_nodes(what, *self._last_call_deadline(checking, unknown))
         elif not seats and size == high > min(self._roster.unheard(), default=high):
-            self._explain("waiting for the first nodes, so that the last ones are the spares")
+            ticks = self._roster.return_ticks(self._roster.unheard())
+            what = "the first nodes, so that the last ones are the spares"
+            self._await_nodes(what, ticks, "detection.node_lease_s")
         elif self._hand_over():
             self._resize(_new_node_ranks(seats, admitted, size))
+
+    def _last_call_deadline(
+        self, checking: Sequence[int], unknown: Sequence[int]
+    ) -> tuple[int, str]:
+        if checking:
+            return self._quarantine.policy.health_ticks, "detection.health_timeout_s"
+        if unknown:
+            return self._roster.return_ticks(unknown), "detection.node_lease_s"
+        return self._policy.last_call_ticks - self._waited("last call"), "launch.last_call_s"
 
     def _in_last_call(self, size: int) -> bool:
         """Whether more nodes are still waited for.  One that is drained or quarantined is not."""
@@ -141,7 +159,8 @@ class ElasticMembership(Membership):
     def _wait_for_minimum(self, size: int, low: int, *, known: bool) -> None:
         self._since.pop("last call", None)
         waited, policy = self._waited("minimum"), self._policy
-        self._explain(f"waiting for at least {low} nodes: {self._describe_nodes(size)}")
+        what = f"at least {low} nodes: {self._describe_nodes(size)}"
+        self._await_nodes(what, policy.timeout_ticks - waited, "launch.join_timeout_s")
         # The survivors may be lost too while the job waits, so their state is saved first.
         due = known and waited >= min(policy.last_call_ticks, policy.timeout_ticks)
         if not (due and self._hand_over() and waited >= policy.timeout_ticks):
@@ -180,8 +199,12 @@ class ElasticMembership(Membership):
         if before:
             text = (
                 f"ftrain: resized from {before} to {nodes} nodes: the world size is {ranks} "
-                f"instead of {ranks_before}, so at the same batch size per rank the global batch "
-                f"size is {nodes / before:.3g} times as large"
+                f"instead of {ranks_before}, "
+            ) + (
+                "and gradient accumulation keeps the global batch size"
+                if self._policy.sizes
+                else "so at the same batch size per rank the global batch size is "
+                f"{nodes / before:.3g} times as large"
             )
         else:
             low, high = self._limits()
@@ -238,7 +261,9 @@ class ElasticMembership(Membership):
         members = set(self.members)
         others = (r for r in self._staying() if r.node not in members)
         idle = [r for r in others if is_at_rest(r, 0) and not r.warming]
-        return self._quarantine.admitted(idle)[: max(0, self._limits()[1] - self._nodes)]
+        admitted = self._quarantine.admitted(idle)
+        size = self._size_for(min(self._limits()[1], self._nodes + len(admitted)))
+        return admitted[: max(0, size - self._nodes)]
 
     def _arrivals(self) -> Trouble:
         joined = tuple((node, "joined the job") for node in self._newcomers())
@@ -288,8 +313,7 @@ class ElasticMembership(Membership):
         if not leaving or self._ending or self._phase not in (Phase.STARTING, Phase.RUNNING):
             return
         if all(report.state is not NodeState.DONE for report in self.member_reports()):
-            why = f"was drained ({DRAIN_SIGNAL})"
-            self._begin_swap(Trouble(nodes=tuple((node, why) for node in sorted(leaving))))
+            self._drain(sorted(leaving))
 
     # ------------------------------------------------------------------ sizes that do not work
 

@@ -162,7 +162,7 @@ class CheckpointCommit:
         self.request = CheckpointRequest()
         self.full_copies = False  # every node writes all of the replicated state
         self.error = ""  # why the last failed attempt failed
-        self._timeout_ticks = timeout_ticks
+        self.timeout_ticks = timeout_ticks  # without progress
         self._emit = emit
         self._attempts = 0  # numbers the rounds of this process
         self._failures = 0  # of the current checkpoint
@@ -211,7 +211,7 @@ class CheckpointCommit:
                 self.round = None
             return ""
         failure, failed = self.round.failure(), self.round.write_failed
-        if not failure and self.round.age_ticks > self._timeout_ticks:
+        if not failure and self.round.age_ticks > self.timeout_ticks:
             failure, failed = self.round.silence(), True
         if failure:
             self.error = failure

@@ -25,13 +25,16 @@ to a number that changes.
   publish checkpoints themselves, and :meth:`Membership.discovered` is told of them.
 * If every failed rank is still alive, stopping begins as :class:`Parking`.  Parked ranks count as
   gone, and the next epoch runs in them if its plan allows.  Any obstacle leads to an ordinary stop.
+* With ``in_place``, the survivors of a failure park too, and only the other ranks get new
+  processes.  A swap or drain then begins as a :class:`Move`, while the ranks still train.
 
 Only :meth:`Membership._enter` changes the phase, along ``transitions.TRANSITIONS``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+import math
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import asdict, replace
 
 from ftrain.comms.membership.protocol import saving
@@ -54,12 +57,14 @@ from ftrain.comms.membership.protocol.effects import (
 )
 from ftrain.comms.membership.protocol.flush import CheckpointCommit, due
 from ftrain.comms.membership.protocol.handover import TRIES, HandoverState, holders_of
+from ftrain.comms.membership.protocol.moves import Move
 from ftrain.comms.membership.protocol.node_ranks import (
+    NOBODY,
     assign_node_ranks,
     describe_changes,
     vacant_node_ranks,
 )
-from ftrain.comms.membership.protocol.parking import Parking
+from ftrain.comms.membership.protocol.parking import Parking, SurvivorParking
 from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
 from ftrain.comms.membership.protocol.records import (
     EXIT_FAILED,
@@ -74,6 +79,7 @@ from ftrain.comms.membership.protocol.records import (
     end_for_replay,
     end_on_purpose,
     follow_ruling,
+    hopeless_start,
 )
 from ftrain.comms.membership.protocol.replay import (
     Action,
@@ -88,6 +94,7 @@ from ftrain.comms.membership.protocol.roster import (
     Roster,
     Trouble,
     is_at_rest,
+    name_nodes,
     name_some,
     places_of,
 )
@@ -101,15 +108,20 @@ from ftrain.comms.protocol.messages import (
     NodeState,
     Notice,
     Order,
+    Park,
     Skip,
     StopRequest,
     VersionId,
 )
 from ftrain.comms.protocol.ready import Address, Ready
+from ftrain.comms.protocol.waits import Wait, stall_limit
 
 _SAVE_TRIES = 3
 _WRITE_PAUSE_TICKS = 10  # before the end of the run is tried to be written again
+_FORK_SERVER_LIMIT = "up to 5 min in all"
+_NEW_COORDINATOR = "the coordinator was replaced"
 _RUNS = (NodeState.RUNNING, NodeState.DONE)
+_Awaited = tuple[str, float, str]  # what, the ticks until the deadline, and its setting
 
 
 class Membership:
@@ -149,6 +161,7 @@ class Membership:
         replays: ReplayRules | None = None,
         skips: Collection[Skip] = (),
         rewinds: tuple[Rewind, ...] = (),
+        in_place: bool = False,
     ) -> None:
         self._nodes = nodes
         self._max_restarts = max_restarts
@@ -165,6 +178,7 @@ class Membership:
         self._effects: list[object] = []
         self._outbox = Outbox(resend_ticks)
         self._reason = ""
+        self._awaited: _Awaited | None = None  # the nodes that the current phase waits for
         self._committed = saving.Committed()
         self._reached = 0  # highest boundary of any rank since the last formation
         self._kept = 0  # ... of which a rank set out to keep the version
@@ -183,6 +197,11 @@ class Membership:
         self._vacancies = self._vacant_ticks = 0  # node ranks for which no node is in sight
         self._savers: tuple[int, ...] = ()  # write the last checkpoint, if not the members
         self._parking: Parking | None = None  # until the next epoch runs
+        self._move: Move | None = None  # likewise
+        self._in_place = in_place
+        # Why the open incident is not recovered in place.
+        self._fallback = _NEW_COORDINATOR if self._hard.formations else ""
+        self._refused = ""  # why no new rank can join parked ones, so that none tries again
         formation = self._hard.formation
         self._phase = Phase.RECOVERING if formation else Phase.GATHERING
         self._places: tuple[NodePlace, ...] = formation.places if formation else ()
@@ -238,6 +257,8 @@ class Membership:
         self._outbox.tick()
         if self._parking is not None:
             self._parking.ticks_left -= 1
+        if self._move is not None:
+            self._move.ticks_left -= 1
         ending = self._phase is Phase.PAUSING or (self._hard.giving_up and self._hard.ended < 0)
         if ending and self._hard.stop_cause:
             self._grace_ticks -= 1
@@ -344,10 +365,11 @@ class Membership:
         elif kept and self._phase in (Phase.STARTING, Phase.RUNNING):
             self._checkpoint.request.waits = VersionId(self._hard.epoch, self._reached)
 
-    def request_swap(self, node: int, epoch: int, cause: str) -> str:
+    def request_swap(self, node: int, epoch: int, cause: str, *, urgent: bool = False) -> str:
         """Replace a node of ``epoch`` that is slow or badly connected with a spare.
 
         Returns "" if the swap begins, else why not.  The restart does not count as a failure.
+        ``urgent``: the node must not train on while its spare gets ready.
         """
         if epoch != self._hard.epoch:
             return f"generation {epoch} is over"
@@ -357,10 +379,13 @@ class Membership:
             return f"node {node} has no ranks"
         if any(r.state is NodeState.DONE for r in self.member_reports()):
             return "the job is finishing"
-        present = self._staying()
-        refusal = self._quarantine.swap_requested(node, epoch, cause, present, self.members)
+        taken = {*self._next_seats()} - {*self.members} if self._move else set()
+        present, refusal = [r for r in self._staying() if r.node not in taken], ""
+        if self._move is None or not self._quarantine.entry(node):
+            refusal = self._quarantine.swap_requested(node, epoch, cause, present, self.members)
         if not refusal:
-            self._begin_swap(Trouble(nodes=((node, f"was replaced: {cause}"),)))
+            trouble = Trouble(nodes=((node, f"was replaced: {cause}"),))
+            self._plan_move(trouble, -1 if urgent else self._quarantine.policy.spare_ticks)
             self._advance()
         return refusal
 
@@ -369,7 +394,7 @@ class Membership:
         last = self._quarantine.on_last_strike(node)
         self._quarantine.strike(node, epoch)
         if last:
-            self.request_swap(node, epoch, cause)
+            self.request_swap(node, epoch, cause, urgent=True)
 
     def _can_save(self, *, kept: bool) -> bool:
         busy = self._checkpoint.busy(self._reached, preempt=kept)
@@ -417,7 +442,7 @@ class Membership:
             self._handover.tasks = None
         self._phase = after(self._phase, event)
         if event not in (Event.ALL_STOPPED, Event.COMPLETE, Event.FORMED):
-            self._parking = None
+            self._parking = self._move = None
         if self._phase in (Phase.STOPPING, Phase.GATHERING):
             self._checkpoint.abort()
             self._savers = ()
@@ -428,6 +453,10 @@ class Membership:
         if reason != self._reason:
             self._reason = reason
             self._say("phase", reason, {"phase": self._phase.value, "epoch": self._hard.epoch})
+
+    def _await_nodes(self, what: str, left_ticks: float, key: str) -> None:
+        self._awaited = what, left_ticks, key
+        self._explain(f"waiting for {what}")
 
     def _emit(self, effect: object) -> None:
         self._effects.append(effect)
@@ -457,13 +486,16 @@ class Membership:
             before = self._phase
             if before is Phase.FINISHED:
                 return
+            self._awaited = None
             handlers[before]()
             if self._phase is before:
                 return
 
     def _recovering(self) -> None:
         """A new coordinator process learns where the nodes stand."""
-        if set(self._roster.unheard()) & set(self.members):
+        if unheard := set(self._roster.unheard()) & set(self.members):
+            what = f"{name_nodes(unheard)} to report to the new coordinator"
+            self._awaited = what, self._roster.return_ticks(unheard), "detection.node_lease_s"
             self._explain("the coordinator is new and waits for the nodes' reports")
             return
         trouble = self._trouble(started=False)
@@ -497,11 +529,25 @@ class Membership:
             self._save_the_end()
         elif empty:
             missing = name_some([self._why_missing(node) for node in empty], "; ")
-            self._explain(f"waiting for {self._nodes} nodes: {missing}")
+            what = f"{self._nodes} node{'s' * (self._nodes > 1)}: {missing}"
+            self._await_nodes(what, *self._vacancy_deadline(empty))
         elif not self._stopped():
             self._explain("waiting for the nodes to have no rank alive")
         elif self._checkpoint.publishing is None and self._wait_ticks == 0:
             self._grant()
+
+    def _vacancy_deadline(self, empty: Collection[int]) -> tuple[float, str]:
+        """The ticks until :meth:`_watch_nodes` ends the wait for these nodes, and the setting."""
+        quarantine, policy = self._quarantine, self._quarantine.policy
+        if {*empty} <= {*quarantine.checking(self._staying())}:
+            return policy.health_ticks, "detection.health_timeout_s"
+        limits: list[tuple[float, str]] = []
+        if self._hard.formations:
+            limits.append((policy.replace_ticks or math.inf, "launch.replace_timeout_s"))
+        if any(quarantine.entry(report.node) for report in self._roster.present(empty)):
+            limits.append((policy.spare_ticks, "detection.spare_timeout_s"))
+        ticks, key = min(limits, default=(math.inf, ""))
+        return ticks - self._vacant_ticks, key
 
     def _grant(self) -> None:
         self._handover, self._final_step = HandoverState(), 0
@@ -521,7 +567,10 @@ class Membership:
         donors = places_of(r for r in present if r.node not in seated and self._may_donate(r))
         restarts, replay = self._hard.restarts, self._hard.replay
         form = Form(epoch, self._places, present, restarts, self._reached, donors, replay)
-        self._emit(replace(form, parked=self._parking.parked(present) if self._parking else None))
+        parked = self._parking.parked(present) if self._parking else None
+        fallback = self._fallback or "no ranks were left to keep"
+        wanted = self._in_place and self._hard.incident is not None
+        self._emit(replace(form, parked=parked, fallback=fallback if wanted else ""))
 
     def _may_donate(self, report: NodeReport) -> bool:
         reachable = report.smp_address not in ("", *self._hard.unreachable)
@@ -549,6 +598,10 @@ class Membership:
             self._enter(Event.STOP_ASKED, f"stopping before a step: {self._hard.stop_cause}")
         elif self._parked_too_long():
             self._enter(Event.BROKEN, "parked ranks did not exit")
+        elif refusal := self._refusal_to_join():
+            self._fallback = self._refused = refusal
+            self._hard = end_on_purpose(self._hard, self._committed.newest)
+            self._enter(Event.BROKEN, refusal)
 
     def _running(self) -> None:
         trouble = self._trouble(started=True)
@@ -562,7 +615,7 @@ class Membership:
             self._finish()  # also when a stop was asked for: there is nothing left to stop
         elif self._hard.stop_cause:
             self._enter(Event.STOP_ASKED, f"stopping: {self._hard.stop_cause}")
-        else:
+        elif not self._watch_move():
             self._watch_flush()
 
     def _all_done(self) -> bool:
@@ -616,7 +669,9 @@ class Membership:
         if self._stopped() and not unheard:
             self._judge()
             if self._phase is Phase.STOPPING:
-                self._enter(Event.ALL_STOPPED, "no rank is alive")
+                self._enter(
+                    Event.ALL_STOPPED, "no rank trains" if self._parking else "no rank is alive"
+                )
 
     def _pausing(self) -> None:
         """Agree on a boundary that no rank has passed, and let all ranks end there."""
@@ -667,26 +722,108 @@ class Membership:
 
     # ------------------------------------------------------------------ parking
 
-    def _begin_parking(self) -> None:
-        policy = self._quarantine.policy
-        if self._hard.formation is not None and not policy.health_checks:  # those need idle GPUs
-            self._parking = Parking(self._hard.formation, policy.stop_ticks)
+    @property
+    def keeps_ranks(self) -> bool:
+        """Whether ranks are parking so that others can be replaced."""
+        return self._parking is not None and self._parking.reason is not Park.ROLLBACK
+
+    def _begin_parking(self, trouble: Trouble, *, running: bool) -> None:
+        formation, policy = self._hard.formation, self._quarantine.policy
+        all_alive = not trouble.nodes and all(r.can_park for r in self.member_reports())
+        self._fallback = self._why_not_in_place(running=running)
+        if formation is None or policy.health_checks:
+            return
+        if all_alive or not self._in_place:
+            self._parking = Parking(formation, policy.stop_ticks)
+        elif not self._fallback:
+            self._parking = SurvivorParking(formation, policy.stop_ticks)
+
+    def _why_not_in_place(self, *, running: bool) -> str:
+        """What rules out keeping some ranks while others get new processes."""
+        obstacles = {
+            self._refused: self._refused,
+            "detection.health_command needs idle GPUs": self._quarantine.policy.health_checks,
+            "there are no snapshots in memory": not self._hard.snapshots,
+            "the script runs no ftrain.Session loop": self.counted_step >= 0,
+            "the ranks were still starting or recovering": not running,
+        }
+        return next((why for why, holds in obstacles.items() if holds), "")
 
     def _follow_parking(self) -> None:
-        if self._parking is None:
+        parking = self._parking
+        if parking is None:
             return
-        usable = [r for r in self._staying() if not self._quarantine.entry(r.node)]
-        if self._hard.stop_cause or self._hard.giving_up or not self._parking.advance(usable):
-            self._parking = None
+        usable = list(self._roster.present())
+        if parking.reason is Park.ROLLBACK:  # every node has to stay
+            usable = [r for r in self._staying() if not self._quarantine.entry(r.node)]
+        if self._hard.stop_cause or self._hard.giving_up or not parking.advance(usable):
+            self._parking, self._move, self._fallback = None, None, parking.obstacle
 
     def _stopped(self) -> bool:
         """Whether every rank is gone, or parked."""
         epoch, present = self._hard.epoch, self._roster.present()
         if self._parking is None:
             return self._roster.at_rest(epoch)
-        settled = {*self.members, *self._roster.stuck}
-        others = all(is_at_rest(r, epoch) or r.node in settled for r in present)
-        return others and self._parking.parked(present) is not None
+        if (parked := self._parking.parked(present)) is None:
+            return False
+        settled = parked.nodes | self._roster.stuck
+        return all(is_at_rest(r, epoch) or r.node in settled for r in present)
+
+    def _refusal_to_join(self) -> str:
+        """Why a new rank has found that it can't join the parked ones."""
+        formation = self._hard.formation
+        if formation is None or not formation.regroup:
+            return ""
+        current = (r for r in self.member_reports() if r.epoch == formation.epoch)
+        return next((report.obstacle for report in current if report.obstacle), "")
+
+    def _plan_move(self, leaving: Trouble, ticks_max: int) -> None:
+        """Swap nodes; with ``in_place``, once their spares are ready or after ``ticks_max``."""
+        why = self._why_not_in_place(running=self._phase is Phase.RUNNING)
+        if why or not self._in_place:
+            self._begin_swap(leaving, why)
+        elif self._move is None:
+            self._move = Move(leaving, ticks_max)
+        else:
+            self._move.leaving = self._move.leaving.joined(leaving)
+            self._move.ticks_left = min(self._move.ticks_left, ticks_max)
+
+    def _resume_move(self) -> None:
+        """A member in quarantine was about to be replaced when the last coordinator ended."""
+        entries = self._quarantine.state.nodes
+        leaving = tuple(
+            (e.node, f"was replaced: {e.cause}") for e in entries if e.node in self.members
+        )
+        finishing = leaving and any(r.state is NodeState.DONE for r in self.member_reports())
+        if leaving and not (finishing or self._roster.unheard()):
+            self._plan_move(Trouble(nodes=leaving), self._quarantine.policy.spare_ticks)
+
+    def _next_seats(self) -> tuple[int, ...]:
+        admitted = self._quarantine.admitted(self._staying())
+        return assign_node_ranks(self.members, self._nodes, admitted)
+
+    def _watch_move(self) -> bool:
+        """Whether the planned move has begun."""
+        if self._in_place and self._move is None:
+            self._resume_move()
+        move, formation = self._move, self._hard.formation
+        if move is None or formation is None:
+            return self._phase is not Phase.RUNNING
+        present, seats = self._staying(), self._next_seats()
+        if seats == self.members or any(r.state is NodeState.DONE for r in self.member_reports()):
+            self._move = None
+            return False
+        if NOBODY in seats:
+            self._begin_swap(move.leaving, "no spare is available")
+            return True
+        move.expect(formation, places_of(self._roster.reports(seats)), self._reached)
+        if problem := move.problem(present):
+            self._begin_swap(move.leaving, problem)
+        elif move.is_due(present):
+            self._begin_swap(move.leaving)
+            stop_ticks = self._quarantine.policy.stop_ticks
+            self._parking, self._move = Parking(formation, stop_ticks, Park.MOVE), move
+        return self._phase is not Phase.RUNNING
 
     def _parked_too_long(self) -> bool:
         """A node kills its parked ranks before it forks new ones, and they may be stuck."""
@@ -713,10 +850,12 @@ class Membership:
         elif hard.failures_in_row > self._max_restarts and not self._blames_nodes:
             self._give_up(Event.BROKEN, EXIT_FAILED, f"{words}: {describe_failures(hard)}")
         else:  # too many failures are then left to _judge, since a swap may help
-            training = self._phase in (Phase.STARTING, Phase.RUNNING)
+            before = self._phase
             self._enter(Event.BROKEN, words)
-            if training:
-                self._begin_parking()
+            recovering = before is Phase.RECOVERING
+            self._fallback = _NEW_COORDINATOR if recovering else "the ranks were not training"
+            if before in (Phase.STARTING, Phase.RUNNING):
+                self._begin_parking(trouble, running=before is Phase.RUNNING)
 
     def _give_up(self, event: Event | None, exit_code: int, reason: str) -> None:
         """No restart helps: the job ends with ``exit_code`` once what memory holds is durable."""
@@ -728,7 +867,7 @@ class Membership:
             self._enter(event, reason)
 
     def _close_incident(self) -> None:
-        hard = self._hard
+        hard, self._fallback = self._hard, ""
         if hard.incident is not None and hard.formation is not None:
             closed = close_incident(hard.incident, hard.formation, self.member_reports())
             self._emit(closed)
@@ -803,13 +942,24 @@ class Membership:
         elif too_many:
             words = trouble.words(self._places) or hard.last_cause
             self._give_up(None, EXIT_FAILED, f"{words}: {describe_failures(hard)}")
+        elif (why := hopeless_start(hard)) and not (
+            len(faults) == 1 and self._quarantine.spares(present, self.members)
+        ):  # one node's environment may be broken, which a spare would fix
+            self._give_up(None, EXIT_FAILED, f"{trouble.words(self._places)}; {why}")
 
-    def _begin_swap(self, trouble: Trouble) -> None:
-        hard = end_on_purpose(self._hard, self._committed.newest)
+    def _begin_swap(self, trouble: Trouble, fallback: str = "") -> None:
+        hard, self._fallback = end_on_purpose(self._hard, self._committed.newest), fallback
+        trouble = self._move.leaving.joined(trouble) if self._move else trouble
         step = max(self._reached, self.counted_step)
         self._hard = begin_incident(hard, trouble, self._places, step)
         self._quarantine.check_all(self._roster.present())
         self._enter(Event.BROKEN, trouble.words(self._places))
+
+    def _stop_limit(self) -> tuple[int, str]:
+        """The ticks that killed ranks have to exit, and the setting."""
+        limit = self._quarantine.policy.stop_ticks, "detection.stop_timeout_s"
+        before_save = self._save_reserve_ticks // 2, "launch.stop_grace_s"  # it needs the rest
+        return min(limit, before_save) if self._ending else limit
 
     def _watch_nodes(self) -> None:
         """Once per tick: the timeouts for stopping ranks, for quarantine and for finding a node."""
@@ -820,9 +970,7 @@ class Membership:
         ending = bool(self._hard.stop_cause or self._hard.giving_up)
         killing = self._phase in (Phase.STOPPING, Phase.GATHERING) and self._parking is None
         told = self._roster.present() if killing else ()
-        ticks_max = quarantine.policy.stop_ticks
-        if ending:  # the save needs the rest of the grace period
-            ticks_max = min(ticks_max, self._save_reserve_ticks // 2)
+        ticks_max, _ = self._stop_limit()
         quarantine.watch_stops([r.node for r in told if not is_at_rest(r, epoch)], ticks_max)
         quarantine.review(present, epoch)
         self._vacant_ticks = self._vacant_ticks + 1 if self._vacancies and not ending else 0
@@ -890,8 +1038,13 @@ class Membership:
             if not self._roster.unheard():
                 self._ask_stop(f"{DRAIN_SIGNAL} at node {leaving[0]}")
         elif self._phase in (Phase.STARTING, Phase.RUNNING) and not (finishing or awaited):
-            why = f"was drained ({DRAIN_SIGNAL})"
-            self._begin_swap(Trouble(nodes=tuple((node, why) for node in leaving)))
+            self._drain(leaving)
+
+    def _drain(self, leaving: Iterable[int]) -> None:
+        """The spares' set-up gets half of the time in which they have to take over."""
+        why = f"was drained ({DRAIN_SIGNAL})"
+        trouble = Trouble(nodes=tuple((node, why) for node in leaving))
+        self._plan_move(trouble, self._save_reserve_ticks // 2)
 
     # ------------------------------------------------------------------ durable versions
 
@@ -990,6 +1143,9 @@ class Membership:
             if not awaited:
                 self._end_without_writing()
         if self._phase is Phase.GATHERING:
+            if awaited:
+                what = f"{name_nodes(awaited)}, which may hold the snapshot to save"
+                self._awaited = what, roster.return_ticks(awaited), "detection.node_lease_s"
             self._explain(f"stopping: waiting for nodes {awaited or 'to have no rank alive'}")
 
     @property
@@ -1029,6 +1185,73 @@ class Membership:
         then = saving.next_launch(self._hard.durable)
         self._end(self._hard.exit_code(exit_code), f"{stopped}, but {why}; {then}")
 
+    # ------------------------------------------------------------------ waits
+
+    def waits(self, tick_s: float) -> Iterator[Wait]:
+        """Why the job neither trains nor ends at this moment.  Changes nothing."""
+        phase, epoch = self._phase, self._hard.epoch
+        if self._awaited is not None and phase in (Phase.RECOVERING, Phase.GATHERING):
+            what, ticks, key = self._awaited
+            starting = not self._hard.formations and bool(self._roster.unheard())
+            yield Wait("nodes", what, ticks * tick_s, key, routine=starting)
+        if phase in (Phase.STOPPING, Phase.GATHERING):
+            stuck = self._roster.stuck
+            present = [r for r in self._roster.present() if r.node not in stuck]
+            if slow := [r.node for r in present if r.state not in (*AT_REST, NodeState.PARKED)]:
+                verb = "pause at a step boundary" if self._parking else "exit and free their memory"
+                ticks, key = self._stop_limit()
+                what = f"the ranks on {name_nodes(slow)} to {verb}"
+                yield Wait("ranks_exit", what, ticks * tick_s, key)
+            elif self._awaited is None:
+                yield self._wait_for_save(tick_s) or Wait("restart", f"a retry: {self._reason}")
+        elif phase in (Phase.FORMING, Phase.STARTING):
+            yield self._wait_for_start(epoch)
+        elif phase is Phase.PAUSING:
+            yield self._wait_for_pause(tick_s)
+        elif phase is Phase.SAVING:
+            yield self._wait_for_save(tick_s) or Wait("save", "the checkpoint directory to be read")
+        elif phase is Phase.RUNNING:
+            reports = self.member_reports()
+            busy = [r.node for r in reports if r.state is not NodeState.DONE]
+            if not busy:
+                yield from filter(None, [self._wait_for_save(tick_s)])
+            elif len(busy) < len(reports):
+                yield Wait("end", f"the script to end on {name_nodes(busy)}", routine=True)
+
+    def _wait_for_start(self, epoch: int) -> Wait:
+        reports = self.member_reports()
+        behind = [r for r in reports if r.epoch != epoch or r.state not in _RUNS]
+        if warming := [r.node for r in behind if r.warming]:
+            what = f"the script's libraries to be imported on {name_nodes(warming)}"
+            return Wait("start", what, limit=_FORK_SERVER_LIMIT, routine=True)
+        if self._phase is Phase.FORMING:
+            return Wait("start", "the checkpoint directory and the ranks' store", routine=True)
+        what = f"the script's setup and first step on {name_nodes(r.node for r in behind)}"
+        return Wait("start", what, routine=True)
+
+    def _wait_for_pause(self, tick_s: float) -> Wait:
+        busy = [r.node for r in self.member_reports() if r.state is not NodeState.DONE]
+        what = f"the ranks on {name_nodes(busy)} to finish their step and exit"
+        if not (self._hard.stop_cause and self._save_at_end and self._hard.snapshots):
+            return Wait("pause", what)
+        ticks = self._grace_ticks - self._save_reserve_ticks  # then the newest snapshot is saved
+        return Wait("pause", what, ticks * tick_s, "launch.stop_grace_s")
+
+    def _wait_for_save(self, tick_s: float) -> Wait | None:
+        flush, publishing = self._checkpoint.round, self._checkpoint.publishing
+        if publishing is not None:
+            return Wait("save", f"the manifest of step {publishing.version.step} to be written")
+        if flush is None:
+            return None
+        writers = name_nodes({*self._writers} - flush.answered or self._writers)
+        return Wait(
+            "save",
+            f"{writers} to write the checkpoint of step {flush.target.step}",
+            key="checkpoint.stall_timeout_s",
+            limit=stall_limit(self._checkpoint.timeout_ticks * tick_s),
+            routine=self._phase is Phase.RUNNING,
+        )
+
     # ------------------------------------------------------------------ directives
 
     def _for_writer(self, node: int, directive: Directive) -> Directive:
@@ -1054,6 +1277,8 @@ class Membership:
             for r in reports
             if r.node in obeying or r.node not in members
         ]
+        if (move := self._move) is not None:
+            told = [(r, d if r.node in members else move.directive(r.node, d)) for r, d in told]
         if any(r.signals for r in reports):
             told = [(r, for_leavers(d) if self._may_leave(r) else d) for r, d in told]
         if self._quarantine.policy.health_checks:

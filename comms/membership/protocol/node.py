@@ -10,6 +10,9 @@
   the coordinator orders a stop; meanwhile they wait in a collective.
 * A rank may report a failure and stay alive.  While no rank has a real one, the coordinator can
   have them all park.  Parked ranks run an ``in_place`` formation; any other order kills them.
+* A stop with ``park`` kills only the ranks that have failed, once the captures are finished.  The
+  others abort their collectives and park.  Any obstacle turns it into an ordinary stop.
+* A spare keeps standby ranks for as long as its directive names them.
 * The agent persists nothing.  Each start has a new incarnation, and ``sequence`` orders reports.
 
 Only :meth:`NodeMember._enter` changes the phase, along ``TRANSITIONS``.
@@ -24,12 +27,14 @@ from types import MappingProxyType
 
 from ftrain.comms.errors import LocalProtocolError
 from ftrain.comms.membership.protocol.effects import (
+    AbortRanks,
     CheckHealth,
     Exit,
     FinishCaptures,
     FlushVersion,
     ForkRanks,
     HoldRanks,
+    KeepStandby,
     KillRanks,
     ReleaseRanks,
     UpdatePeers,
@@ -47,6 +52,7 @@ from ftrain.comms.protocol.messages import (
     ProtectionCost,
     RankFailure,
     RestartCheck,
+    StandbyState,
     VersionId,
     WriteTask,
 )
@@ -65,6 +71,7 @@ class Phase(StrEnum):
     RUNNING = "running"
     FINISHING = "finishing"  # captures are being finished
     BROKEN = "broken"  # captures are finished; waiting to be told to stop
+    ABORTING = "aborting"  # the failed ranks are being ended, and the others discard their step
     PARKED = "parked"  # the ranks have closed their generation, and wait for the next
     KILLING = "killing"  # the ranks are being ended
     STOPPED = "stopped"
@@ -82,6 +89,7 @@ class Event(StrEnum):
     FAILED = "a rank failed"
     STOP = "told to stop"
     CAPTURED = "captures are finished"
+    ABORT = "told to keep the surviving ranks"
     PARKED = "captures are finished, and the ranks are parked"
     KILL = "told to end the ranks"
     GONE = "no rank is left"
@@ -119,7 +127,8 @@ TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = MappingProxyType(
             Event.PARKED: Phase.PARKED,
             Event.KILL: Phase.KILLING,
         },
-        Phase.BROKEN: {Event.KILL: Phase.KILLING},
+        Phase.BROKEN: {Event.ABORT: Phase.ABORTING, Event.KILL: Phase.KILLING},
+        Phase.ABORTING: {Event.STOP: Phase.FINISHING, Event.KILL: Phase.KILLING},
         Phase.PARKED: {Event.RUN: Phase.FORKING, Event.KILL: Phase.KILLING},
         Phase.KILLING: {Event.GONE: Phase.STOPPED},
         Phase.STOPPED: {
@@ -163,6 +172,8 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "stopped_at": -1,
         "can_park": False,
         "earliest_step": 0,
+        "lost_ranks": (),
+        "obstacle": "",
         "protection": ProtectionCost(),
     }
 )
@@ -209,6 +220,8 @@ class NodeMember:
         self._stop_step = -1  # ReleaseRanks was asked for, with this boundary
         self._waiting: set[int] = set()  # ranks that have reported a failure and are alive
         self._lost: RankFailure | None = None  # of a parked rank
+        self._aborted = False  # AbortRanks was asked for in this epoch
+        self._standby: tuple[int, int] | None = None  # epoch and first rank that were asked for
         # Target, fence and attempt: asked of the engine and not answered yet; to be asked then.
         self._flushing: tuple[VersionId, int, int] | None = None
         self._flush_next: tuple[VersionId, int, int] | None = None
@@ -322,44 +335,80 @@ class NodeMember:
             self._stop()  # whatever is wanted of a newer epoch, the old ranks go first
         elif wanted.order is Order.RUN and wanted.epoch > self._epoch:
             self._run(wanted)
+        elif wanted.order is Order.STOP and wanted.park and self._phase not in _AT_REST:
+            self._keep_survivors()
         elif wanted.order is Order.STOP:
             self._stop()
             self._check_health(wanted.health_check)
+            self._keep_standby(wanted.standby)
         elif self._phase in _AT_WORK and wanted.epoch == self._epoch:
             if wanted.order in (Order.PAUSE, Order.STOP_AT) and not self._holding:
                 self._holding = True
-                self._tell(can_park=self._report.can_park and wanted.park)
+                self._tell(can_park=self._report.can_park and bool(wanted.park))
                 self._effects.append(HoldRanks(self._epoch, wanted.park))
             if wanted.order is Order.STOP_AT and self._stop_step < 0:
                 self._stop_step = wanted.stop_step
                 self._effects.append(ReleaseRanks(self._epoch, wanted.stop_step))
 
     def _pursue_parked(self, wanted: Directive) -> None:
-        in_place = wanted.order is Order.RUN and wanted.formation and wanted.formation.in_place
+        formation = wanted.formation if wanted.order is Order.RUN else None
+        in_place = formation is not None and formation.keeps_ranks_of(self._report.node)
         if not (self._report.can_park and (in_place or wanted.park)):
             self._kill()
         elif in_place:
             self._run(wanted)
 
+    def _keep_survivors(self) -> None:
+        report = self._report
+        failed = tuple(sorted({failure.rank for failure in report.failures}))
+        if self._phase is Phase.DONE:
+            self._refuse_parking(f"the script has ended on node {report.node}")
+        elif self._aborted and not report.can_park:
+            self._refuse_parking(f"node {report.node} had another failure meanwhile")
+        if self._report.obstacle or len(failed) == report.local_world:
+            self._stop()
+        elif self._phase is Phase.BROKEN:
+            self._aborted = True
+            self._tell(can_park=True, lost_ranks=failed)
+            self._effects.append(AbortRanks(self._epoch, failed))
+            self._enter(Event.ABORT)
+        elif not self._aborted:
+            self._stop()  # as far as finishing the captures
+
+    def _refuse_parking(self, why: str) -> None:
+        self._tell_now(can_park=False, obstacle=self._report.obstacle or why)
+
+    def _keep_standby(self, formation: Formation | None) -> None:
+        usable = formation if self._phase in _AT_REST and self._is_mine(formation) else None
+        wanted = None if usable is None else (usable.epoch, self._first_rank(usable))
+        if wanted != self._standby:
+            self._standby = wanted
+            self._tell(standby=None)
+            self._effects.append(KeepStandby(usable))
+
+    def _first_rank(self, formation: Formation) -> int:
+        return next(p.first_rank for p in formation.places if p.node == self._report.node)
+
     def _refuse_in_place(self, formation: Formation) -> None:
         """The parked ranks are gone.  New ones would not be in the other nodes' process group."""
-        first = next(p.first_rank for p in formation.places if p.node == self._report.node)
+        first = self._first_rank(formation)
         lost = self._lost or RankFailure(first, FailureKind.FORK, "its parked ranks are gone", 0)
         self._stop()
         self._tell_now(failures=(lost,))
 
     def _run(self, wanted: Directive) -> None:
         assert wanted.formation is not None  # _accepts has seen to it
-        if wanted.formation.in_place and self._phase is not Phase.PARKED:
+        if wanted.formation.keeps_ranks_of(self._report.node) and self._phase is not Phase.PARKED:
             self._refuse_in_place(wanted.formation)
             return
         self._epoch = wanted.epoch
-        self._waiting, self._lost = set(), None
+        self._waiting, self._lost, self._aborted = set(), None, False
+        self._standby = None  # ForkRanks adopts or ends them
         self._formation = wanted.formation
         self._holding, self._stop_step = False, -1
         version = wanted.formation.restore.version
         step = 0 if version is None else version.step
-        self._tell(epoch=self._epoch, **_NOTHING_YET)
+        self._tell(epoch=self._epoch, standby=None, **_NOTHING_YET)
         # What the epoch before left is known; of many ranks it would be most of each report.
         self._tell(step=step, step_max=step, kept_max=step, held=(), parity=(), can_park=True)
         self._effects.append(ForkRanks(wanted.formation))
@@ -373,7 +422,7 @@ class NodeMember:
                 self._epoch = max(self._epoch, self._wanted.epoch)
                 self._tell(epoch=self._epoch, **_NOTHING_YET)
                 self._enter(Event.STOP)
-        elif self._phase in (Phase.BROKEN, Phase.DONE):
+        elif self._phase in (Phase.BROKEN, Phase.ABORTING, Phase.DONE):
             self._kill()
         elif self._phase not in (Phase.FINISHING, Phase.KILLING, Phase.EXITING):
             self._finish_captures()
@@ -454,6 +503,8 @@ class NodeMember:
         elif self._phase is Phase.PARKED:
             self._lost = failure
             self._kill()
+        elif self._phase is Phase.ABORTING:
+            self._pursue()
 
     def rank_waits(self, epoch: int, failure: RankFailure) -> None:
         """A local rank has reported a failure, and waits at a step boundary."""
@@ -463,18 +514,23 @@ class NodeMember:
             self._waiting.add(failure.rank)
             self._tell_now(failures=(*self._report.failures, failure))
 
-    def cannot_park(self, epoch: int) -> None:
-        """A local rank has left its loop, or can't roll back in place for another reason."""
+    def cannot_park(self, epoch: int, why: str = "a rank has left its training loop") -> None:
+        """A local rank can't take part in a recovery in place."""
         if epoch == self._epoch:
-            self._tell_now(can_park=False)
+            self._refuse_parking(why)
             self._pursue()
 
     def ranks_parked(self, epoch: int, earliest_step: int) -> None:
-        """Every local rank has closed its generation, and can restore that step or a later one."""
-        if epoch == self._epoch and self._phase in _AT_WORK:
+        """Every living rank has closed its generation, and can restore that step or a later one."""
+        if epoch == self._epoch and self._phase in (*_AT_WORK, Phase.ABORTING):
             self._tell(earliest_step=earliest_step)
             self._finish_captures()
             self._enter(Event.STOP)
+
+    def standby_changed(self, state: StandbyState) -> None:
+        """The standby ranks are ready, or have failed."""
+        if (state.epoch, state.first_rank) == self._standby:
+            self._tell_now(standby=state)
 
     def captures_finished(
         self, epoch: int, held: Sequence[Held], parity: Sequence[HeldParity] = ()
@@ -539,10 +595,10 @@ class NodeMember:
         """The newest update whose result the ended ranks have recorded for the restart check."""
         self._tell(recorded_update=first_step)
 
-    def traffic(self, sent: int, received: int) -> None:
-        """Bytes that the ranks have exchanged with other replica groups."""
+    def traffic(self, sent: int, received: int, *, waiting: bool = False) -> None:
+        """Bytes that the ranks have exchanged with other replica groups, and whether they wait."""
         if self._phase not in _AT_REST:
-            self._tell(fleet_bytes=(sent, received))
+            self._tell(fleet_bytes=(sent, received), awaits_fleet=waiting)
 
     def cost(self, protection: ProtectionCost) -> None:
         """What protection has cost the ranks."""

@@ -36,6 +36,7 @@ class QuarantinePolicy:
     hour_ticks: int = 72_000
     swaps_per_hour_max: int = 4
     health_checks: bool = False
+    health_ticks: int = 2400  # the agents' timeout for one check
 
 
 @dataclass(frozen=True, slots=True)

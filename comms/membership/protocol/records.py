@@ -185,6 +185,19 @@ def describe_failures(hard: MembershipHard) -> str:
     return f"{said}, {same} of them identical" if same > 1 else said
 
 
+def hopeless_start(hard: MembershipHard) -> str:
+    """Why no further start is tried, if all since the last step failed in imports or arguments."""
+    if hard.incident is None:
+        return ""
+    trouble = Trouble(hard.incident.failures, hard.incident.nodes).telling()
+    limits = [failure.restarts_max for failure in trouble.failures]
+    if trouble.nodes or not limits or None in limits:
+        return ""
+    if hard.failures_in_row <= max(limit or 0 for limit in limits):
+        return ""
+    return "a restart does not fix an error in the script's imports or arguments"
+
+
 def begin_incident(
     hard: MembershipHard, trouble: Trouble, places: tuple[NodePlace, ...], reached: int
 ) -> MembershipHard:

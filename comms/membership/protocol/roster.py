@@ -80,20 +80,23 @@ class Trouble:
         """One line: what happened to whom. ``places`` says where the ranks live."""
         telling, where = self.telling(), ranks_to_nodes(places)
         ranks: dict[str, dict[int, None]] = {}  # who it happened to, in order, each once
-        for f in (one for one in telling.failures if not one.job_wide):
+        for f in telling.failures:
+            if f.job_wide:  # its cause names the ranks
+                ranks.setdefault(f.cause, {})
+                continue
             what = (
                 "had no memory for a snapshot"
                 if f.kind == FailureKind.MEMORY
                 else f"{_verb(f)} {f.cause}"
             )
             ranks.setdefault(what, {})[f.rank] = None
-        said = list(dict.fromkeys(f.cause for f in telling.failures if f.job_wide))
+        said = []
         for what, who in ranks.items():
             victims = [
                 f"rank {rank} (node {where[rank]})" if rank in where else f"rank {rank}"
                 for rank in who
             ]
-            said.append(f"{name_some(victims, ', ')} {what}")
+            said.append(f"{name_some(victims, ', ')} {what}" if who else what)
         said += [f"node {node} {cause}" for node, cause in telling.nodes]
         return name_some(said, "; ")
 
@@ -102,6 +105,12 @@ def name_some(items: Sequence[str], separator: str) -> str:
     """Join ``items`` for a message, without making it longer in a larger job."""
     named = separator.join(items[:_NAMED_MAX])
     return named if len(items) <= _NAMED_MAX else f"{named}{separator}and more"
+
+
+def name_nodes(nodes: Iterable[int]) -> str:
+    """``node 3``, or ``nodes 1, 3``."""
+    numbers = [str(node) for node in sorted(nodes)]
+    return f"node{'s' * (len(numbers) > 1)} {name_some(numbers, ', ')}"
 
 
 def is_consequence(failure: RankFailure) -> bool:
@@ -233,6 +242,13 @@ class Roster:
             and self.lease_ticks < e.silent_ticks <= _PATIENCE_LEASES * self.lease_ticks
         )
 
+    def return_ticks(self, nodes: Iterable[int]) -> int:
+        """How long the last of ``nodes`` remains in :meth:`unheard` or :meth:`may_return`."""
+        return max(
+            self.lease_ticks * (_PATIENCE_LEASES if e.report else 1) - e.silent_ticks
+            for e in self._select(nodes)
+        )
+
     def unheard(self, *, for_ever: bool = False) -> tuple[int, ...]:
         """Nodes that never reported and whose lease, counted from the start, still runs; or
         (``for_ever``) has run out since."""
@@ -289,6 +305,7 @@ class Roster:
 def _place_fault(place: NodePlace, report: NodeReport, epoch: int, *, started: bool) -> str:
     if report.epoch > epoch or (started and report.epoch < epoch):
         return f"runs generation {report.epoch}, not {epoch}"
-    if report.epoch == epoch and not report.failures and report.state is NodeState.STOPPED:
+    stopped = report.state in (NodeState.STOPPED, NodeState.PARKED)  # as an earlier order said
+    if report.epoch == epoch and not report.failures and stopped:
         return f"has stopped generation {epoch}"
     return ""

@@ -55,7 +55,7 @@ def formed(hard: MembershipHard, formation: Formation, reached: int, step: int) 
         formation=formation,
         seats=tuple(place.node for place in formation.places),
         formations=hard.formations + 1,
-        rollbacks=hard.rollbacks + formation.in_place,
+        rollbacks=hard.rollbacks + (formation.in_place and not formation.regroup),
         incident=hard.incident and hard.incident.rewound(reached, step),
     )
 

@@ -95,7 +95,8 @@ class EtcdClient:
                 trouble = explain(error, self.options.endpoints[at], self.options)
                 if not isinstance(trouble, StoreUnreachableError):
                     raise trouble from None
-                last = trouble
+                if last is None or error.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                    last = trouble  # the deadline says less than an earlier cause
             self.turn_away_from(at)
             failed += 1
             if failed % len(self._channels) == 0:

@@ -24,8 +24,11 @@ _WRONG_PASSWORD = "authentication failed"
 _OVERLOADED = "too many requests"
 _NO_USER = "user name is empty"
 _WRONG_CERTIFICATE = ("certificate_verify_failed", "hostname verification check failed")
-_NO_TLS = ("wrong_version_number", "handshake failed", "unwrap failed")
+_SERVER_WITHOUT_TLS = "wrong_version_number"
+_NO_TLS = (_SERVER_WITHOUT_TLS, "handshake failed", "unwrap failed", "tsi_data_corrupted")
+_HUNG_UP = ("closed", "connection reset", "broken pipe", "end of tcp stream")
 
+_TLS_FAILED = "and this client can't agree on TLS"
 _GRPC_PLACE = re.compile(r"^\w+: (ipv[46]|dns|unix):\S+: ")
 
 
@@ -65,9 +68,7 @@ def explain(error: grpc.RpcError, endpoint: str, options: EtcdOptions) -> Object
             " give the right ca, and the name or address that the certificate has"
         )
     if any(words in said for words in _NO_TLS):
-        return StoreUnreachableError(
-            f"{place} and this client can't agree on TLS ({_shortened(said)})"
-        )
+        return StoreUnreachableError(f"{place} {_TLS_FAILED} ({_shortened(said)})")
     if code is _Code.RESOURCE_EXHAUSTED and "space" in said:
         return StoreFullError(f"{place} has no space left: compact and defragment it")
     passing = (_Code.UNAVAILABLE, _Code.DEADLINE_EXCEEDED, _Code.CANCELLED, _Code.UNKNOWN)
@@ -81,9 +82,24 @@ def unreachable(options: EtcdOptions, timeout_s: float, last: FtrainError | None
     """The error to raise when nobody did it in time."""
     why = f" (the last: {last})" if last else ""
     return StoreUnreachableError(
-        f"{options.place} did not answer within {round(timeout_s, 1):g} s{why}: look whether most"
-        " of its nodes run and can be reached from here"
+        f"{options.place} did not answer within {round(timeout_s, 1):g} s{why}:"
+        f" {_advice(str(last), options)}"
     )
+
+
+def _advice(said: str, options: EtcdOptions) -> str:
+    """A server that rejects a client's TLS settings may just hang up, as one that stops does."""
+    if _SERVER_WITHOUT_TLS in said:
+        return "it does not use TLS, so leave store.ca out"
+    tls = "if it uses TLS, set store.ca"
+    if options.certificate:
+        tls = "check that etcd trusts the authority that signed store.certificate"
+    elif options.ca:
+        tls = "if it asks for client certificates, set store.certificate and store.key"
+    if _TLS_FAILED in said:
+        return tls
+    nodes = "look whether most of its nodes run and can be reached from here"
+    return f"{tls}; otherwise {nodes}" if any(words in said for words in _HUNG_UP) else nodes
 
 
 def closed(options: EtcdOptions) -> FtrainError:

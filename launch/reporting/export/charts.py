@@ -42,6 +42,7 @@ _MARKERS = {
     "checkpoint": ("diamond", GREEN),
     "upload": ("triangle-up", INK),
     "coordinator restart": ("square", PURPLE),
+    "injected fault": ("triangle-down", ORANGE),
     "failure": ("x", "#8f1414"),
     "verdict": ("circle", INK),
     "quarantine": ("hexagon", "#cf64a5"),

@@ -19,6 +19,7 @@ from plotly.offline import get_plotlyjs
 from ftrain.launch.common.events import (
     AuditEvent,
     CopyFailedEvent,
+    DatasetEvent,
     FleetEvent,
     NumericsEvent,
     ProblemEvent,
@@ -33,7 +34,7 @@ from ftrain.launch.reporting.diagnosis import syndrome_text
 from ftrain.launch.reporting.export import charts, heat_map
 from ftrain.launch.reporting.export.output import replacing
 from ftrain.launch.reporting.history import RunHistory, goodput, time_spent
-from ftrain.launch.reporting.incidents import PHASE_NAMES
+from ftrain.launch.reporting.pauses import PART_NAMES
 from ftrain.recovery.protocol.audit import Outcome
 
 ROWS_MAX = 500  # of each list
@@ -79,7 +80,7 @@ def _content(run: RunHistory) -> dict[str, Any]:
     recomputed = [one.steps_recomputed for one in recovered]
     logs = [("fleet", run.fleet_events), *((job.name, job.events) for job in jobs)]
     messages = [(who, event) for who, log in logs for event in log if isinstance(event, _Message)]
-    messages = [(who, event) for who, event in messages if not _is_passed_audit(event)]
+    messages = [(who, event) for who, event in messages if not _is_left_out(event)]
     messages.sort(key=lambda pair: pair[1].wall_s)
     step_s = np.concatenate([job.steps.step_s for job in jobs])
     memory_lag, disk_lag = charts.lag_charts(run)
@@ -96,19 +97,20 @@ def _content(run: RunHistory) -> dict[str, Any]:
         "steps": max(job.steps.completed for job in jobs),
         "step_s": np.median(step_s) if len(step_s) else None,
         "goodput": goodput(jobs),
-        "recovery_s": np.median([one.restart_s for one in recovered]) if recovered else None,
+        "recovery_s": np.median([one.pause_s for one in recovered]) if recovered else None,
         "recomputed": None if None in recomputed else sum(filter(None, recomputed)),
         "checks": (checks := Counter(one.check for one in recovered if one.check)),
         "checks_text": checks_text(checks),
         "spent": [(job, time_spent([job])) for job in jobs],
         "incident_count": len(incidents),
+        "injected_count": sum(bool(one.injected) for _, one in incidents),
         "incidents": incidents[-ROWS_MAX:],
         "incident_label": charts.incident_label,
         "verdict_count": len(verdicts),
         "verdicts": verdicts[-ROWS_MAX:],
         "quarantines": stays[-ROWS_MAX:],
         "probes": probes,
-        "phases": PHASE_NAMES,
+        "phases": PART_NAMES,
         "messages": messages[-ROWS_MAX:],
         "names": names[:VALUES_MAX],
         "figures": {
@@ -123,7 +125,12 @@ def _content(run: RunHistory) -> dict[str, Any]:
 
 
 def _notes(run: RunHistory, names: int, rows: int) -> Iterator[str]:
-    """What the page leaves out."""
+    """Changes of the data, and what the page leaves out."""
+    for job in run.jobs:
+        for number, launch in enumerate(job.summary.launches.values(), start=1):
+            changes = [one.text for one in launch.problems if isinstance(one, DatasetEvent)]
+            if changes:
+                yield f"Launch {number}{f' of {job.name}' if job.name else ''}: {changes[0]}"
     if any(job.state == "no end recorded" for job in run.jobs):
         yield "A launch recorded no end: it was killed, or it is running on another host."
     if any(job.summary.dropped_events for job in run.jobs):
@@ -176,5 +183,6 @@ def _date(wall_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(wall_s))
 
 
-def _is_passed_audit(event: object) -> bool:
-    return isinstance(event, AuditEvent) and event.data.outcome is Outcome.EQUAL
+def _is_left_out(event: object) -> bool:
+    passed = isinstance(event, AuditEvent) and event.data.outcome is Outcome.EQUAL
+    return passed or isinstance(event, DatasetEvent)  # the notes have that

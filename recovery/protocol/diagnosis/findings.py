@@ -6,8 +6,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import FailureKind, RankFailure
 
+STACKS_MAX = 3  # of suspects
 _NAMES_MAX = 8
 
 
@@ -66,6 +67,16 @@ def name_ranks(ranks: Collection[int], node_of: Mapping[int, int]) -> str:
         return f"rank {ordered[0]}{where}"
     more = f" and {len(ordered) - _NAMES_MAX} more" if len(ordered) > _NAMES_MAX else ""
     return f"ranks {', '.join(map(str, ordered[:_NAMES_MAX]))}{more}"
+
+
+def failures_of(
+    kind: FailureKind, ranks: Collection[int], text: str, node_of: Mapping[int, int]
+) -> tuple[RankFailure, ...]:
+    """One failure restarts all ranks. With a second node's, no single node takes the blame."""
+    first = {node_of[rank]: rank for rank in sorted(ranks, reverse=True)}
+    return tuple(
+        RankFailure(rank, kind, text, 0, job_wide=True) for rank in sorted(first.values())[:2]
+    )
 
 
 def nodes_of(ranks: Collection[int], node_of: Mapping[int, int]) -> tuple[int, ...]:

@@ -15,9 +15,11 @@ from ftrain.comms.protocol.messages import FailureKind, RankFailure
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import (
+    STACKS_MAX,
     Diagnosis,
     Location,
     Syndrome,
+    failures_of,
     name_ranks,
     nodes_of,
 )
@@ -28,7 +30,6 @@ HANG_SHARE = 0.75  # of the timeout for which evidence must hold; the rest is fo
 _LOOP_PHASES = (Phase.STEP, Phase.OPTIMIZER, Phase.BOUNDARY)
 _SLOWEST_BYTES_PER_S = 10e6  # assumed until a group has shown more
 _SLOW_LINK_MARGIN = 8.0  # an all-reduce sends its bytes twice, and snapshots share the link
-_STACKS_MAX = 3  # of suspects
 
 
 @dataclass(slots=True)
@@ -147,7 +148,7 @@ class HangRules:
             return None
         text = f"no GPU has made progress for {limit_s:g} s; {self._name(ranks)} may be stuck"
         found = self._diagnosis(Syndrome.NONCOMMUNICATION_HANG, ranks, text, {"section": "gpu"})
-        failures = self._failures(FailureKind.STALL, ranks, text)
+        failures = failures_of(FailureKind.STALL, ranks, text, self.node_of)
         return replace(found, location=Location.UNKNOWN, failures=failures)
 
     def _in_transit(self) -> Diagnosis | None:
@@ -260,16 +261,7 @@ class HangRules:
         }
         found = self._diagnosis(syndrome, ranks, text, evidence)
         kind = FailureKind.DESYNC if syndrome is Syndrome.MISMATCH else FailureKind.STALL
-        return replace(found, failures=self._failures(kind, ranks, text))
-
-    def _failures(
-        self, kind: FailureKind, ranks: Collection[int], text: str
-    ) -> tuple[RankFailure, ...]:
-        # One failure restarts all ranks. With a second node's, no single node takes the blame.
-        first = {self.node_of[rank]: rank for rank in sorted(ranks, reverse=True)}
-        return tuple(
-            RankFailure(rank, kind, text, 0, job_wide=True) for rank in sorted(first.values())[:2]
-        )
+        return replace(found, failures=failures_of(kind, ranks, text, self.node_of))
 
     def _diagnosis(
         self, syndrome: Syndrome, ranks: Collection[int], text: str, evidence: dict[str, object]
@@ -285,7 +277,7 @@ class HangRules:
             nodes=nodes_of(suspects, self.node_of),
             step=min((stalled[rank].step for rank in suspects if rank in stalled), default=0),
             evidence=evidence,
-            stacks_of=(*healthy[:1], *suspects[:_STACKS_MAX]),
+            stacks_of=(*healthy[:1], *suspects[:STACKS_MAX]),
         )
 
     def _name(self, ranks: Collection[int]) -> str:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from ftrain.comms.protocol.diagnosis_messages import (
     ProbeOrder,
     ProbeResult,
+    QuietRank,
     StalledRank,
     StepTimes,
     TelemetryReport,
@@ -18,6 +19,7 @@ from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.corruption import CorruptionRules
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
+from ftrain.recovery.protocol.diagnosis.idle_ranks import IdleRules, LongWait
 from ftrain.recovery.protocol.diagnosis.links import (
     Link,
     LinkFault,
@@ -53,7 +55,7 @@ class Measured:
     delays: dict[Link, float]
 
 
-Output = Diagnosis | TimeLost | Send | Measured
+Output = Diagnosis | TimeLost | Send | Measured | LongWait
 
 
 class DiagnosisRules:
@@ -83,8 +85,8 @@ class DiagnosisRules:
         outputs: list[Output] = []
         if message.epoch > self.epoch and isinstance(message, TelemetryReport):
             outputs += self.close()
-            step_s = 0.0 if self._generation is None else self._generation.step_s
-            self._generation = _Generation(self._config, message, self._restarted_loaders, step_s)
+            previous = self._generation
+            self._generation = _Generation(self._config, message, self._restarted_loaders, previous)
         generation = self._generation
         if generation is not None and message.epoch == generation.epoch and not generation.over:
             outputs += generation.receive(now_s, message)
@@ -103,11 +105,12 @@ class _Generation:
         config: DetectionConfig,
         first: TelemetryReport,
         restarted_loaders: set[int],
-        earlier_step_s: float,
+        previous: _Generation | None,
     ) -> None:
         self.epoch = first.epoch
         self.over = False
-        self.step_s = self._earlier_step_s = earlier_step_s  # the newest median
+        self._earlier_step_s: float = previous.step_s if previous else 0.0
+        self.step_s: float = self._earlier_step_s  # the newest median
         self.node_of: dict[int, int] = {}
         self._config = config
         self._world_size = first.world_size
@@ -115,6 +118,10 @@ class _Generation:
         self._restarted_loaders = restarted_loaders
         self._reports: dict[int, tuple[float, TelemetryReport]] = {}
         self._stalled_nodes: set[int] = set()
+        self._quiet_nodes: set[int] = set()
+        self._idle: IdleRules = IdleRules(
+            config, first.world_size, self.node_of, previous._idle if previous else None
+        )
         self._open_steps: dict[int, dict[int, StepTimes]] = {}
         self._last_step = -1
         self._stragglers = StragglerRules(config.slow_ratio, self.node_of)
@@ -138,6 +145,9 @@ class _Generation:
             self._judged_s = now_s
             rules = self._hang_rules(now_s)
             found = rules.explain(findings) if findings else rules.judge()
+            quiet = self._quiet_ranks(now_s)
+            if (found := found or self._idle.judge(quiet)) is None:
+                yield from self._idle.long_wait(quiet)
             yield from self._hang(found) if found is not None else ()
             stalled = self._in_transit_s > _PROBE_AT_SHARE * rules.timeout_s and not rules.probed
             if not self.over and (stalled or self._transfers.wants_probe):
@@ -156,6 +166,7 @@ class _Generation:
         self._reports[report.node] = now_s, report
         self.step_s = report.step_s or self.step_s
         (self._stalled_nodes.add if report.stalled else self._stalled_nodes.discard)(report.node)
+        (self._quiet_nodes.add if report.quiet else self._quiet_nodes.discard)(report.node)
         for digest in report.digests:
             if found := self.corruption.digest(digest):
                 yield found
@@ -201,6 +212,14 @@ class _Generation:
             self._restarted_loaders,
             self._earlier_step_s,
         )
+
+    def _quiet_ranks(self, now_s: float) -> list[QuietRank]:
+        return [
+            state
+            for heard_s, report in (self._reports[node] for node in self._quiet_nodes)
+            if now_s - heard_s <= _STALE_POLLS * self._poll_s
+            for state in report.quiet
+        ]
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:
         if found.failures:

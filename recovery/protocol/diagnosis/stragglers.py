@@ -2,7 +2,8 @@
 
 A step is late for a rank if its own time exceeds the expected time by enough to lengthen the step
 by ``slow_ratio``.  Uneven work makes some steps late on every rank, so a CUSUM test decides whether
-a run of late steps is more than the other ranks' rate of late steps explains.
+a run of late steps is more than the other ranks' rate of late steps explains.  ``intermittent.py``
+adds the test for ranks that are late in fewer steps.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from ftrain.recovery.protocol.diagnosis.findings import (
     name_ranks,
     nodes_of,
 )
+from ftrain.recovery.protocol.diagnosis.intermittent import DelayTest, Pattern
 
 REPORT_LOSS_EVERY_S = 10.0
 _EXCESS_S_MIN = 0.002
@@ -30,6 +32,7 @@ _SCORE = 15.0  # log-likelihood ratio for a verdict: 7 late steps in a row if no
 _DURATION_S = 1.5  # of the run of late steps
 _CPU_WAIT_DURATION_S = 15.0  # the same if the rank only lacks a core, as happens on a busy host
 _RECOVERED_STEPS = 10  # on time, and for `_DURATION_S`
+_RECOVERED_GAPS = 3  # times the longest run of steps on time before an intermittent verdict
 _BASELINE_STEPS = (8, 64)
 _RECENT_STEPS = 32
 
@@ -56,6 +59,7 @@ class _Track:
     unreported_s: float = 0.0
     on_time_steps: int = 0
     on_time_s: float = 0.0
+    recovered_steps: int = _RECOVERED_STEPS
     verdict: Diagnosis | None = None
     recent: deque[_Late] = field(default_factory=lambda: deque(maxlen=_RECENT_STEPS))
     baseline: deque[StepTimes] = field(default_factory=lambda: deque(maxlen=_BASELINE_STEPS[1]))
@@ -68,12 +72,16 @@ class StragglerRules:
         self._margin = slow_ratio - 1
         self._node_of = node_of
         self._tracks: dict[int, _Track] = defaultdict(_Track)
+        self._delay_tests: dict[int, DelayTest] = defaultdict(lambda: DelayTest(slow_ratio))
         self._steps = 0
         self._with_peers: set[int] = set()  # ranks that share their role
 
     def step(self, rows: Sequence[StepTimes], weight: int) -> Iterator[Diagnosis | TimeLost]:
         """Take one step of all ranks, which stands for ``weight`` steps."""
-        expected = self._expected(rows)
+        roles: dict[int, list[StepTimes]] = defaultdict(list)
+        for row in rows:
+            roles[row.role].append(row)
+        expected = self._expected(rows, roles)
         worst_s = max((row.busy_s - expected[row.rank][0] for row in rows), default=0.0)
         late = {row.rank: self._lateness(row, *expected[row.rank]) for row in rows}
         rates = sum(self._tracks[row.rank].late_rate for row in rows)
@@ -88,6 +96,13 @@ class StragglerRules:
                 yield from self._test(track, row, by, chance, weight, len(rows))
             else:
                 yield from self._follow(track, track.verdict, row.total_s * weight, by)
+        for role, peers in roles.items():
+            if len(peers) > 1 and (
+                pattern := self._delay_tests[role].step(peers, expected, weight)
+            ):
+                self._delay_tests[role].forget(rank := pattern.delays[0].rank)
+                if self._tracks[rank].verdict is None:
+                    yield self._intermittent_verdict(rank, pattern)
 
     def close(self) -> Iterator[TimeLost]:
         """The generation has ended, and its verdicts with it."""
@@ -95,11 +110,10 @@ class StragglerRules:
             if track.verdict is not None:
                 yield TimeLost(track.verdict, track.lost_s, ended=True)
 
-    def _expected(self, rows: Sequence[StepTimes]) -> dict[int, tuple[float, float]]:
+    def _expected(
+        self, rows: Sequence[StepTimes], roles: Mapping[int, list[StepTimes]]
+    ) -> dict[int, tuple[float, float]]:
         """Each rank's expected own time and loading time: its role's, else its earlier ones."""
-        roles: dict[int, list[StepTimes]] = defaultdict(list)
-        for row in rows:
-            roles[row.role].append(row)
         expected = {}
         for peers in roles.values():
             usual = sorted(peers, key=lambda row: row.busy_s)[(len(peers) - 1) // 2]
@@ -166,12 +180,14 @@ class StragglerRules:
         track.unreported_s += seconds
         track.on_time_steps = 0 if by else track.on_time_steps + 1
         track.on_time_s = 0.0 if by else track.on_time_s + seconds
-        ended = track.on_time_steps >= _RECOVERED_STEPS and track.on_time_s >= _DURATION_S
+        ended = track.on_time_steps >= track.recovered_steps and track.on_time_s >= _DURATION_S
         if ended or track.unreported_s >= REPORT_LOSS_EVERY_S:
             yield TimeLost(verdict, track.lost_s, ended)
             track.lost_s = track.unreported_s = 0.0
         if ended:
             _reset(track)
+            for test in self._delay_tests.values():
+                test.forget(verdict.ranks[0])
 
     def _verdict(self, track: _Track, row: StepTimes, starved: bool) -> Diagnosis:
         excess_s = median(one.excess_s for one in track.recent)
@@ -199,8 +215,35 @@ class StragglerRules:
             },
         )
 
+    def _intermittent_verdict(self, rank: int, pattern: Pattern) -> Diagnosis:
+        track, since_step, lost_s = self._tracks[rank], pattern.delays[0].step, pattern.lost_s
+        section = "data loading" if pattern.in_loading else "compute"
+        steps = sum(pattern.gaps) + 1
+        late_steps = min(steps, sum(one.weight for one in pattern.delays))
+        ratio = pattern.duration_s / max(pattern.duration_s - lost_s, 1e-6)
+        track.lost_s, track.late_rate = lost_s, 0.0
+        track.recovered_steps = max(_RECOVERED_STEPS, _RECOVERED_GAPS * max(pattern.gaps))
+        track.verdict = Diagnosis(
+            syndrome=Syndrome.NONCOMMUNICATION_SLOW,
+            text=f"{name_ranks([rank], self._node_of)} has been slow in {section} in {late_steps} "
+            f"of {steps} steps since step {since_step}, which has cost {lost_s:.1f} s and made "
+            f"training {ratio:.1f}× slower",
+            ranks=(rank,),
+            nodes=nodes_of([rank], self._node_of),
+            step=since_step,
+            evidence={
+                "section": section,
+                "ratio": round(ratio, 2),
+                "excess_s": round(lost_s / steps, 6),
+                "steps": steps,
+                "late_steps": late_steps,
+                "waits_for_cpu": False,
+            },
+        )
+        return track.verdict
+
 
 def _reset(track: _Track) -> None:
     track.score = track.duration_s = track.lost_s = track.unreported_s = track.on_time_s = 0.0
-    track.on_time_steps, track.verdict = 0, None
+    track.on_time_steps, track.recovered_steps, track.verdict = 0, _RECOVERED_STEPS, None
     track.recent.clear()

@@ -106,12 +106,14 @@ class DilocoStrategy(ReplicaStrategy):
 
     def state(self) -> dict[str, Any]:
         """The position in the schedule, and the settings that it depends on."""
-        return {"diloco": msgspec.json.encode(self._progress), "settings": self._fixed}
+        progress = msgspec.json.encode(self._progress)
+        return {"diloco": progress, "settings": self._fixed, **self._end_state()}
 
     # ---- joining
 
     def join(self, saved: Mapping[str, Any]) -> None:
         """Continue from this group's own state if it has missed no exchange, else from theirs."""
+        self._load_end(saved)
         self._load(saved)
         run, place, done = self._run, self._place, self._synced
         if done:
@@ -142,7 +144,7 @@ class DilocoStrategy(ReplicaStrategy):
             )
         if self._progress.pending is not None and not self._progress.applied:
             self._send(self._progress.pending)
-        self._advance(last=run.finished)
+        self.at_boundary()
 
     def _load(self, saved: Mapping[str, Any]) -> None:
         run = self._run
@@ -171,7 +173,7 @@ class DilocoStrategy(ReplicaStrategy):
         terms = {
             "replicas": "diloco",
             **{f"diloco.{key}": value for key, value in settings if key not in _PER_GROUP},
-            "total_steps": run.total_steps,
+            **self._run_terms,
             "the model (a hash of parameter names, shapes and dtypes)": run.training.topology(),
             "the sharding": self._sharding,
             **run.data.terms(),
@@ -223,6 +225,7 @@ class DilocoStrategy(ReplicaStrategy):
         """Continue where another group stands, from the outer weights."""
         run, own_step = self._run, self._run.step
         theirs = run.load_from_peer(position, self._place.group, optimizer_state=False)
+        self._load_end(theirs)
         self._progress = msgspec.json.decode(theirs["diloco"], type=Progress)
         self._progress.since = [run.step] * self._config.fragments
         self._joined_at = run.step
@@ -258,6 +261,8 @@ class DilocoStrategy(ReplicaStrategy):
     def at_boundary(self) -> None:
         """Merge and start the exchanges that are due; after the last step, the final sync."""
         self._advance(last=self._run.finished)
+        if self._run.finished:  # a merge may have ended the run
+            self._advance(last=True)
 
     def _advance(self, *, last: bool) -> None:
         progress, step, eager = self._progress, self._run.step, self._config.eager
@@ -300,7 +305,7 @@ class DilocoStrategy(ReplicaStrategy):
             self._start_over()
         if self._config.eager:
             outer.write_preview(index)
-        progress.pending = Header(purpose, step, index, weight, finite)
+        progress.pending = Header(purpose, step, index, weight, finite, ends=self._end_requested)
         self._send(progress.pending)
 
     def _start_over(self) -> None:
@@ -330,6 +335,8 @@ class DilocoStrategy(ReplicaStrategy):
         if pending.purpose is Purpose.FINAL or (last and whole_model):
             progress.final = pending.fragment + 1
         progress.pending, progress.applied, self._exchange = None, False, None
+        if record.ends:
+            self._end_here()
         self._take_roster(record)
         for group in record.rejected:
             self._report(

@@ -36,6 +36,7 @@ class Header:
     digest: str = ""  # of the fragment's outer weights
     batch: int = 1  # samples that the group draws per step, for sharding the data
     samples: int = 1  # per step, for its weight
+    ends: bool = False  # it asks to end the run when this exchange is merged
 
     @property
     def subject(self) -> tuple[int, int, int, str, str]:
@@ -70,6 +71,7 @@ class Record:
     following: tuple[int, ...] = ()  # groups that are still fetching the outer state
     rejected: tuple[int, ...] = ()  # groups whose pseudo-gradient was not finite
     lost: tuple[int, ...] = ()  # groups that failed and are not back
+    ends: bool = False  # a group has asked to end the run at the merge
 
     @property
     def groups(self) -> tuple[int, ...]:
@@ -140,6 +142,7 @@ def conclude(
         following=following,
         rejected=tuple(group for group, one in headers.items() if not one.finite),
         lost=tuple(sorted(lost)),
+        ends=any(one.ends for one in headers.values()),
     )
     if elected.purpose is Purpose.ROLL_CALL:
         return record

@@ -1,0 +1,3 @@
+url: ""
+format: auto
+command: ""

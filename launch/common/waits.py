@@ -1,0 +1,186 @@
+"""Turns what a process waits for into events, terminal lines and a file for ``ftrain status``.
+
+A process gives :class:`WaitTracker` all of its current waits, again and again.  Each launch keeps
+those that its terminal has shown in a :class:`WaitFile`, which counts while the process lives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from ftrain.comms.atomic_file import write_atomically
+from ftrain.comms.background import BRIEF_S, FileQueue
+from ftrain.comms.process import start_ticks
+from ftrain.comms.protocol.waits import Wait
+from ftrain.comms.wire import BAD_INPUT
+from ftrain.launch.common.events import WaitData, WaitEvent
+from ftrain.launch.common.formatting import age_text
+
+POLL_S = 0.25
+_QUIET_S, _ROUTINE_QUIET_S = 2.0, 10.0  # shorter waits are not reported
+_CHANGE_S = 5.0  # between two reports of a wait whose subject changes
+_REMINDER_S = 60.0  # the first; the interval then doubles
+_REMINDER_INTERVAL_S_MAX = 3600.0
+
+
+def wait_text(wait: WaitData, now_s: float) -> str:
+    """One line, as of Unix time ``now_s``."""
+    if wait.ended:
+        return f"waited {age_text(wait.waited_s)} for {wait.what}"
+    key = f" ({wait.key})" if wait.key else ""
+    if wait.limit:
+        limit = wait.limit + key
+    elif wait.deadline_s is not None:
+        limit = f"up to {age_text(wait.deadline_s - now_s)} more{key}"
+    else:
+        limit = "no deadline" + (f" ({wait.key} sets one)" if wait.key else "")
+    return f"waiting for {wait.what}; {age_text(now_s - wait.since_s)} so far, {limit}"
+
+
+@dataclass(slots=True)
+class _OpenWait:
+    data: WaitData
+    reported: WaitData | None = None
+
+
+class WaitTracker:
+    """Reports a wait once it has lasted a moment, when it changes, as a reminder, and at its end.
+
+    ``clock`` gives Unix time.
+    """
+
+    def __init__(
+        self, report: Callable[[WaitEvent], None], clock: Callable[[], float] = time.time
+    ) -> None:
+        self._report, self._clock = report, clock
+        self._open: dict[str, _OpenWait] = {}
+
+    def reported(self) -> list[WaitData]:
+        """The waits that were reported and have not ended."""
+        return [one.reported for one in self._open.values() if one.reported is not None]
+
+    def update(self, waits: Iterable[Wait]) -> None:
+        """Take everything that is waited for now."""
+        now_s, current = self._clock(), {wait.name: wait for wait in waits}
+        for name in [name for name in self._open if name not in current]:
+            if (last := self._open.pop(name).reported) is not None:
+                self._send(replace(last, waited_s=now_s - last.since_s, ended=True), now_s)
+        for name, wait in current.items():
+            known = self._open.get(name)
+            data = _data(wait, now_s, known.data if known else None)
+            one = self._open[name] = _OpenWait(data, known.reported if known else None)
+            if _is_due(data, one.reported):
+                one.reported = data
+                self._send(data, now_s)
+
+    async def follow(self, waits: Callable[[], Iterable[Wait]]) -> None:
+        """Call :meth:`update` a few times a second, until cancelled."""
+        while True:
+            self.update(waits())
+            await asyncio.sleep(POLL_S)
+
+    @asynccontextmanager
+    async def during(self, wait: Wait) -> AsyncIterator[None]:
+        """``wait`` is the only one for the duration of the block."""
+        task = asyncio.create_task(self.follow(lambda: [wait]))
+        try:
+            yield
+        finally:
+            task.cancel()
+            self.update(())
+
+    def _send(self, data: WaitData, now_s: float) -> None:
+        self._report(WaitEvent(text=wait_text(data, now_s), data=data))
+
+
+def _data(wait: Wait, now_s: float, before: WaitData | None = None) -> WaitData:
+    since_s = before.since_s if before else now_s
+    deadline_s = now_s + wait.left_s if math.isfinite(wait.left_s) else None
+    if before and before.key == wait.key and before.deadline_s and deadline_s:
+        deadline_s = min(deadline_s, before.deadline_s)  # `left_s` may be the whole timeout
+    return WaitData(
+        name=wait.name,
+        what=wait.what,
+        since_s=since_s,
+        waited_s=now_s - since_s,
+        deadline_s=deadline_s,
+        key=wait.key,
+        limit=wait.limit,
+        routine=wait.routine,
+    )
+
+
+def _is_due(data: WaitData, reported: WaitData | None) -> bool:
+    if reported is None:
+        return data.waited_s >= (_ROUTINE_QUIET_S if data.routine else _QUIET_S)
+    if (data.what, data.key) != (reported.what, reported.key):
+        return data.waited_s >= reported.waited_s + _CHANGE_S
+    interval_s = min(reported.waited_s, _REMINDER_INTERVAL_S_MAX)
+    return not data.routine and data.waited_s >= max(_REMINDER_S, reported.waited_s + interval_s)
+
+
+class WaitFile:
+    """The open waits of this process, in a run directory.  Never blocks for long, never raises."""
+
+    def __init__(self, run_dir: Path) -> None:
+        pid = os.getpid()
+        self._path = run_dir / "state" / f"waits-{pid}-{start_ticks(pid)}.json"
+        self._files = FileQueue("ftrain-waits")
+        self.open: dict[str, WaitData] = {}
+
+    def record(self, wait: WaitData) -> None:
+        """Add, change or end a wait."""
+        self.open = {n: one for n, one in (self.open | {wait.name: wait}).items() if not one.ended}
+        self._files.submit(partial(self._write, list(self.open.values())))
+
+    def end(self, waits: Iterable[WaitData]) -> None:
+        """End waits whose end nobody will report."""
+        for wait in waits:
+            self.record(replace(wait, ended=True))
+
+    def close(self) -> None:
+        """Remove the file."""
+        self.end(self.open.values())
+        self._files.close(BRIEF_S)
+
+    def _write(self, waits: list[WaitData]) -> None:
+        with suppress(OSError):  # on a full disk the terminal still has it
+            if waits:
+                self._path.parent.mkdir(parents=True, exist_ok=True)
+                write_atomically(self._path, msgspec.json.encode(waits))
+            else:
+                self._path.unlink()
+
+
+@contextmanager
+def recorded(run_dir: Path, wait: Wait) -> Iterator[None]:
+    """Show a wait in ``ftrain status`` during blocking code that prints its own message."""
+    file = WaitFile(run_dir)
+    file.record(_data(wait, time.time()))
+    try:
+        yield
+    finally:
+        file.close()
+
+
+def read_waits(run_dir: Path) -> tuple[WaitData, ...]:
+    """The waits of the processes that are alive on this host, oldest first."""
+    found: dict[str, WaitData] = {}
+    for path in run_dir.glob("state/waits-*-*.json"):
+        with suppress(OSError, *BAD_INPUT):
+            pid, ticks = map(int, path.stem.split("-")[1:])
+            if start_ticks(pid) == ticks:
+                waits = msgspec.json.decode(path.read_bytes(), type=list[WaitData])
+                found |= {wait.name: wait for wait in waits}
+    return tuple(sorted(found.values(), key=lambda wait: wait.since_s))

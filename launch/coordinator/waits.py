@@ -1,0 +1,95 @@
+"""Collects what the job waits for, and reports it to the event log and to every host."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import msgspec
+
+from ftrain.comms.background import FileQueue
+from ftrain.comms.job import JobSpec
+from ftrain.comms.membership.protocol.membership import Membership
+from ftrain.comms.membership.protocol.roster import name_nodes
+from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.comms.protocol.messages import Notice
+from ftrain.comms.protocol.waits import Wait
+from ftrain.launch.common.events import WaitData
+from ftrain.launch.common.waits import WaitTracker, wait_text
+
+_SLOW_WRITE_S = 1.0
+_FLEET_LIMIT = "no deadline while there are fewer than fleet.groups_min"
+
+
+class JobWaits:
+    """The membership machine's waits, and those of the coordinator's own I/O.
+
+    Args:
+        state_writes: the queue that stores the machine's state.
+        may_act: false while etcd does not confirm that this coordinator leads.
+    """
+
+    def __init__(
+        self,
+        job: JobSpec,
+        machine: Membership,
+        tick_s: float,
+        state_writes: FileQueue,
+        may_act: Callable[[], bool],
+        announce: Callable[[Notice], None],
+    ) -> None:
+        self._job, self._machine, self._tick_s = job, machine, tick_s
+        self._state_writes, self._may_act = state_writes, may_act
+        self._tracker = WaitTracker(lambda event: announce(_notice(event.data)))
+        self._stop_deadline_s: float | None = None
+
+    async def run(self) -> None:
+        """Report until cancelled."""
+        await self._tracker.follow(self._current)
+
+    def update(self) -> None:
+        """Report now, so that the end of a wait comes before the events that follow from it."""
+        self._tracker.update(self._current())
+
+    def notices(self) -> list[Notice]:
+        """The open waits, for a host that has just connected."""
+        return [_notice(wait) for wait in self._tracker.reported()]
+
+    def stop_requested(self) -> None:
+        """The supervisor that asked ends its launch after the grace period."""
+        if self._stop_deadline_s is None:
+            self._stop_deadline_s = time.monotonic() + self._job.config.launch.stop_grace_s
+
+    def _current(self) -> Iterator[Wait]:
+        if self._machine.phase is Phase.FINISHED:
+            return
+        for wait in self._waits():
+            if self._stop_deadline_s is None:
+                yield wait
+            else:
+                left_s = self._stop_deadline_s - time.monotonic()
+                stop = replace(wait, left_s=left_s, key="launch.stop_grace_s", limit="")
+                yield stop if left_s < wait.left_s else wait
+
+    def _waits(self) -> Iterator[Wait]:
+        config, training = self._job.config, self._machine.phase is Phase.RUNNING
+        if not self._may_act():  # the machine and its timeouts stand still
+            what = f"etcd at {config.store.endpoints}"
+            if training:
+                yield Wait("etcd", f"{what}, which checkpoints and restarts need")
+            else:
+                yield Wait("etcd", what, config.launch.rejoin_timeout_s, "launch.rejoin_timeout_s")
+            return
+        if self._state_writes.delay_s > _SLOW_WRITE_S and not training:
+            yield Wait("storage", f"the coordinator's state to be written in {self._job.run_dir}")
+        yield from self._machine.waits(self._tick_s)
+        if training and (
+            nodes := [r.node for r in self._machine.member_reports() if r.awaits_fleet]
+        ):
+            what = f"other replica groups, on {name_nodes(nodes)}"
+            yield Wait("fleet", what, limit=_FLEET_LIMIT)
+
+
+def _notice(wait: WaitData) -> Notice:
+    return Notice("wait", wait_text(wait, time.time()), msgspec.to_builtins(wait))

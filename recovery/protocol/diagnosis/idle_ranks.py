@@ -1,0 +1,155 @@
+"""Finds a rank that is idle outside a Session's steps while other ranks wait for it.
+
+The rule needs every rank of the job to be idle, waiting or gone, because an idle rank may be
+polling for what a working rank writes.  Ranks that are all idle, or all waiting, are not
+restarted.  Any other wait that lasts as long is only mentioned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+
+from ftrain.comms.protocol.diagnosis_messages import QuietRank
+from ftrain.comms.protocol.messages import FailureKind
+from ftrain.comms.protocol.phases import Phase
+from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.protocol.diagnosis.findings import (
+    STACKS_MAX,
+    Diagnosis,
+    Syndrome,
+    failures_of,
+    name_ranks,
+    nodes_of,
+)
+
+# Steps and restores have rules of their own, and in the other phases a rank waits for ftrain.
+_PLACES = {
+    Phase.STARTING: "in the script's set-up",
+    Phase.UNTRACKED: "in the script",
+    Phase.DECLARED: "in an evaluation or another declared phase",
+    Phase.SAVING: "while saving",
+    Phase.FINISHED: "after the training loop",
+}
+_INTERVAL_S_MAX = 2.0
+_INTERVALS_MIN = 16  # within a timeout
+_INTERVALS_LATE = 2  # until the first measurement that can show idleness
+
+
+@dataclass(frozen=True, slots=True)
+class LongWait:
+    """A wait that the user should know of, although nothing proves a hang."""
+
+    text: str
+    stacks_of: tuple[int, ...]
+
+
+def idle_interval_s(config: DetectionConfig) -> float:
+    """The time between two measurements of whether a rank is idle."""
+    return min(_INTERVAL_S_MAX, min(config.user_warn_s, config.user_stall_s) / _INTERVALS_MIN)
+
+
+class IdleRules:
+    """Judges one generation of ranks; ``previous`` judged the one before."""
+
+    def __init__(
+        self,
+        config: DetectionConfig,
+        world_size: int,
+        node_of: Mapping[int, int],
+        previous: IdleRules | None,
+    ) -> None:
+        self._config, self._world_size, self._node_of = config, world_size, node_of
+        self._mentioned_s = 0.0  # the length of the current wait when it was last mentioned
+        self._restarted_at: tuple[Phase, int] | None = None
+        self._previous_restart = previous._restarted_at if previous else None
+        # A wait that returns after a restart is the script's own, so its phase is only reported.
+        self._tolerated: set[Phase] = previous._tolerated if previous else set()
+
+    def judge(self, ranks: Collection[QuietRank]) -> Diagnosis | None:
+        """The hang that the job's quiet ranks prove, if any."""
+        if len(ranks) < self._world_size or any(state.idle_allowed for state in ranks):
+            return None
+        waiting, idle = _split([state for state in ranks if not state.exited])
+        if not waiting or not idle or not all(map(_may_be_hung, idle)):
+            return None
+        config, first = self._config, idle[0]
+        idle_s = min(*waiting.values(), *(state.idle_s for state in idle))
+        at_most_s = idle_s + _INTERVALS_LATE * idle_interval_s(config)
+        if at_most_s < min(config.user_warn_s, config.user_stall_s) or idle_s < config.hang_s:
+            return None
+        suspects = tuple(state.rank for state in idle)
+        text = (
+            f"{name_ranks(suspects, self._node_of)} {'have' if len(idle) > 1 else 'has'} been idle "
+            f"{_PLACES[first.phase]} for {idle_s:.1f} s, which blocks "
+            f"{name_ranks(waiting, self._node_of)}"
+        )
+        place, restart = (first.phase, first.step), at_most_s >= config.user_stall_s
+        if place == self._previous_restart or first.phase in self._tolerated:
+            if restart:
+                self._tolerated.add(first.phase)
+            text += (
+                "; a restart did not help before, so none follows. Stop the job and look at the "
+                "stacks, or wrap an intended wait in ftrain.allow_idle()"
+            )
+            restart = False
+        elif restart:
+            self._restarted_at = place
+        else:
+            text += (
+                f"; a restart follows at {config.user_stall_s:g} s. "
+                "If this wait is intended, wrap it in ftrain.allow_idle()"
+            )
+        return Diagnosis(
+            syndrome=Syndrome.NONCOMMUNICATION_HANG,
+            text=text,
+            ranks=suspects,
+            nodes=nodes_of(suspects, self._node_of),
+            step=first.step,
+            evidence={
+                "phase": first.phase.name.lower(),
+                "waiting": sorted(waiting),
+                "absent": list(suspects),
+                "waited_s": round(idle_s, 3),
+            },
+            failures=failures_of(FailureKind.STALL, suspects, text, self._node_of) * restart,
+            stacks_of=(min(waiting), *suspects[:STACKS_MAX]),
+        )
+
+    def long_wait(self, ranks: Collection[QuietRank]) -> Iterator[LongWait]:
+        """Where :meth:`judge` finds nothing: at the timeout, and each time the wait has doubled."""
+        waiting = {state.rank: state.waiting_s for state in ranks if state.waiting_s}
+        waited_s = max(waiting.values(), default=0.0)
+        if any(state.idle_allowed for state in ranks):
+            self._mentioned_s = waited_s  # the waiting ranks may learn of its end a little later
+        elif waited_s < self._mentioned_s:
+            self._mentioned_s = 0.0
+        due_s = max(self._config.user_stall_s, self._config.hang_s, 2 * self._mentioned_s)
+        if waited_s < due_s:
+            return
+        self._mentioned_s = waited_s
+        others = [rank for rank in range(self._world_size) if rank not in waiting]
+        whom = name_ranks(others, self._node_of) if others else "each other"
+        text = (
+            f"{name_ranks(waiting, self._node_of)} {'have' if len(waiting) > 1 else 'has'} waited "
+            f"{waited_s:.0f} s for {whom}, but nothing proves a hang, so the job continues"
+        )
+        yield LongWait(text, (*list(waiting)[:1], *(others or list(waiting)[1:])[:STACKS_MAX]))
+
+
+def _split(ranks: list[QuietRank]) -> tuple[dict[int, float], list[QuietRank]]:
+    """For how long each waiting rank has waited, and the other ranks in order.
+
+    A host that has enqueued a collective on a GPU blocks at some later call, where it may spin.  So
+    a rank also waits if it stands still after a collective that another rank has not called.
+    """
+    waiting = {state.rank: state.waiting_s for state in ranks if state.waiting_s}
+    others = sorted((state for state in ranks if not state.waiting_s), key=lambda state: state.rank)
+    least = min((state.collectives for state in others), default=0)
+    waiting |= {s.rank: max(s.idle_s, s.blocked_s) for s in others if s.collectives > least}
+    return waiting, [state for state in others if state.rank not in waiting]
+
+
+def _may_be_hung(state: QuietRank) -> bool:
+    # A restart does not help a rank whose checkpoint's file system has stalled.
+    return state.phase in _PLACES and not (state.phase is Phase.SAVING and state.waits_for_disk)

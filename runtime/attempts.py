@@ -1,0 +1,33 @@
+"""Which attempt a script is in, and why it was restarted."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ftrain.comms.environment import rank_environment
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """The result of :func:`attempt`."""
+
+    number: int
+    restarts: int
+    reason: str
+
+
+def attempt() -> Attempt:
+    """Which attempt this is, and why the previous one ended. It needs no Session.
+
+    ``number`` is the N of the log folder ``attempt_N``. It starts at 1, grows with every restart,
+    rollback and later launch of the run, and may skip values. ``restarts`` counts this launch's
+    earlier starts of the script. ``reason`` is the cause of the restart or rollback in words, and
+    is empty in a launch's first attempt. All ranks get the same result.
+
+    Without ``ftrain launch``, ``restarts`` is torchrun's count or 0, ``number`` is one more, and
+    the reason for a restart is "unknown".
+    """
+    environment = rank_environment()
+    restarts, context = environment.restart_count, environment.context
+    number, cause = (context.epoch, context.formation.cause) if context else (restarts + 1, "")
+    return Attempt(number, restarts, cause or ("unknown" if restarts else ""))

@@ -1,0 +1,1 @@
+"""``ftrain.cached``: the results of slow set-up functions, kept over restarts."""

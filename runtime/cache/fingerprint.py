@@ -1,0 +1,210 @@
+"""A digest of a call: the function's code, the values that it refers to, and its arguments.
+
+Equal calls give equal digests in different processes.  Objects are taken apart as pickle would do
+it.  Functions and classes of installed libraries count by name, and the script's own by content.
+"""
+
+from __future__ import annotations
+
+import abc
+import copyreg
+import functools
+import json
+import os
+import sys
+import types
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+
+from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.comms.errors import StateError
+from ftrain.comms.source_files import is_own_file
+
+_NUMBERS = frozenset({type(None), bool, int, float, complex})
+_PATH_CHARACTERS_MAX = 4096
+_READ_NATIVELY = (".safetensors", ".parquet", ".arrow", ".feather", ".h5", ".hdf5", ".model")
+
+
+class Fingerprint:
+    """The ``digest`` of a value, and the existing ``files`` that strings and paths in it name.
+
+    Raises:
+        StateError: a part can't be taken apart, such as an open file or a generator.
+    """
+
+    def __init__(self, value: object) -> None:
+        self.files: set[str] = set()
+        self._hasher = xxhash.xxh3_128()
+        self._seen: dict[int, tuple[int, object]] = {}  # the object is held, so its id stays taken
+        try:
+            self._add(value)
+        except RecursionError:
+            raise StateError("it uses a value that is nested too deeply") from None
+        self.digest: str = self._hasher.hexdigest()
+
+    def _write(self, kind: str, data: Any) -> None:
+        self._hasher.update(f"{kind} {len(data)}:".encode())
+        self._hasher.update(data)
+
+    def _add(self, value: Any) -> None:
+        kind = type(value)
+        if kind in _NUMBERS or value is Ellipsis:
+            self._write("number", repr(value).encode())
+        elif kind is str or isinstance(value, PurePath):
+            text = str(value)
+            self._write(kind.__name__, text.encode(errors="surrogatepass"))
+            if len(text) < _PATH_CHARACTERS_MAX and "\n" not in text:
+                self.files.update(map(os.path.abspath, _files_named(text)))
+        elif kind in (bytes, bytearray):
+            self._write(kind.__name__, value)
+        elif kind is tuple:
+            self._add_all("tuple", value)
+        elif id(value) in self._seen:
+            self._write("again", str(self._seen[id(value)][0]).encode())
+        else:
+            self._seen[id(value)] = len(self._seen), value
+            self._add_object(value)
+
+    def _add_all(self, kind: str, values: Any) -> None:
+        if set(map(type, values)) <= _NUMBERS:  # long lists of tokens, at C speed
+            self._write(kind, repr(values).encode())
+            return
+        self._write(kind, str(len(values)).encode())
+        for value in values:
+            self._add(value)
+
+    def _add_object(self, value: Any) -> None:
+        kind = type(value)
+        if kind is list:
+            self._add_all("list", value)
+        elif kind in (dict, types.MappingProxyType):
+            self._add_all("dict", [part for item in value.items() for part in item])
+        elif kind in (set, frozenset):  # their order differs between processes
+            members = [Fingerprint(member) for member in value]
+            self.files.update(*(member.files for member in members))
+            self._write("set", "".join(sorted(member.digest for member in members)).encode())
+        elif kind in (torch.Tensor, torch.nn.Parameter) and is_plain(value):
+            flat = value.detach().cpu().resolve_conj().resolve_neg().flatten()
+            copy = torch.empty_like(flat, memory_format=torch.contiguous_format).copy_(flat)
+            self._write(f"{value.dtype} {value.shape}", copy.view(torch.uint8).numpy())
+        elif isinstance(value, np.ndarray) and kind is not np.ma.MaskedArray and _is_raw(value):
+            data = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
+            self._write(f"{value.dtype} {value.shape}", data)
+        else:
+            self._add_all("object", _parts(value))
+
+
+def _files_named(text: str) -> list[str]:
+    """A file, or those in a directory whose readers open them where Python can't see it."""
+    if os.path.isfile(text):
+        return [text]
+    with suppress(OSError, ValueError):
+        return [os.path.join(text, one) for one in os.listdir(text) if one.endswith(_READ_NATIVELY)]
+    return []
+
+
+def _is_raw(array: np.ndarray[Any, Any]) -> bool:
+    return not array.dtype.hasobject and array.itemsize > 0
+
+
+def _parts(value: Any) -> list[object]:
+    """What determines the behaviour of an object."""
+    if isinstance(value, types.FunctionType):
+        return _function_parts(value)
+    if isinstance(value, types.CodeType):  # without line numbers and file name
+        names = value.co_names, value.co_varnames, value.co_freevars
+        return [value.co_code, value.co_exceptiontable, value.co_consts, value.co_flags, names]
+    if isinstance(value, types.ModuleType):
+        return [value.__name__]
+    if isinstance(value, type):
+        return _class_parts(value)
+    if isinstance(value, types.MethodType):
+        return [value.__func__, value.__self__]
+    if isinstance(value, staticmethod | classmethod):
+        return [value.__func__]
+    if isinstance(value, property):
+        return [value.fget, value.fset]
+    if isinstance(value, functools.cached_property):
+        return [value.func]
+    tokenizers = sys.modules.get("transformers.tokenization_utils_base")
+    if tokenizers and isinstance(value, tokenizers.PreTrainedTokenizerBase) and value.is_fast:
+        return _tokenizer_parts(value)
+    return _reduced(value)
+
+
+def _reduced(value: Any) -> list[object]:
+    kind = type(value)
+    reduce = copyreg.dispatch_table.get(kind)
+    try:
+        parts = reduce(value) if reduce else value.__reduce_ex__(4)
+    except Exception:  # anybody's code
+        raise StateError(
+            f"it uses a {kind.__module__}.{kind.__qualname__}, in which a change can't be noticed"
+        ) from None
+    if isinstance(parts, str):  # a global, such as a function under lru_cache
+        return [getattr(value, "__module__", ""), parts, getattr(value, "__wrapped__", None)]
+    return [list(part) if isinstance(part, Iterator) else part for part in parts]
+
+
+def _function_parts(function: types.FunctionType) -> list[object]:
+    code, cells = function.__code__, []
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # not assigned yet
+            cells.append(cell.cell_contents)
+    if not is_own_file(code.co_filename):
+        return [function.__globals__.get("__name__"), code.co_qualname, cells]
+    names = sorted(set(_names_in(code)))
+    if "globals" in names:
+        raise StateError("it calls globals(), so the variables that it uses are not known")
+    used = _named(function.__globals__, names)
+    found = [*used.values(), *cells]
+    modules: dict[str, object] = {}  # for `settings.BLOCK_SIZE`
+    for one in found:
+        is_module = isinstance(one, types.ModuleType) and one.__name__ not in modules
+        if is_module and is_own_file(vars(one).get("__file__")):
+            modules[one.__name__] = attributes = _named(vars(one), names)
+            found += attributes.values()
+    return [code, function.__defaults__, function.__kwdefaults__, cells, used, modules]
+
+
+def _named(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    """Dunder names are left out: ``__file__`` would make any edit of the script count."""
+    return {name: namespace[name] for name in names if name in namespace and name[:2] != "__"}
+
+
+def _names_in(code: types.CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _names_in(constant)
+
+
+def _class_parts(kind: type) -> list[object]:
+    name = kind.__module__, kind.__qualname__
+    path = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    if kind.__module__ != "__main__" and not is_own_file(path):
+        return [name]
+    members = {
+        key: member
+        for key, member in vars(kind).items()
+        if isinstance(member, types.FunctionType) or (key[:2] != "__" and key not in vars(abc.ABC))
+    }
+    return [name, kind.__bases__, members]
+
+
+def _tokenizer_parts(tokenizer: Any) -> list[object]:
+    """Without the truncation and padding of its last call, which each call sets anew."""
+    backend = json.loads(tokenizer.backend_tokenizer.to_str())
+    backend.update(truncation=None, padding=None)
+    settings = {
+        key: value
+        for key, value in vars(tokenizer).items()
+        if value is not tokenizer.backend_tokenizer and key != "deprecation_warnings"
+    }
+    return [type(tokenizer), json.dumps(backend).encode(), settings]

@@ -1,0 +1,1 @@
+"""What ``torch.compile`` has built and learned, kept over restarts."""

@@ -1,0 +1,178 @@
+"""A rank's process groups from its start to its end, across the generations that it takes part in.
+
+::
+
+    first start:  set-up, recorded ─► connected ─► alone (a discarded step) ─► connected ─► …
+    new rank:     set-up, alone from the record ─► connected ─► …
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from types import ModuleType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.utils
+
+from ftrain.comms.environment import RankContext, rank_environment
+from ftrain.comms.protocol.messages import Formation
+from ftrain.runtime import entry
+from ftrain.runtime.in_place.groups import Groups, meet, open_store
+from ftrain.runtime.in_place.router import Collective, Router
+from ftrain.runtime.in_place.set_up import Player, Recorder, read_record
+from ftrain.runtime.integrations.imports import when_imported
+from ftrain.runtime.integrations.patching import Patches
+
+_current: InPlaceRank | None = None
+
+
+def install(context: RankContext, launcher: entry.Launcher) -> None:
+    """In a rank, before its script runs."""
+    global _current
+    _current = InPlaceRank(context, launcher)
+
+
+def installed() -> InPlaceRank | None:
+    """None without ``recovery.in_place``, and in the processes that a rank forks."""
+    return _current if entry.launcher() is not None else None
+
+
+class InPlaceRank:
+    """Lives as long as the process."""
+
+    def __init__(self, context: RankContext, launcher: entry.Launcher) -> None:
+        formation, rank = context.formation, rank_environment().rank
+        self.launcher = launcher
+        self.discarding = False  # the current step's values are wrong
+        is_new = formation.regroup
+        self._patches = patches = Patches()  # freeing it would remove the kernels
+        self._set_up: Recorder | Player | None
+        if not is_new:
+            self._set_up = Recorder(context, rank)
+        elif (record := read_record(context, rank)) is None:
+            launcher.restart("the record of its first set-up can't be read")
+        elif record.problem:
+            launcher.restart(record.problem)
+        else:
+            self._set_up = Player(context, record, launcher.restart)
+        self.warms_up = self._set_up.record.warms_up
+        self._origin = self._set_up.record.epoch
+        self._keys: list[str] = []
+        self._unconnected = formation if is_new and not formation.standby else None
+        self.groups, self.router = Groups(patches, alone=is_new), Router(patches, alone=is_new)
+        self.router.set_up = self._set_up_collective
+        patches.wrap(torch.distributed.utils, "_sync_params_and_buffers", self._first_broadcast)
+        self._guard_files(patches)
+
+    def obstacle(self) -> str:
+        """Why the process groups can't be replaced; "" if they can."""
+        if self.router.unsupported:
+            return f"it uses {self.router.unsupported}"
+        if self._set_up is None and self.groups.keys() != self._keys:
+            return "it has created or destroyed a process group after its first step"
+        return ""
+
+    # ---- the set-up
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Around collectives that are not the script's, and that a new rank can do without."""
+        set_up, self.router.set_up = self.router.set_up, None
+        try:
+            yield
+        finally:
+            self.router.set_up = set_up
+
+    def _set_up_collective(self, call: Collective) -> Any:
+        assert self._set_up is not None
+        if not self.router.unsupported:
+            return self._set_up.collective(call)
+        if self.router.alone:
+            self.launcher.restart(self.obstacle())
+        return call.run()
+
+    def _first_broadcast(
+        self, broadcast: Callable[..., None], group: Any, tensors: Sequence[Any], *more: Any
+    ) -> None:
+        if self._set_up is None or self.router.set_up is None:
+            return broadcast(group, tensors, *more)
+        with self.unrecorded():
+            return self._set_up.weights(tensors, lambda: broadcast(group, tensors, *more))
+
+    @property
+    def in_set_up(self) -> bool:
+        """Whether :meth:`end_set_up` is still to be called."""
+        return self._set_up is not None
+
+    def end_set_up(self, obstacle: str, *, warms_up: bool) -> str:
+        """Returns why no new rank could take this one's place, if that is known now."""
+        set_up, self._set_up, self.router.set_up = self._set_up, None, None
+        assert set_up is not None
+        record, self._keys = set_up.record, self.groups.keys()
+        if isinstance(set_up, Recorder):
+            record.groups, record.warms_up = self._keys, warms_up
+            record.problem = obstacle or record.problem
+            set_up.write()
+        elif record.groups != self._keys:
+            self.launcher.restart("its set-up creates other process groups than the first one did")
+        return record.problem
+
+    # ---- from one generation to the next
+
+    def discard(self) -> None:
+        """From now on collectives are answered locally, and the pending ones end."""
+        self.discarding = self.router.alone = True
+        self.groups.abort()
+
+    def expect(self, formation: Formation) -> None:
+        """The parked rank has its next generation."""
+        if formation.regroup:
+            if not self.router.alone:
+                self.discard()
+            self.discarding, self._unconnected = False, formation
+
+    @property
+    def joining(self) -> bool:
+        """Whether :meth:`connect` is due."""
+        return self._unconnected is not None
+
+    def connect(self) -> None:
+        """Wait for all ranks of the generation, and connect to them."""
+        formation, self._unconnected = self._unconnected, None
+        assert formation is not None
+        store = open_store(formation)
+        if int(store.compare_set("ftrain/origin", "", str(self._origin))) != self._origin:
+            self.launcher.restart("the record of a rank's set-up is out of date")
+        meet(store, "ftrain/ready", formation.world_size)
+        self.groups.connect(store, formation.epoch)
+        self.router.alone = False
+
+    # ---- what a discarded step must not do
+
+    def _guard_files(self, patches: Patches) -> None:
+        def before(what: str) -> Callable[..., Any]:
+            def guarded(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+                self._require_true_step(what)
+                return call(*args, **kwargs)
+
+            return guarded
+
+        def before_end_of_file(save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            save(*args, **kwargs)  # it may have waited for a GPU until the abort
+            self._require_true_step("calls torch.save")
+
+        def guard_safetensors(module: ModuleType) -> None:
+            if hasattr(module, "serialize_file"):
+                patches.wrap(module, "serialize_file", before("saves a safetensors file"))
+
+        patches.wrap(torch.serialization, "_open_zipfile_writer", before("calls torch.save"))
+        patches.wrap(torch.serialization, "_save", before_end_of_file)
+        patches.wrap(dist.distributed_c10d, "_tensor_to_object", before("exchanges objects"))
+        when_imported("safetensors.torch", guard_safetensors)
+
+    def _require_true_step(self, what: str) -> None:
+        if self.discarding and entry.launcher() is not None:
+            self.launcher.restart(f"a step that is discarded {what}")

@@ -1,0 +1,1 @@
+"""Skips the random initialization of weights that a restart's restore overwrites."""

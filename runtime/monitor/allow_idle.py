@@ -1,0 +1,26 @@
+"""Lets a script declare a wait that would otherwise be taken for a hang."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from ftrain.comms.environment import launch_context
+from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.runtime import entry
+
+
+@contextlib.contextmanager
+def allow_idle() -> Iterator[None]:
+    """Declare that this rank may be idle for any time, also while other ranks wait for it.
+
+    Use it around a wait for something outside the job, such as a remote evaluation.  It needs no
+    Session, and has no effect without ``ftrain launch``.
+    """
+    context = launch_context() if entry.launcher() is not None else None
+    with contextlib.closing(TelemetryPage(context.telemetry_fd if context else -1)) as page:
+        page[Word.IDLE_ALLOWED] += 1
+        try:
+            yield
+        finally:
+            page[Word.IDLE_ALLOWED] = max(0, page[Word.IDLE_ALLOWED] - 1)  # a rollback clears it

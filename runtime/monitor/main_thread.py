@@ -1,0 +1,69 @@
+"""Tells the agent where a rank's main thread is, from the start of the script to its end."""
+
+from __future__ import annotations
+
+import _thread
+import faulthandler
+import gc
+import sys
+import time
+from types import FrameType
+
+from ftrain.checkpoint.device import cuda_in_use
+from ftrain.comms.environment import RankContext
+from ftrain.comms.protocol.phases import Where
+from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
+from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
+from ftrain.runtime.monitor.heartbeat import collectives_enqueued
+
+_FRAMES_MAX = 60
+_COMMUNICATES = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
+_WRITES_FILES = "/torch/distributed/checkpoint/"
+
+
+def start_sampling(context: RankContext) -> None:
+    """Sample the calling thread until the process ends, and write its stack on request."""
+    config, fd = context.config.detection, context.telemetry_fd
+    if fd < 0 or context.formation.world_size < 2 or not (config.enabled and config.diagnosis):
+        return
+    faulthandler.register(STACK_FILE_SIGNAL, file=fd, all_threads=False)
+    interval_s = max(config.poll_s, idle_interval_s(config)) / 2
+    # Unknown to `threading`, because some scripts join every thread that it lists.
+    _thread.start_new_thread(_run, (TelemetryPage(fd), _thread.get_ident(), interval_s))
+
+
+def _run(page: TelemetryPage, thread: int, interval_s: float) -> None:
+    pause = _thread.allocate_lock()  # a script may replace time.sleep
+    pause.acquire()
+    while not pause.acquire(timeout=interval_s):
+        page[Word.MAIN_WHERE], page[Word.MAIN_STACK] = locate(_frame_of(thread))
+        page[Word.MAIN_COLLECTIVES] = max(0, collectives_enqueued())
+        page[Word.MAIN_USES_GPU] = cuda_in_use()
+        page[Word.MAIN_SAMPLED_NS] = time.monotonic_ns()
+
+
+def _frame_of(thread: int) -> FrameType | None:
+    enabled = gc.isenabled()
+    gc.disable()  # a collection inside this call can deadlock Python 3.11
+    try:
+        return sys._current_frames().get(thread)
+    finally:
+        if enabled:
+            gc.enable()
+
+
+def locate(frame: FrameType | None) -> tuple[Where, int]:
+    """What the stack that ends in ``frame`` may be waiting for, and a hash of the stack."""
+    stack: list[tuple[str, str, int]] = []
+    while frame is not None and len(stack) < _FRAMES_MAX:
+        stack.append((frame.f_code.co_filename, frame.f_code.co_name, frame.f_lasti))
+        frame = frame.f_back
+    digest = hash(tuple(stack))
+    for path, function, _ in stack:
+        if "/torch/" not in path or _WRITES_FILES in path:
+            break
+        if function == "_engine_run_backward":
+            return Where.BACKWARD, digest
+        if any(part in path for part in _COMMUNICATES):
+            return Where.COLLECTIVE, digest
+    return Where.USER, digest

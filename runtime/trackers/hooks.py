@@ -1,0 +1,51 @@
+"""Wraps each tracker's functions when the script imports it."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+
+from ftrain.comms.environment import RankContext, rank_environment
+from ftrain.runtime.integrations.imports import when_imported
+from ftrain.runtime.trackers import mlflow_runs, tensorboard_runs, wandb_runs
+from ftrain.runtime.trackers.history import FOLDER, History
+
+_history: History | None = None
+
+
+def follow_trackers(context: RankContext) -> None:
+    """In a rank, before its script runs."""
+    global _history
+    # A launch that finds no checkpoint has a new seed, and so its trackers start new runs.
+    folder = Path(context.run_dir, FOLDER, f"{context.formation.seed:012x}")
+    _history = History(folder, rank_environment().rank, context.formation.restore)
+    for module, action in (
+        ("wandb", wandb_runs.wrap),
+        ("wandb.sdk.lib.service.service_process", wandb_runs.wrap_service),
+        ("mlflow.tracking.client", mlflow_runs.wrap),
+        ("tensorboard.summary.writer.event_file_writer", tensorboard_runs.wrap_event_files),
+        ("torch.utils.tensorboard.writer", tensorboard_runs.wrap_summary_writer),
+        ("lightning.pytorch.loggers.tensorboard", tensorboard_runs.wrap_lightning),
+        ("lightning.fabric.loggers.tensorboard", tensorboard_runs.wrap_lightning),
+        ("pytorch_lightning.loggers.tensorboard", tensorboard_runs.wrap_lightning),
+        ("lightning_fabric.loggers.tensorboard", tensorboard_runs.wrap_lightning),
+        ("transformers.integrations.integration_utils", _wrap_trainer),
+        ("hydra.core.utils", _wrap_hydra),
+    ):
+        when_imported(module, partial(action, _history))
+
+
+def tracker_history() -> History | None:
+    """This rank's, under ``ftrain launch``."""
+    return _history
+
+
+def _wrap_trainer(history: History, module: ModuleType) -> None:
+    tensorboard_runs.wrap_trainer(history, module)
+    mlflow_runs.wrap_trainer(module)
+
+
+def _wrap_hydra(history: History, module: ModuleType) -> None:
+    """``${now:...}``, which names Hydra's output folder, is the time of the run's first start."""
+    vars(module)["datetime"] = SimpleNamespace(now=history.first_start)

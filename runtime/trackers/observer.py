@@ -1,0 +1,36 @@
+"""Tells the trackers' history where in the run the script is."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.trackers.history import History
+
+if TYPE_CHECKING:
+    from ftrain.runtime.lifecycle import StepLifecycle
+
+
+class TrackerObserver(StepObserver):
+    """Runs under ``ftrain launch`` only."""
+
+    def __init__(self, lifecycle: StepLifecycle, history: History) -> None:
+        super().__init__(lifecycle)
+        self._history = history
+
+    def ready(self) -> None:
+        """Values up to here are not repeated."""
+        if (context := self._generation.environment.context) is not None:
+            self._history.restored(self._run.step, context.formation.restore)
+
+    def step_began(self, now_ns: int) -> None:
+        """Later values belong to this step."""
+        self._history.step_began(self._run.step)
+
+    def discarding(self) -> None:
+        """Later values reach no tracker."""
+        self._history.discarding = True
+
+    def step_counted(self) -> None:
+        """Later values belong to the time between two steps."""
+        self._history.step_ended(self._run.step)

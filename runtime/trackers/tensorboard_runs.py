@@ -1,0 +1,68 @@
+"""TensorBoard: default folders keep their first name, and get only the values that they lack.
+
+``purge_step`` would not do: it drops all later values of every tag, whatever a tag's steps count.
+"""
+
+from __future__ import annotations
+
+import os
+from types import ModuleType
+from typing import Any
+
+from ftrain.runtime.trackers.history import History, Pending
+from ftrain.runtime.trackers.wrapping import around
+
+
+def wrap_event_files(history: History, module: ModuleType) -> None:
+    """A value counts as logged once TensorBoard's thread has written it."""
+    queued: dict[bytes, Pending] = {}
+
+    @around(module.EventFileWriter, "add_event")
+    def add_event(original: Any, writer: Any, event: Any) -> None:
+        tags = [value.tag for value in getattr(getattr(event, "summary", None), "value", ())]
+        if tags:
+            folder = os.path.abspath(writer.get_logdir())
+            pending = history.unlogged("TensorBoard", folder, tags)
+            if not pending.keys:
+                return
+            queued[event.SerializeToString()] = pending
+        original(writer, event)
+
+    @around(module.RecordWriter, "write")
+    def write(original: Any, writer: Any, data: bytes) -> None:
+        original(writer, data)
+        if (pending := queued.pop(data, None)) is not None:
+            pending.logged()
+
+
+def wrap_summary_writer(history: History, module: ModuleType) -> None:
+    """Without ``log_dir``, torch's folder is named after the time and the host."""
+
+    @around(module.SummaryWriter, "__init__")
+    def init(original: Any, writer: Any, log_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        if log_dir or not history.in_rank:
+            original(writer, log_dir, *args, **kwargs)
+            return
+        name = history.next_name("SummaryWriter")
+        original(writer, history.recall(name) or None, *args, **kwargs)
+        history.remember(name, writer.log_dir)
+
+
+def wrap_trainer(history: History, module: ModuleType) -> None:
+    """Trainer's default is named in the same way."""
+
+    @around(module, "default_logdir")
+    def default_logdir(original: Any) -> str:
+        name = history.next_name("Trainer")
+        return history.recall(name) or history.remember(name, original())
+
+
+def wrap_lightning(history: History, module: ModuleType) -> None:
+    """Without ``version``, Lightning takes the next free ``version_N``."""
+
+    @around(module.TensorBoardLogger, "_get_next_version")
+    def next_version(original: Any, logger: Any) -> int:
+        name = history.next_name(f"Lightning {logger.root_dir}")
+        if not (version := history.recall(name)).isdecimal():
+            version = history.remember(name, str(original(logger)))
+        return int(version)

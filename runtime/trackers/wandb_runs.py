@@ -1,0 +1,91 @@
+"""W&B: ``wandb.init`` resumes the earlier attempts' run, and ``log`` leaves out what it has."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from ftrain.comms.environment import variable
+from ftrain.runtime.trackers.history import History
+from ftrain.runtime.trackers.wrapping import around
+
+_ARGUMENTS_BEFORE_ID = 3
+_UPLOAD_S = 11.0  # the agent kills the service by then
+
+
+def wrap(history: History, wandb: ModuleType) -> None:
+    """``WANDB_RUN_ID`` would not do: every rank and every call would get the same run."""
+
+    @around(wandb, "init")
+    def init(original: Any, *args: Any, **kwargs: Any) -> Any:
+        if not history.in_rank or len(args) > _ARGUMENTS_BEFORE_ID:
+            return original(*args, **kwargs)
+        name = history.next_name("wandb")
+        if earlier := history.recall(name):
+            kwargs |= _resuming(earlier, kwargs)
+            if _setting(kwargs, "mode") not in ("offline", "dryrun", "disabled"):
+                _wait_for_upload()
+        run = original(*args, **kwargs)
+        history.remember(name, str(run.id))
+        return run
+
+    @around(getattr(wandb, "Run", None), "log")
+    def log(original: Any, run: Any, data: Any, *args: Any, **kwargs: Any) -> None:
+        if not (data and isinstance(data, Mapping) and all(isinstance(key, str) for key in data)):
+            original(run, data, *args, **kwargs)
+            return
+        pending = history.unlogged("W&B", run.id, data)
+        if pending.keys:
+            original(run, {key: data[key] for key in pending.keys}, *args, **kwargs)
+            pending.logged()
+
+
+def wrap_service(history: History, module: ModuleType) -> None:
+    """W&B's service drops its buffers when its parent dies.  A detached one waits for the agent's
+    SIGTERM, and flushes them then."""
+
+    @around(module, "start")
+    def start(original: Any, settings: Any) -> Any:
+        if history.in_rank and hasattr(module, "start_detached"):
+            return module.start_detached(settings)
+        return original(settings)
+
+
+def _setting(kwargs: Mapping[str, Any], name: str, argument: str = "") -> Any:
+    """What the user has set: as an argument, in ``settings=`` or as a variable; else None."""
+    settings = kwargs.get("settings")
+    given = settings.get(name) if isinstance(settings, Mapping) else getattr(settings, name, None)
+    if name not in getattr(settings, "model_fields_set", (name,)):
+        given = None  # a default
+    values = kwargs.get(argument or name), given, variable(f"WANDB_{name.upper()}") or None
+    return next((value for value in values if value is not None), None)
+
+
+def _resuming(earlier: str, kwargs: Mapping[str, Any]) -> dict[str, str]:
+    """The arguments that resume the run ``earlier``, as far as the user's own allow it."""
+    own_id, resume = _setting(kwargs, "run_id", "id"), _setting(kwargs, "resume")
+    branches = _setting(kwargs, "resume_from") or _setting(kwargs, "fork_from")
+    if branches or resume not in (None, "allow") or own_id not in (None, earlier):
+        return {}
+    return {"resume": "allow"} if own_id else {"resume": "allow", "id": earlier}
+
+
+def _wait_for_upload() -> None:
+    """A resumed run continues behind the rows that the server has, so all must have arrived."""
+    deadline_s = time.monotonic() + _UPLOAD_S
+    while _has_orphaned_service(os.getppid()) and time.monotonic() < deadline_s:
+        time.sleep(0.02)  # it is the agent's child, so this process can't wait for it
+
+
+def _has_orphaned_service(agent: int) -> bool:
+    with suppress(OSError):
+        for child in Path(f"/proc/{agent}/task/{agent}/children").read_text().split():
+            with suppress(OSError):  # it has ended
+                if Path(f"/proc/{child}/comm").read_bytes() == b"wandb-core\n":
+                    return True
+    return False

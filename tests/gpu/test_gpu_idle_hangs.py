@@ -1,0 +1,60 @@
+"""An idle rank is found while the host of the rank that waits for it uses CPU time."""
+
+import pytest
+from launching import launched, rows
+
+pytestmark = pytest.mark.gpus(2)
+
+SOURCE = """
+import os, threading, time
+from pathlib import Path
+import torch, torch.distributed as dist, ftrain
+
+rank = int(os.environ["RANK"])
+torch.cuda.set_device(rank)
+dist.init_process_group("nccl")
+
+def spin():  # as a real GPU's driver does in the waiting thread, and the emulator does not
+    while True:
+        sum(range(50_000))
+        time.sleep(0.004)
+
+def meet(name):
+    if not Path(f"{name}-{rank}").exists():
+        Path(f"{name}-{rank}").touch()
+        time.sleep(3600) if rank else threading.Thread(target=spin, daemon=True).start()
+    total = torch.ones(1, device="cuda")
+    dist.all_reduce(total)
+    assert total.item() == 2
+
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1).cuda())
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+def train():
+    model(torch.ones(4, device="cuda")).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+for _ in range(3):
+    train()
+meet("without a Session")
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=4)
+for step, _ in session.steps():
+    train()
+    if step == 2:
+        with session.phase("evaluate"):
+            meet("evaluation")
+"""
+
+
+def test_an_idle_rank_is_restarted_without_a_session_and_in_an_evaluation(tmp_path):
+    tokens = "--nproc-per-node=2", "detection.node_lease_s=60", "detection.node_failures_max=0"
+    timeouts = "detection.user_warn_s=4", "detection.user_stall_s=8", "--max-restarts=5"
+    with launched(tmp_path, SOURCE, *tokens, *timeouts) as launch:
+        assert launch.wait(280) == 0
+    verdicts = [one for one in rows(launch.run_dir / "events.jsonl") if one["kind"] == "verdict"]
+    restarts = [
+        one for one in verdicts if one["action"] == "restart" and "phase" in one["evidence"]
+    ]
+    found = [(one["evidence"]["phase"], one["ranks"]) for one in restarts]
+    assert found == [("untracked", [1]), ("declared", [1])]

@@ -1,0 +1,30 @@
+"""recovery.in_place under NCCL, whose aborted collectives end without an error."""
+
+from unittest import mock
+
+import pytest
+from in_place_runs import assert_undisturbed, incidents, surviving
+from resume_runs import DELAYS
+
+pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize(("backend", "compiled"), [("nccl", True), ("nccl2", False)])
+def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled):
+    faults = {
+        3: {"rank": 1, "kind": "SIGKILL"},
+        7: {"rank": 0, "kind": "SIGSTOP", "in": "fsdp"},
+        12: {"rank": 1, "kind": "drain"},
+        18: {"rank": 0, "kind": "SIGKILL", "again": True},
+    }
+    if compiled:  # each new process compiles for seconds
+        del faults[18]
+    options = {"steps": 20, "backend": backend, "compiled": compiled, "epochs": not compiled}
+    tokens = "--local-nodes=2", "--spares=1", "detection.hang_s=5"
+    with (
+        mock.patch.dict("os.environ", DELAYS),
+        surviving(tmp_path, *tokens, faults=faults, **options) as launch,
+    ):
+        assert launch.wait(400) == 0
+        assert [one["new_ranks"] for one in incidents(launch)] == [[1], [0], [1], []][: len(faults)]
+    assert_undisturbed(launch, 2, **options)

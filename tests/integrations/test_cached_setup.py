@@ -1,0 +1,59 @@
+"""A restart takes a tokenized text from ``ftrain.cached``, and trains as plain PyTorch does."""
+
+import pytest
+from framework_runs import FRAMEWORKS
+from launching import launched
+
+SCRIPT = """
+import os, sys
+import torch, torch.distributed as dist
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast
+import ftrain
+
+words = Tokenizer(models.WordLevel({word: n for n, word in enumerate("_abcd")}, "_"))
+words.pre_tokenizer = pre_tokenizers.Whitespace()
+tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, pad_token="_")
+
+def tokenize(path):
+    print("tokenizing", flush=True)
+    with open(path) as file:
+        lines = file.read().splitlines()
+    batch = tokenizer(lines, padding="max_length", truncation=True, max_length=3)
+    return torch.tensor(batch["input_ids"])[torch.randperm(len(lines))]
+
+def set_up(tokenize):
+    torch.manual_seed(0)
+    tokens = tokenize("text")
+    model = torch.nn.Embedding(5, 2)
+    return tokens, torch.rand(2), model, torch.optim.SGD(model.parameters(), lr=0.1)
+
+def train(steps, tokens, target, model, optimizer):
+    for step, _ in steps:
+        optimizer.zero_grad()
+        (model(tokens[step % len(tokens)]) - target).square().sum().backward()
+        optimizer.step()
+    return model.weight
+
+dist.init_process_group("gloo")
+tokens, target, model, optimizer = set_up(ftrain.cached(tokenize))
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=12)
+trained = train(session.steps(), tokens, target, model, optimizer)
+sys.stdout = open(os.devnull, "w")
+assert torch.equal(trained, train(enumerate(range(12)), *set_up(tokenize)))
+"""
+
+
+@pytest.mark.slow
+def test_a_restart_does_not_tokenize_again(tmp_path, warm_imports):
+    (tmp_path / "text").write_text("a b\nc d a b\nd\nb b c\na c")
+    fault = "faults.kind=sigkill", "faults.rank=1", "faults.at_step=6"
+    with (
+        warm_imports(*FRAMEWORKS),
+        launched(tmp_path, SCRIPT, "--nproc-per-node=2", *fault) as launch,
+    ):
+        assert launch.wait() == 0
+        assert "runs again" not in launch.shown
+    logs = [path.read_text() for path in sorted(tmp_path.glob("run/logs/*/*/*/stdout.log"))]
+    assert [log.count("tokenizing") for log in logs] == [1, 1, 0, 0]
+    assert len(list(tmp_path.glob("run/cache/*.pt"))) == 1  # the ranks' results are equal

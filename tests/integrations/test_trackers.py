@@ -1,0 +1,99 @@
+"""W&B, MLflow, TensorBoard and Hydra show one run over all restarts, with each step once."""
+
+import pytest
+from framework_runs import FRAMEWORKS, HERE, launched
+from tracker_readers import mlflow_rows, mlflow_values, tensorboard_values, wandb_runs
+
+from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, Skip, VersionId
+from ftrain.runtime.trackers.history import FOLDER, History, forget_logged_values
+
+OPTIONS = ("launch.threads_per_rank=1", "snapshot.finish_capture_s=10")
+
+
+@pytest.fixture(autouse=True)
+def _local(tmp_path, monkeypatch):
+    for name in ("CACHE", "CONFIG", "DATA"):
+        monkeypatch.setenv(f"WANDB_{name}_DIR", str(tmp_path / "home"))
+    monkeypatch.setenv("WANDB_MODE", "offline")
+
+
+def attempt(folder, first, last, **plan):
+    """The steps whose value gets through in an attempt that trains from ``first`` to ``last``."""
+    plan = RestorePlan(RestoreLevel.MEMORY, VersionId(1, first), **plan)
+    history, passed = History(folder / FOLDER / "seed", 0, plan), []
+    history.restored(first, plan)
+    for step in range(first, last):
+        history.step_began(step)
+        pending = history.unlogged("W&B", "run", ["loss"])
+        passed += [step] * len(pending.keys)
+        pending.logged()
+        history.step_ended(step + 1)
+    return passed
+
+
+def test_repeated_steps_are_logged_again_only_if_their_values_are_new(tmp_path, capsys):
+    assert attempt(tmp_path, 0, 6) == [0, 1, 2, 3, 4, 5]
+    assert attempt(tmp_path, 1, 3) == []
+    assert attempt(tmp_path, 2, 7) == [6]
+    assert "W&B has the values of the repeated steps" in capsys.readouterr().err
+    assert attempt(tmp_path, 5, 7, replay_until=6) == [5, 6]
+    assert attempt(tmp_path, 5, 8) == [7]
+    skips = (Skip(5, 1),)
+    assert attempt(tmp_path, 6, 8, skips=skips) == [6, 7]
+    forget_logged_values(tmp_path)
+    assert attempt(tmp_path, 7, 8, skips=skips) == [7]
+
+
+def test_a_run_directory_that_can_not_be_written_does_not_stop_logging(tmp_path, capsys):
+    (tmp_path / FOLDER).touch()
+    assert attempt(tmp_path, 0, 3) == [0, 1, 2]
+    assert capsys.readouterr().err.count("can't be written") == 1
+
+
+@pytest.mark.slow
+def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
+    source = (HERE / "trackers_job.py").read_text()
+    for steps in (10, 12):
+        tokens = ("--nproc-per-node=2", *OPTIONS)
+        with launched(tmp_path, source, *tokens, arguments=[f"steps={steps}"]) as launch:
+            assert launch.wait(280) == 0
+    assert "MLflow keeps '10' as parameter 'steps', which is now '12'" in launch.shown
+    assert len(list(tmp_path.glob("killed*"))) == 2
+    by_step, by_epoch = ([(step // every, step) for step in range(12)] for every in (1, 5))
+    runs = wandb_runs(tmp_path)
+    own = runs.pop("mine")
+    assert [row.get("value", "page") for row in own] == ["page", *range(12)]
+    (run,) = runs.values()
+    assert [(row["_step"], row["value"]) for row in run] == by_step
+    assert mlflow_rows(tmp_path, "SELECT status FROM runs") == [("FINISHED",)]
+    assert mlflow_values(tmp_path, "value") == by_step
+    assert mlflow_values(tmp_path, "by_epoch") == by_epoch
+    (events,) = tmp_path.glob("runs/*")
+    assert tensorboard_values(events, "value") == by_step
+    assert tensorboard_values(tmp_path / "mine", "value") == by_epoch
+    (output,) = tmp_path.glob("outputs/*/*")
+    assert (output / "starts").read_text().count("0") >= 4
+    assert "`import wandb` is not preloaded" not in launch.shown
+
+
+@pytest.mark.slow
+def test_trainer_and_lightning_have_one_run_over_a_kill(tmp_path, warm_imports):
+    source = (HERE / "tracked_trainer_job.py").read_text()
+    for runs, (name, first, events, tag, counter) in enumerate(
+        [
+            ("trainer", 1, "output/runs/*", "train/loss", "train/global_step"),
+            ("lightning", 0, "lightning_logs/*", "loss", "trainer/global_step"),
+        ],
+        start=1,
+    ):
+        (folder := tmp_path / name).mkdir()
+        with warm_imports(*FRAMEWORKS), launched(folder, source, *OPTIONS, arguments=[name]) as job:
+            assert job.wait(280) == 0
+        assert (folder / "killed").exists()
+        steps = list(range(first, first + 8))
+        (run,) = wandb_runs(folder).values()
+        assert [row[counter] for row in run if tag in row] == steps
+        (written,) = folder.glob(events)
+        assert [step for step, _ in tensorboard_values(written, tag)] == steps
+        assert len(mlflow_rows(tmp_path, "SELECT * FROM runs")) == runs
+        assert [step for step, _ in mlflow_values(tmp_path, "loss")][8 * (runs - 1) :] == steps

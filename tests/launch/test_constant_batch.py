@@ -1,0 +1,147 @@
+"""``launch.global_accumulation``: resized jobs train as one process with the global batch does."""
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from elastic_job import sizes
+from launching import launched, rows, wait_for
+from test_elastic import PATIENT, node_down
+from torch.utils.data import DataLoader
+
+import ftrain
+from ftrain.comms.errors import ConfigError, SessionError
+from ftrain.launch.supervisor.options import parse_launch
+from ftrain.recovery.injection.coordinator_hold import let_go
+from ftrain.runtime.config.resolve import resolve
+
+sys.path.append(str(Path(__file__).parents[1] / "integrations"))
+
+from framework_runs import FRAMEWORKS, start_python
+
+SOURCE = Path(__file__).with_name("constant_batch_job.py").read_text()
+
+
+def start(folder, monkeypatch, kind, nodes, total, epochs, *tokens):
+    """A launch that loses node 1 in its second epoch."""
+    for name, value in {"KIND": kind, "TOTAL": total, "EPOCHS": epochs}.items():
+        monkeypatch.setenv(name, str(value))
+    (folder / f"slow-{nodes[-1]}").touch()
+    tokens += (f"--local-nodes={nodes}", f"launch.global_accumulation={total}", *PATIENT)
+    tokens += ("launch.last_call_s=2", "launch.threads_per_rank=1", node_down(1, 7))
+    return launched(folder, SOURCE, *tokens)
+
+
+def worlds(folder):
+    return [row["world"] for row in rows(folder / "steps.jsonl") if "step" in row]
+
+
+def require_reference(folder, launch):
+    """Each step, also one that was repeated, has the weights and epoch of the plain run's."""
+    for complaint in ("may be drawn again", "could not reproduce", "may differ"):
+        assert complaint not in launch.shown
+    with start_python(folder, "plain") as plain:
+        assert plain.wait(200) == 0
+    found, wanted = rows(folder / "steps.jsonl"), rows(folder / "plain.jsonl")
+    assert {row.get("validated") for row in found} == {row.get("validated") for row in wanted}
+    by_step = {row["step"]: row for row in wanted if "step" in row}
+    assert {row["step"] for row in found if "step" in row} == set(by_step)
+    for row in (row for row in found if "step" in row):
+        assert row["epoch"] == by_step[row["step"]]["epoch"]
+        assert row["weights"] == pytest.approx(by_step[row["step"]]["weights"], abs=1e-10)
+
+
+@pytest.mark.slow
+def test_four_nodes_then_three_then_four_follow_one_process(tmp_path, monkeypatch):
+    (tmp_path / "slow-3").touch()
+    with start(tmp_path, monkeypatch, "session", "3:4", 12, 16) as launch:
+        wait_for(lambda: worlds(tmp_path).count(3) >= 7, 150)  # across an epoch's end
+        let_go(launch.run_dir, 1)
+        wait_for(lambda: worlds(tmp_path)[-1] == 4, 150)
+        for path in tmp_path.glob("slow-*"):
+            path.unlink()
+        assert launch.wait() == 0
+        assert sizes(tmp_path)[-2:] == [(4, 3), (3, 4)]
+        assert "4 at 3 nodes, 3 at 4 nodes" in launch.shown
+        assert "3 instead of 4, and gradient accumulation keeps the global batch" in launch.shown
+        require_reference(tmp_path, launch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "nodes", "total", "smaller"),
+    [("huggingface", "2:3", 6, 2), ("lightning", "1:3", 3, 1)],
+)
+def test_a_resized_trainer_follows_one_process(
+    tmp_path, monkeypatch, warm_imports, kind, nodes, total, smaller
+):
+    with (
+        warm_imports(*FRAMEWORKS),
+        start(tmp_path, monkeypatch, kind, nodes, total, 4, "--attach") as launch,
+    ):
+        assert launch.wait(280) == 0
+        assert sizes(tmp_path)[-1] == (3, smaller)
+        assert set(worlds(tmp_path)) == {3, smaller}
+        assert ("the job will not run on 2 nodes" in launch.shown) == (smaller == 1)
+        require_reference(tmp_path, launch)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "said"),
+    [
+        ("--nnodes 3:4 --nproc-per-node 2", "multiple of the world size, 6 or 8"),
+        ("--nproc-per-node 3", "multiple of the world size, 3"),
+        ("--replica-groups 2", "does not apply to replica groups"),
+    ],
+)
+def test_a_job_without_a_size_that_fits_is_refused(tokens, said):
+    request = parse_launch([*tokens.split(), "launch.global_accumulation=10", "train.py"])
+    with pytest.raises(ConfigError, match=said):
+        resolve(request.overrides)
+
+
+def session_of(folder, data, **arguments):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    config = [f"launch.run_dir={folder}", "launch.global_accumulation=3"]
+    return ftrain.Session(
+        model=model, optimizer=optimizer, data=data, config=config, **arguments
+    ), optimizer
+
+
+@pytest.mark.parametrize("data", [range(8), DataLoader(range(8), collate_fn=sum)])
+def test_a_loop_of_ones_own_gets_whole_steps(tmp_path, data):
+    session, optimizer = session_of(tmp_path, data)
+    seen = []
+    with session:
+        for _ in session.epochs(2):
+            while session.begin_step():
+                assert (session.batch_index, session.accumulate) == (session.batch, 3)
+                seen.append((session.step, session.batch))
+                if not session.accumulating:
+                    optimizer.step()
+                session.end_step()
+    assert seen == [(number // 3, number % 6) for number in range(12)]
+
+
+@pytest.mark.parametrize(
+    ("data", "arguments", "body", "said"),
+    [
+        (range(9), {}, lambda session: session.accumulate, "does not follow it"),
+        (range(9), {}, lambda session: not session.accumulating, "divide the loss"),
+        (range(9), {"accumulate": 3}, None, "both set the accumulation"),
+        (range(2), {}, None, "2 batches, and a step needs 3"),
+        (DataLoader(range(5), 2), {}, None, "5 samples, and the global batch has 6"),
+    ],
+)
+def test_a_script_that_does_not_fit_is_refused(tmp_path, data, arguments, body, said):
+    def train():
+        session, optimizer = session_of(tmp_path, data, **arguments)
+        with session:
+            for _ in session.steps():
+                if body(session):
+                    optimizer.step()
+
+    with pytest.raises(SessionError, match=said):
+        train()

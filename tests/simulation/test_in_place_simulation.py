@@ -1,0 +1,197 @@
+"""Replacing ranks in place in the simulated world: failures, planned moves, and what interrupts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from sim_checkers import Violation
+from sim_hardware import FOREVER
+from sim_in_place import POINTS, draw_in_place, simulate_in_place
+from sim_schedule import Fault, Options, Schedule
+
+from ftrain.comms.membership.protocol import parking, roster
+from ftrain.comms.membership.protocol.effects import Form
+from ftrain.comms.membership.protocol.elastic import ElasticPolicy
+from ftrain.comms.membership.protocol.membership import Membership
+from ftrain.comms.membership.protocol.moves import Move
+from ftrain.comms.membership.protocol.parking import Parking, SurvivorParking
+from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
+from ftrain.comms.protocol.messages import FailureKind, NodeState
+
+POLICY = QuarantinePolicy(stop_ticks=40, spare_ticks=40)
+AT = 40
+
+
+def quiet(*faults, **options):
+    defaults = {"quarantine": POLICY, "spares": 1, "drain_ticks": 3}
+    return Schedule(1, Options(**defaults | options), faults)
+
+
+def fault(kind, node=0, ticks=0):
+    return Fault(AT, kind, node, ticks=ticks, detail="now")
+
+
+DIES, SLOW = fault("rank_dies", 1), fault("slow", 1)
+DEATH = quiet(DIES)
+HANG = quiet(fault("rank_hangs", 1))
+LOSS = quiet(fault("node_dies", 1, 60))
+SWAP = quiet(SLOW, sharded=True)
+SLOW_STANDBY = quiet(fault("slow_standby", ticks=FOREVER), SLOW)
+SWAP_AND_NEW_COORDINATOR = quiet(SLOW, fault("coordinator_dies@standby", ticks=3))
+SLOW_ABORT = quiet(fault("slow_abort", ticks=FOREVER), DIES)
+DIFFER = quiet(fault("replicas_differ"))
+REFUSAL = quiet(fault("refuses_to_join"), DIES)
+STANDBY_DIES = quiet(SLOW, fault("standby_dies@standby"))
+# The silent node is back when the new coordinator starts, so no report names a failure.
+FORGOTTEN_ABORT = quiet(fault("cut", 1, 30), fault("coordinator_dies@aborting", ticks=20))
+# The lost node is back while node 0 is still killing its parked ranks.
+PARKED_DIES = quiet(
+    fault("node_dies", 2, 18), fault("stuck", 0, 60), fault("parked_dies", 0, 3), nodes=3, spares=0
+)
+
+
+def run_seeds(seeds):
+    delivered = Counter()
+    for seed in seeds:
+        try:
+            delivered += simulate_in_place(*draw_in_place(seed)).delivered
+        except Exception as error:
+            raise AssertionError("\n".join(map(str, draw_in_place(seed)))) from error
+    return delivered
+
+
+def test_quick_seeds():
+    delivered = run_seeds(range(6))
+    assert all(delivered[what] for what in ("abort in place", "move in place", "fell back"))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_many_seeds():
+    delivered = run_seeds(range(400))
+    assert all(delivered[f"fault at {point}"] >= 10 for point in POINTS)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "new_ranks", "standbys"),
+    [
+        pytest.param(DEATH, (2,), 0, id="death"),
+        pytest.param(HANG, (2,), 0, id="hang"),
+        pytest.param(LOSS, (2, 3), 0, id="node loss"),
+        pytest.param(SWAP, (2, 3), 1, id="swap"),
+        pytest.param(quiet(fault("drain")), (0, 1), 1, id="drain"),
+        pytest.param(SLOW_STANDBY, (2, 3), 0, id="slow standby"),
+        pytest.param(SWAP_AND_NEW_COORDINATOR, (2, 3), 1, id="new coordinator"),
+        pytest.param(quiet(SLOW, fault("slow@standby")), (2, 3), 1, id="two stragglers, one spare"),
+    ],
+)
+def test_only_the_affected_ranks_are_replaced(schedule, new_ranks, standbys):
+    cluster = simulate_in_place(schedule)
+    (incident,) = cluster.incidents
+    assert (incident.formation.regroup, incident.formation.new_ranks) == (True, new_ranks)
+    assert cluster.delivered["standby adopted"] == standbys
+    if cluster.delivered["move in place"]:
+        assert incident.steps_recomputed == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("schedule", "reason"),
+    [
+        (SLOW_ABORT, "stop_timeout_s"),
+        (DIFFER, "may affect every rank"),
+        (STANDBY_DIES, "the standby ended"),
+        (FORGOTTEN_ABORT, "the coordinator was replaced"),
+        (PARKED_DIES, "another failure meanwhile"),
+        (quiet(fault("vetoes"), DIES), "can't be restored"),
+        (quiet(DIES, fault("rank_dies@joining")), "still starting or recovering"),
+        (quiet(SLOW, fault("rank_dies@holding")), "failed meanwhile"),
+        (quiet(SLOW, fault("coordinator_dies@parked", ticks=3)), "the coordinator was replaced"),
+    ],
+)
+def test_a_restart_of_all_ranks_has_its_reason(schedule, reason):
+    (incident,) = simulate_in_place(schedule).incidents
+    assert not incident.formation.in_place
+    assert reason in incident.formation.fallback
+
+
+def test_no_rank_tries_to_join_after_one_has_refused():
+    later = replace(REFUSAL, faults=(*REFUSAL.faults, Fault(130, "rank_dies")))
+    fallbacks = [incident.formation.fallback for incident in simulate_in_place(later).incidents]
+    assert fallbacks == ["its set-up calls other collectives"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("point", POINTS)
+def test_a_stop_request_saves_at_every_point(point):
+    first = DIES if point == "aborting" else SLOW
+    cluster = simulate_in_place(quiet(first, fault(f"stop@{point}"), save_at_end=True))
+    assert cluster.exit_code == 75
+    assert cluster.checkers.newest_saved is not None
+
+
+@pytest.mark.slow
+def test_an_elastic_job_keeps_its_ranks_only_at_the_same_size():
+    schedule = quiet(DIES, Fault(100, "node_dies", ticks=60), spares=0, save_at_end=True)
+    policy = ElasticPolicy(nodes_min=1, last_call_ticks=5, timeout_ticks=FOREVER)
+    death, loss, *_ = simulate_in_place(schedule, policy).incidents
+    assert death.formation.regroup
+    assert loss.formation.fallback == "the number of nodes may change"
+
+
+def forgets_the_lost_ranks(self, parked, summary=Parking._summary):
+    return replace(summary(self, parked), lost=frozenset())
+
+
+def waits_for_no_survivor(self, reports):
+    agents = self._agents(reports)
+    return self._summary(agents) if any(r.state is NodeState.PARKED for r in agents) else None
+
+
+def has_no_timeout(self, reports, advance=SurvivorParking.advance):
+    self.ticks_left = 1
+    return advance(self, reports)
+
+
+def waits_for_the_standby(self, reports, is_due=Move.is_due):
+    return is_due(replace(self, ticks_left=1), reports)
+
+
+def ignores_parked_nodes(place, report, epoch, *, started, place_fault=roster._place_fault):
+    parked = report.state is NodeState.PARKED
+    return "" if parked else place_fault(place, report, epoch, started=started)
+
+
+def keeps_the_groups(self, formation, in_place=Form.in_place):
+    return replace(in_place(self, formation), regroup=False)
+
+
+def gives_no_reason(self, formation, in_place=Form.in_place):
+    return replace(in_place(self, formation), fallback="")
+
+
+MUTANTS = {
+    "lost ranks count as parked": (Parking, "_summary", forgets_the_lost_ranks, DEATH),
+    "broken groups are kept": (Form, "in_place", keeps_the_groups, SWAP),
+    "no rank is new": (Form, "new_ranks", (), LOSS),
+    "a survivor is not waited for": (SurvivorParking, "parked", waits_for_no_survivor, SLOW_ABORT),
+    "survivors have no timeout": (SurvivorParking, "advance", has_no_timeout, SLOW_ABORT),
+    "any failure is of one rank": (parking, "_OF_ONE_RANK", tuple(FailureKind), DIFFER),
+    "a standby has no timeout": (Move, "is_due", waits_for_the_standby, SLOW_STANDBY),
+    "a refusal is ignored": (Membership, "_refusal_to_join", lambda self: "", REFUSAL),
+    "a move is forgotten": (Membership, "_resume_move", lambda self: 0, SWAP_AND_NEW_COORDINATOR),
+    "an abort is forgotten": (roster, "_place_fault", ignores_parked_nodes, FORGOTTEN_ABORT),
+    "the leaving node donates nothing": (Membership, "_may_donate", lambda *_: False, SWAP),
+    "a restart has no reason": (Form, "in_place", gives_no_reason, DIFFER),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_every_mutant_is_caught(monkeypatch, name):
+    owner, attribute, mutant, schedule = MUTANTS[name]
+    monkeypatch.setattr(owner, attribute, mutant)
+    with pytest.raises(Violation):
+        simulate_in_place(schedule)
