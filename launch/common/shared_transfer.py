@@ -171,7 +171,10 @@ class _Claims:
         return found
 
     def _remove_folders(self) -> None:
-        for folder in self._directory.glob("transfer-[0-9]*"):
+        """Renamed first, or a helper would take a removed claim for a free batch."""
+        for folder in list(self._directory.glob("transfer-[0-9]*")):
+            with suppress(OSError):
+                folder = folder.rename(folder.with_suffix(".old"))
             shutil.rmtree(folder, ignore_errors=True)
 
 

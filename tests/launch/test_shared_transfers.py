@@ -166,6 +166,24 @@ def test_the_leader_takes_over_what_a_helper_leaves(
     assert os.listdir(tmp_path) == ["transfer.json"]
 
 
+def test_a_helper_finds_no_work_while_the_claims_are_removed(tmp_path, monkeypatch):
+    moved, remove = [], os.rmdir
+
+    async def move(ranks):
+        moved.extend(ranks)
+        return objects(ranks)
+
+    def help_and_remove(path):
+        asyncio.run(assist(tmp_path, read_transfer(tmp_path), 1, move))
+        remove(path)
+
+    monkeypatch.setattr(os, "rmdir", lambda path, **_: help_and_remove(path))
+    plan = Transfer(upload=False, place="", fence=1, step=5, world_size=5, hosts=2)
+    asyncio.run(lead(tmp_path, plan, 0, move))
+    assert sorted(moved) == list(range(5))
+    assert os.listdir(tmp_path) == ["transfer.json"]
+
+
 def events(launch: Launch, kind: str) -> list[dict]:
     return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == kind]
 
