@@ -5,7 +5,6 @@ from __future__ import annotations
 import faulthandler
 import functools
 import math
-import sys
 import threading
 import time
 import weakref
@@ -17,6 +16,7 @@ import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Where, Word
+from ftrain.runtime.monitor.frames import read_stack
 from ftrain.runtime.process_group import current_group
 
 _BEAT_S = 0.05
@@ -113,6 +113,6 @@ class Heartbeat:
             now = time.monotonic_ns()
             page[Word.COLLECTIVES] = collectives_enqueued()
             if now - page[Word.STEP_BEGAN_NS] > _SAMPLE_AFTER_NS:
-                page[Word.WHERE] = place_of(sys._current_frames().get(self._main))
+                page[Word.WHERE] = read_stack(self._main, place_of)
             page[Word.GIL_BEAT_NS] = now
             page[Word.GIL_BEAT] += 1

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import _thread
 import faulthandler
-import gc
-import sys
 import time
 from types import FrameType
 
@@ -14,6 +12,7 @@ from ftrain.comms.environment import RankContext
 from ftrain.comms.protocol.phases import Where
 from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
+from ftrain.runtime.monitor.frames import read_stack
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 
 _FRAMES_MAX = 60
@@ -36,20 +35,10 @@ def _run(page: TelemetryPage, thread: int, interval_s: float) -> None:
     pause = _thread.allocate_lock()  # a script may replace time.sleep
     pause.acquire()
     while not pause.acquire(timeout=interval_s):
-        page[Word.MAIN_WHERE], page[Word.MAIN_STACK] = locate(_frame_of(thread))
+        page[Word.MAIN_WHERE], page[Word.MAIN_STACK] = read_stack(thread, locate)
         page[Word.MAIN_COLLECTIVES] = max(0, collectives_enqueued())
         page[Word.MAIN_USES_GPU] = cuda_in_use()
         page[Word.MAIN_SAMPLED_NS] = time.monotonic_ns()
-
-
-def _frame_of(thread: int) -> FrameType | None:
-    enabled = gc.isenabled()
-    gc.disable()  # a collection inside this call can deadlock Python 3.11
-    try:
-        return sys._current_frames().get(thread)
-    finally:
-        if enabled:
-            gc.enable()
 
 
 def locate(frame: FrameType | None) -> tuple[Where, int]:

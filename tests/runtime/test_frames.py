@@ -1,0 +1,50 @@
+"""Reading the main thread's stack must not crash the rank."""
+
+import subprocess
+import sys
+
+# Without read_stack's precaution, Python 3.11 ends this with a segmentation fault.
+SCRIPT = """
+import gc, sys, threading, time
+from ftrain.runtime.monitor.frames import read_stack
+
+class Garbage:
+    def __init__(self):
+        self.cycle = self
+    def __del__(self):
+        time.sleep(0.0001)
+
+def names(frame):
+    found = []
+    while frame is not None:
+        found.append(frame.f_code.co_name)
+        frame = frame.f_back
+    return found
+
+def sample():
+    for _ in range(2000):
+        Garbage()
+        outermost.add(read_stack(threading.main_thread().ident, names)[-1])
+
+def narrow(depth):
+    return narrow(depth - 1) if depth else 0
+
+def wide(depth, a=1.5, b=2.5, c=3.5):
+    return wide(depth - 1) if depth else 0
+
+outermost = set()
+gc.freeze()
+gc.set_threshold(5)
+sys.setswitchinterval(1e-5)
+samplers = [threading.Thread(target=sample) for _ in range(2)]
+for sampler in samplers:
+    sampler.start()
+while any(sampler.is_alive() for sampler in samplers):
+    narrow(50), wide(50)
+print(outermost, gc.isenabled())
+"""
+
+
+def test_a_stack_is_read_whole_while_finalizers_release_the_gil():
+    result = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True)
+    assert (result.returncode, result.stdout) == (0, "{'<module>'} True\n"), result.stderr
