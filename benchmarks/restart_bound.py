@@ -19,6 +19,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from ftrain.comms.syscalls import memfd_create
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "examples" / "llama"))
 import train as example
 
@@ -59,7 +61,7 @@ def main() -> None:
     built = [build(args.preset) for _ in range(3)]
     parameters = [p.detach() for p in built[-1][0].parameters()]
     nbytes = 3 * sum(p.numel() * p.element_size() for p in parameters)
-    fd = os.memfd_create("restart-bound", os.MFD_CLOEXEC)
+    fd = memfd_create("restart-bound")
     os.ftruncate(fd, nbytes)
     mmap.mmap(fd, nbytes)[:] = bytes(nbytes)
     copies = [copy_in(parameters, fd, nbytes) for _ in range(3)]

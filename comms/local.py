@@ -28,6 +28,7 @@ from ftrain.comms.errors import (
     RemoteProtocolError,
     RunDirectoryError,
 )
+from ftrain.comms.syscalls import memfd_create
 
 PACKET_BYTES_MAX = 100_000
 PACKET_DESCRIPTORS_MAX = 250  # the kernel's own limit is 253
@@ -263,7 +264,7 @@ def _enclose(data: bytes, fds: Sequence[int]) -> list[int]:
     """Descriptors that carry a message's bytes and descriptors; PeerLostError."""
     carriers: list[int] = []
     try:
-        carriers.append(os.memfd_create("ftrain-message", os.MFD_CLOEXEC))
+        carriers.append(memfd_create("ftrain-message"))
         view = memoryview(data)
         while view:
             view = view[os.write(carriers[0], view) :]

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import ftrain
+from ftrain._compat import moved_names
 from ftrain.comms.errors import LocalProtocolError
 
 # What an OSError says when this process, or the system, has no descriptor left.
@@ -117,11 +118,6 @@ def scheduler_times_s(pid: int) -> dict[int, tuple[float, float]]:
                 ran_ns, waited_ns = map(int, file.read().split()[:2])
                 times[int(thread)] = ran_ns / 1e9, waited_ns / 1e9
     return times
-
-
-def pidfd_open(pid: int) -> int:
-    """A descriptor that becomes readable when process ``pid`` ends (ProcessLookupError: gone)."""
-    return os.pidfd_open(pid)
 
 
 def stat_fields(pid: int | str) -> list[str]:
@@ -342,3 +338,6 @@ def _keyed_number(path: Path, key: str) -> int:
         if len(words) >= 2 and words[0] == key:
             return int(words[1])
     return 0
+
+
+__getattr__ = moved_names(__name__)

@@ -21,6 +21,7 @@ from enum import IntEnum, unique
 
 from ftrain.comms.protocol.phases import Phase as Phase
 from ftrain.comms.protocol.phases import Where as Where
+from ftrain.comms.syscalls import memfd_create
 
 PAGE_BYTES = 64 * 1024
 FILE_BYTES = 24 * 1024 * 1024  # only what is written takes memory
@@ -150,7 +151,7 @@ class TelemetryPage:
     @staticmethod
     def create() -> int:
         """A new zeroed page as a memfd; returns the descriptor."""
-        fd = os.memfd_create("ftrain-telemetry", os.MFD_CLOEXEC)
+        fd = memfd_create("ftrain-telemetry")
         os.ftruncate(fd, FILE_BYTES)
         fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
         return fd

@@ -68,6 +68,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
     "comms.fleet.steps": ("comms.fleet.fleet",),
     "comms.membership.protocol.saving": ("comms.membership._compat",),
+    "comms.process": ("comms.syscalls",),
     "comms.protocol.directives": ("comms.membership.protocol.directives",),
     "comms.protocol.effects": ("comms.membership.protocol.effects",),
     "comms.protocol.flush": ("comms.membership.protocol.flush",),

@@ -23,6 +23,7 @@ from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import Notice, VersionId
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.chunks import Source
 from ftrain.snapshot.memory import in_words
 from ftrain.snapshot.protocol.messages import ChunkFetched, ChunkId, FetchChunk, Peer
@@ -33,7 +34,7 @@ class ChunkFile:
     """A memfd for chunks; it is closed when no cache, transfer or answer refers to it."""
 
     def __init__(self) -> None:
-        self.fd = os.memfd_create("ftrain-fetched", os.MFD_CLOEXEC)
+        self.fd = memfd_create("ftrain-fetched")
         weakref.finalize(self, os.close, self.fd)
 
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.process import available_memory_bytes
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.pages import advise_huge_pages, huge_pages_need_advice, prefer_numa_node
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS
 
@@ -50,7 +51,7 @@ class Region:
         numa_node: int = -1,
     ) -> Region:
         """New memory, all of it allocated; MemoryShortError."""
-        fd = os.memfd_create(name, os.MFD_CLOEXEC)
+        fd = memfd_create(name)
         try:
             allocate(fd, nbytes, on_progress, numa_node)
         except MemoryShortError:

@@ -21,6 +21,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.links import LocalLink
 from ftrain.comms.local import LocalSocket, accept_local, listen_local
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.fetcher import Fetcher
 from ftrain.snapshot.lean import LeanMode
 from ftrain.snapshot.memory import Region, in_words
@@ -572,7 +573,7 @@ class _RankSession:
         if message.version not in self._opened:
             self._opened[message.version] = places_of(images)
             self._store.custody.pin(places_of(images))
-        shelf = os.memfd_create("ftrain-small", os.MFD_CLOEXEC)
+        shelf = memfd_create("ftrain-small")
         try:
             os.write(shelf, small)
             self.link.post(Opened(message.request, tuple(parts)), [*fds, shelf, *block_fds])

@@ -16,6 +16,7 @@ import msgspec
 from ftrain.comms.background import FileQueue, off_loop
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.handoff import SPARE_POLL_S, Handoff
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.memory import Budget, allocate, map_fd, populate
 
 _SIZES = "slot-sizes"
@@ -61,7 +62,7 @@ class SpareSlots:
                     return
 
     def _add(self, nbytes: int) -> None:
-        fd = os.memfd_create("ftrain-spare-slot", os.MFD_CLOEXEC)
+        fd = memfd_create("ftrain-spare-slot")
         try:
             allocate(fd, nbytes)
             populate(map_fd(fd, nbytes))  # the kernel clears a page at its first use

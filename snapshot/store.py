@@ -14,6 +14,7 @@ from ftrain.checkpoint.formats.header import RECORD_BYTES, ImageState, read_reco
 from ftrain.checkpoint.formats.image import ImageReader, held_of, small_image
 from ftrain.comms.errors import CorruptionError, MemoryShortError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import Held, Sealed, Share, VersionId
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.frozen_blocks import FrozenBlocks
 from ftrain.snapshot.memory import Budget, Region, allocate
 from ftrain.snapshot.progress import Progress
@@ -163,7 +164,7 @@ class SlotStore:
         region = self._regions.get((rank, slot))
         fd = self.spare.take(nbytes) if region is None else os.dup(region.fd)
         if fd is None:
-            fd = os.memfd_create(f"ftrain-rank{rank}-slot{slot}", os.MFD_CLOEXEC)
+            fd = memfd_create(f"ftrain-rank{rank}-slot{slot}")
         try:
             allocate(fd, nbytes, self.progress.advance, self.numa_nodes.get(rank, -1))
         except (MemoryShortError, OSError):

@@ -28,10 +28,10 @@ def test_socket():
     kept.append(socket.socket())
 
 def test_memory_file():
-    kept.append(os.memfd_create("leak"))
+    kept.append(memfd_create("leak"))
 
 def test_mapping():
-    fd = os.memfd_create("leak")
+    fd = memfd_create("leak")
     os.ftruncate(fd, 4096)
     kept.append(mmap.mmap(fd, 4096))
     os.close(fd)

@@ -25,7 +25,8 @@ from ftrain.comms import errors, local
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import ObjectStoreError, StoreUnreachableError
 from ftrain.comms.links import LocalLink
-from ftrain.comms.process import describe_returncode, pidfd_open, scheduler_times_s, start_module
+from ftrain.comms.process import describe_returncode, scheduler_times_s, start_module
+from ftrain.comms.syscalls import pidfd_open, pidfd_send_signal
 
 Watch = Callable[[int, Callable[[int], None]], None]
 
@@ -247,7 +248,7 @@ class _Process:
         """SIGKILL it; it is reaped when it is gone."""
         self.link.close()
         if self._pidfd >= 0:  # not reaped yet, so there is something to signal
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     def _reaped(self, status: int) -> None:
         self._popen.returncode = os.waitstatus_to_exitcode(status)

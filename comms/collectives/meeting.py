@@ -53,6 +53,14 @@ from ftrain.comms.protocol.handshake import (
 )
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
+from ftrain.comms.syscalls import (
+    F_ADD_SEALS,
+    F_GET_SEALS,
+    F_SEAL_GROW,
+    F_SEAL_SEAL,
+    F_SEAL_SHRINK,
+    memfd_create,
+)
 
 _GREETING_S = 2.0  # for a stranger
 _STRANGERS_MAX = 64  # of each listener; the oldest is dropped for a newer one
@@ -64,7 +72,7 @@ _CONNECTIONS_MAX = 64
 _PROBE_BYTES_MAX, _PROBE_S_MAX = 64 * 1024 * 1024, 5.0
 _OTHERS_S = 0.5  # for a link's other connections, once one is there
 _SHARED, _STRIPED = 1, 2  # phase of a JOIN whose lane is memory, or has several connections
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
+_SEALS = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -489,13 +497,13 @@ def _unreached(place: Place, why: str) -> PeerLostError:
 @contextmanager
 def _memory(nbytes: int) -> Iterator[int]:
     try:
-        fd = os.memfd_create("ftrain-lane", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = memfd_create("ftrain-lane", sealable=True)
     except OSError as error:
         raise MemoryShortError(f"there is no memory to share: {error.strerror}") from None
     try:
         try:
             os.posix_fallocate(fd, 0, nbytes)
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SEALS)
+            fcntl.fcntl(fd, F_ADD_SEALS, _SEALS)
         except OSError as error:
             raise MemoryShortError(f"{nbytes} bytes to share: {error.strerror}") from None
         yield fd
@@ -506,7 +514,7 @@ def _memory(nbytes: int) -> Iterator[int]:
 def _sealed(fds: Sequence[int]) -> bool:
     """Whether the memory can't be cut off under us, which would kill this process."""
     try:
-        return all(fcntl.fcntl(fd, fcntl.F_GET_SEALS) & _SEALS == _SEALS for fd in fds)
+        return all(fcntl.fcntl(fd, F_GET_SEALS) & _SEALS == _SEALS for fd in fds)
     except OSError:
         return False
 

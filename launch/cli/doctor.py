@@ -19,6 +19,7 @@ import ftrain
 from ftrain.checkpoint.storage.files import takes_direct_io
 from ftrain.comms.errors import StateError
 from ftrain.comms.process import available_memory_bytes, become_subreaper
+from ftrain.comms.syscalls import memfd_create, pidfd_open
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.script import check_script
 from ftrain.runtime.torch_interfaces import TESTED
@@ -121,17 +122,17 @@ def _kernel() -> Iterator[Finding]:
 
 
 def _make_memory_file() -> None:
-    os.close(os.memfd_create("ftrain-doctor"))
+    os.close(memfd_create("ftrain-doctor"))
 
 
 def _open_pidfd() -> None:
-    os.close(os.pidfd_open(os.getpid()))
+    os.close(pidfd_open(os.getpid()))
 
 
 def _tried(subject: str, words: str, attempt: Callable[[], None]) -> Finding:
     try:
         attempt()
-    except (OSError, AttributeError) as error:
+    except OSError as error:
         return Finding("missing", subject, f"the kernel refuses it: {error}")
     return Finding("ok", subject, words)
 

@@ -20,6 +20,7 @@ from ftrain.comms.errors import PeerLostError
 from ftrain.comms.fleet.whereabouts import read_leader
 from ftrain.comms.job import JobSpec
 from ftrain.comms.store.base import Leader
+from ftrain.comms.syscalls import memfd_create
 
 _RECORD_BYTES = 2048  # a constant size, so that one write replaces the record
 _POLL_S = 0.1
@@ -28,7 +29,7 @@ _POLL_S = 0.1
 @contextmanager
 def leader_file(first: Leader) -> Iterator[str]:
     """Create the file; yields the path under which this process's children open it."""
-    fd = os.memfd_create("ftrain-leader")
+    fd = memfd_create("ftrain-leader")
     try:
         path = f"/proc/{os.getpid()}/fd/{fd}"
         set_leader(path, first)

@@ -35,6 +35,7 @@ from ftrain.comms.process import (
     ignore_stop_signals,
     set_oom_score_adj,
 )
+from ftrain.comms.syscalls import pidfd_open
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker import rank_main
 from ftrain.launch.worker.import_checks import thread_count
@@ -402,7 +403,7 @@ def _bind_to_agent(agent_pid: int, copy_pid: int) -> None:
     """Wait until the server's copy has exited and the agent has adopted this process, then set
     the parent-death signal.  If the agent is already dead, this process kills itself."""
     with suppress(ProcessLookupError):
-        watched = os.pidfd_open(copy_pid)
+        watched = pidfd_open(copy_pid)
         if os.getppid() == copy_pid:
             select.select([watched], [], [], 10.0)
         os.close(watched)

@@ -26,6 +26,7 @@ from ftrain.comms.environment import (
     set_variable,
 )
 from ftrain.comms.process import describe_exit, die_with_parent
+from ftrain.comms.syscalls import memfd_create
 from ftrain.launch.worker.import_checks import (
     ImportEffects,
     set_ranks,
@@ -133,7 +134,7 @@ class Preloader:
 
     def _try_in_child(self, batches: list[list[str]], late: LateImports) -> tuple[int, str]:
         """How many of the first batches are safe, and the problem of the next one."""
-        with open(os.memfd_create("ftrain-import-trial"), "r+b", buffering=0) as report:
+        with open(memfd_create("ftrain-import-trial"), "r+b", buffering=0) as report:
             server = os.getpid()
             if (child := os.fork()) == 0:
                 self._trial(server, batches, late, report.write)
@@ -232,7 +233,7 @@ class Preloader:
         """Keep what is printed for the ranks' own logs."""
         saved = {fd: os.dup(fd) for fd in self._output}
         for fd in saved:
-            memory = os.memfd_create("ftrain-import-output")
+            memory = memfd_create("ftrain-import-output")
             os.dup2(memory, fd)
             os.close(memory)
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import select
 import signal
@@ -11,11 +10,10 @@ from types import TracebackType
 
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.process import start_ticks, stat_fields
+from ftrain.comms.syscalls import pidfd_getfd, pidfd_open, pidfd_send_signal
 from ftrain.recovery.node_file import NodeFile
 
 _SCANS_MAX = 100
-_SYS_PIDFD_GETFD = 438  # on every architecture that torch supports
-_LIBC = ctypes.CDLL(None, use_errno=True)
 _CGROUP_MOUNT = Path("/sys/fs/cgroup")
 
 
@@ -28,7 +26,7 @@ class TargetProcess:
 
     def __init__(self, pid: int, start: int | None = None) -> None:
         self.pid = pid
-        self._fd = os.pidfd_open(pid)
+        self._fd = pidfd_open(pid)
         try:
             later = start is not None and start_ticks(pid) != start
         except ProcessLookupError:
@@ -47,16 +45,13 @@ class TargetProcess:
     def send(self, number: signal.Signals) -> None:
         """Send a signal, unless it is gone."""
         try:
-            signal.pidfd_send_signal(self._fd, number)
+            pidfd_send_signal(self._fd, number)
         except ProcessLookupError:
             pass
 
     def duplicate(self, fd: int) -> int:
         """A new descriptor for the process's descriptor ``fd``; raises OSError."""
-        new: int = _LIBC.syscall(_SYS_PIDFD_GETFD, self._fd, fd, 0)
-        if new < 0:
-            raise OSError(number := ctypes.get_errno(), os.strerror(number))
-        return new
+        return pidfd_getfd(self._fd, fd)
 
     def close(self) -> None:
         """Let go of it."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import HeldParity, ProtectedNode, RoundId
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.memory import Budget, Region, allocate, in_words, populate
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord, ParityWriter
 from ftrain.snapshot.parity.reuse import ReusableBlocks
@@ -126,7 +127,7 @@ class ParitySlots:
             why = f"{_asked(record, nbytes)}, but {error}: {_fits(record)}"
             raise MemoryShortError(why) from None
         old = self._regions.get(slot)
-        fd = os.dup(old.fd) if old else os.memfd_create(f"ftrain-parity{slot}", os.MFD_CLOEXEC)
+        fd = os.dup(old.fd) if old else memfd_create(f"ftrain-parity{slot}")
         try:
             allocate(fd, nbytes)
             region = Region(fd)

@@ -45,6 +45,7 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.process import scheduler_times_s
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.syscalls import pidfd_open
 
 S = 60.0  # a deadline that is only there in case
 QUICK = Limits(connect_timeout_s=2, request_timeout_s=5, attempts=3, pause_s=0.05)
@@ -343,7 +344,7 @@ def test_it_ends_with_its_parent(tmp_path: Path) -> None:
     command = [sys.executable, "-c", _PARENT, tmp_path.as_uri()]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
-        worker = os.pidfd_open(int(parent.stdout.readline()))
+        worker = pidfd_open(int(parent.stdout.readline()))
         parent.kill()
     try:
         assert select.select([worker], [], [], 10)[0]

@@ -59,8 +59,10 @@ from ftrain.comms.protocol.chunk_frames import Head, HeadSender, Word
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
+from ftrain.comms.syscalls import F_ADD_SEALS, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, memfd_create
 from ftrain.runtime.replicas.standing import Standing
 
+F_SEAL_WRITE = 8
 FRAMES = {"fixed": 2_500, "fresh": 10_000}  # at each port
 HONEST = (0, 1, 2)
 STRANGER = Identity("run", "rank", 9, 1)
@@ -121,11 +123,11 @@ def descriptors(rng: random.Random) -> list[int]:
     if how == 1:
         return [os.open("/dev/null", os.O_RDWR)]
     count = rng.choice((1, 2, 3, 9))
-    found = [os.memfd_create("hostile", os.MFD_ALLOW_SEALING) for _ in range(count)]
+    found = [memfd_create("hostile", sealable=True) for _ in range(count)]
     for fd in found:
         os.ftruncate(fd, rng.choice((0, 1, 4096, 4 * 1024 * 1024)))
         if how > 2:
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, rng.choice((0, 0xF, fcntl.F_SEAL_SHRINK)))
+            fcntl.fcntl(fd, F_ADD_SEALS, rng.choice((0, 0xF, F_SEAL_SHRINK)))
     return found
 
 
@@ -408,11 +410,11 @@ def test_memory_that_is_not_as_agreed_keeps_its_owner_out(
     send = shared_lane.socket.send_fds
 
     def spoil(sock: Any, data: Any, fds: Sequence[int], *rest: Any) -> int:
-        fd = os.memfd_create("hostile", os.MFD_ALLOW_SEALING)
+        fd = memfd_create("hostile", sealable=True)
         size = os.fstat(fds[0]).st_size
         os.ftruncate(fd, size + (4096 if how == "too large" else 0))
-        seals = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals | (how == "write-sealed" and fcntl.F_SEAL_WRITE))
+        seals = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL
+        fcntl.fcntl(fd, F_ADD_SEALS, seals | (how == "write-sealed" and F_SEAL_WRITE))
         try:
             return send(sock, data, [fd], *rest)
         finally:

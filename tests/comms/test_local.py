@@ -33,6 +33,7 @@ from ftrain.comms.local import (
     pair,
 )
 from ftrain.comms.protocol.messages import Notice, StopRequest
+from ftrain.comms.syscalls import memfd_create
 from ftrain.comms.wire import encode
 
 MESSAGE = Notice("info", "text", {"a": 1})
@@ -68,7 +69,7 @@ def test_descriptors_travel_and_the_memory_is_shared(
 ) -> None:
     left, right = ends
     before = open_descriptors()
-    fds = [os.memfd_create(f"slot{n}") for n in range(count)]
+    fds = [memfd_create(f"slot{n}") for n in range(count)]
     left.send(MESSAGE, fds)
     left.send(MESSAGE)
     message, received = right.receive()
@@ -89,7 +90,7 @@ def test_large_messages_travel(ends: tuple[LocalSocket, LocalSocket], nbytes: in
     left, right = ends
     before = open_descriptors()
     large = Notice("info", "x" * nbytes, {})
-    fd = os.memfd_create("slot")
+    fd = memfd_create("slot")
     left.send(large, [fd])
     message, received = right.receive()
     assert message == large
@@ -113,7 +114,7 @@ def test_a_large_message_that_is_not_read_is_not_sent_in_part(
     left, right = ends
     left.settimeout(0)
     before = open_descriptors()
-    fd = os.memfd_create("slot")
+    fd = memfd_create("slot")
     sent = 0
     with pytest.raises(TimeoutError):  # noqa: PT012 - until it is full
         while True:
@@ -136,10 +137,10 @@ def test_enclosures_that_are_not_what_they_say_are_refused_and_closed(
 ) -> None:
     left, right = ends
     before = open_descriptors()
-    memory = os.memfd_create("bytes")
+    memory = memfd_create("bytes")
     os.write(memory, encode(MESSAGE))
     size = os.fstat(memory).st_size
-    nested = os.memfd_create("nested")
+    nested = memfd_create("nested")
     os.write(nested, encode(Enclosure(size, 0)))
     reading, writing = os.pipe()
     near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -176,7 +177,7 @@ def test_last_words_are_heard_although_the_peer_left_without_listening(
 ) -> None:
     left, right = ends
     right.send(MESSAGE)  # never read: what makes the end a reset
-    fd = os.memfd_create("slot")
+    fd = memfd_create("slot")
     for number in range(3):
         left.send(StopRequest(str(number)), [fd])
     left.close()
@@ -194,7 +195,7 @@ def test_garbage_is_refused_and_its_descriptors_are_closed(
     ends: tuple[LocalSocket, LocalSocket], data: bytes
 ) -> None:
     left, right = ends
-    fd = os.memfd_create("unwanted")
+    fd = memfd_create("unwanted")
     with raw(left) as plain:
         before = open_descriptors()
         socket.send_fds(plain, [data], [fd, fd, fd])
@@ -210,7 +211,7 @@ def test_too_many_descriptors_are_refused_and_closed(
     ends: tuple[LocalSocket, LocalSocket],
 ) -> None:
     left, right = ends
-    fd = os.memfd_create("unwanted")
+    fd = memfd_create("unwanted")
     with raw(left) as plain:
         before = open_descriptors()
         socket.send_fds(plain, [b"x"], [fd] * 253)
@@ -333,7 +334,7 @@ def test_an_end_is_handed_down_to_a_child(ends: tuple[LocalSocket, LocalSocket])
         "    end.send(message)\n"
         "    assert not os.get_inheritable(end.fileno())\n"
     )
-    memory = os.memfd_create("shared")
+    memory = memfd_create("shared")
     command = [sys.executable, "-W", "error", "-c", code, str(right.fileno())]
     with subprocess.Popen(command, pass_fds=[right.fileno()]) as child:
         right.close()

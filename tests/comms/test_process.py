@@ -15,6 +15,7 @@ import pytest
 
 from ftrain.comms import process
 from ftrain.comms.errors import LocalProtocolError
+from ftrain.comms.syscalls import pidfd_open
 
 
 def run(code: str, *arguments: object) -> subprocess.Popen[str]:
@@ -30,7 +31,7 @@ def line(child: subprocess.Popen[str]) -> str:
 def wait_gone(pid: int, timeout_s: float = 5.0) -> bool:
     """Whether ``pid`` ends within the time; it need not be our child."""
     try:
-        fd = process.pidfd_open(pid)
+        fd = pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:
@@ -116,7 +117,7 @@ def test_exits_in_words() -> None:
 
 def test_pidfds_tell_of_an_end_and_start_times_tell_processes_apart() -> None:
     with run("input()") as child:
-        fd = process.pidfd_open(child.pid)
+        fd = pidfd_open(child.pid)
         assert not select.select([fd], [], [], 0)[0]
         ticks = process.start_ticks(child.pid)
         now = time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK")
@@ -128,7 +129,7 @@ def test_pidfds_tell_of_an_end_and_start_times_tell_processes_apart() -> None:
     with pytest.raises(ProcessLookupError):
         process.start_ticks(child.pid)
     with pytest.raises(ProcessLookupError):
-        process.pidfd_open(child.pid)
+        pidfd_open(child.pid)
 
 
 def test_the_kernel_is_told_whom_to_spare() -> None:

@@ -7,6 +7,7 @@ import sys
 import time
 
 from ftrain.comms import local
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.protocol.messages import Hold
 
 COUNT = 20
@@ -14,6 +15,6 @@ COUNT = 20
 if __name__ == "__main__":
     sock = local.from_descriptor(int(sys.argv[sys.argv.index("--fd") + 1]))
     for slot in range(COUNT):
-        sock.send(Hold(0, slot, 1), [os.memfd_create(f"slot{slot}")])
+        sock.send(Hold(0, slot, 1), [memfd_create(f"slot{slot}")])
     time.sleep(0.05)  # what it is sent arrives meanwhile
     os._exit(1)

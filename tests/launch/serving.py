@@ -14,6 +14,7 @@ from typing import Any
 
 from ftrain.comms import local
 from ftrain.comms.process import become_subreaper
+from ftrain.comms.syscalls import pidfd_open
 from ftrain.comms.telemetry import TelemetryPage
 from ftrain.launch.worker.messages import (
     Forked,
@@ -132,7 +133,7 @@ class Serving:
 def gone(pid: int, timeout_s: float = 30.0) -> bool:
     """Whether process ``pid`` ends (or is a zombie) within ``timeout_s``."""
     try:
-        fd = os.pidfd_open(pid)
+        fd = pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:

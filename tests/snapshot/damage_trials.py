@@ -23,6 +23,7 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.comms.channel import Channel
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Rebuild, RoundId, Share, VersionId
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.chunks import ChunkServer, Request
 from ftrain.snapshot.memory import map_fd
 from ftrain.snapshot.parity.layout import ImageRow, NodeRow, ParityRecord
@@ -74,7 +75,7 @@ class Memory:
     adopts it."""
 
     def __init__(self, nbytes: int) -> None:
-        self.fd = os.memfd_create("ftrain-trial", os.MFD_CLOEXEC)
+        self.fd = memfd_create("ftrain-trial")
         os.truncate(self.fd, nbytes)
         self.view = map_fd(self.fd, nbytes)
 

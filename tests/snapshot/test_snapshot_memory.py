@@ -13,6 +13,7 @@ from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.links import LocalLink
 from ftrain.comms.process import available_memory_bytes
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.memory import Budget, Region, map_fd, populate
 from ftrain.snapshot.protocol.messages import Committed, Flush
 
@@ -72,7 +73,7 @@ def test_link_queues_for_a_slow_peer_and_keeps_order_and_descriptors() -> None:
         ours, theirs = local.pair()
         ended: list[str] = []
         link = LocalLink(ours, lambda message, fds: None, ended.append)
-        shared = os.memfd_create("ftrain-test", os.MFD_CLOEXEC)
+        shared = memfd_create("ftrain-test")
         sent = 0
         while len(link._queue) < 100:
             link.post(Committed(VersionId(1, sent)), [shared])
