@@ -17,7 +17,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from random import randrange
-from threading import Lock
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -120,7 +119,6 @@ class Restoration:
         self._first_sample = randrange(_SAMPLED)
         self._readers = readers
         self._gpus: tuple[torch.device, ...] = ()  # of the tensors being filled
-        self._claiming = Lock()
         self._damaged: set[int] = set()  # images
         self._unreadable = False  # of what an image held nothing is known
         self._targets: dict[tuple[str, str], Target] = {}  # not filled yet, by name and owner
@@ -258,7 +256,9 @@ class Restoration:
         """What was wanted of each chunk, once that was tried; this thread is one of the readers."""
         # A packed one takes two chunks of memory for each thread; a fetched one arrives in order.
         threads = 1 if image.packed or isinstance(image, ReadsAhead) else self._readers
-        return self._map(partial(self._do, image), chunks, threads)
+        # Claimed in order: which of two copies is read must not depend on the threads' timing.
+        work = [(chunk, wanted) for chunk in chunks if (wanted := self._wanted(image, chunk))]
+        return self._map(partial(self._do, image), work, threads)
 
     def _map(
         self,
@@ -293,22 +293,21 @@ class Restoration:
     def _wanted(self, image: Source, chunk: int) -> list[_Wanted]:
         """What is missing and lies in a chunk; it is given to nobody else."""
         wanted = []
-        with self._claiming:
-            for piece in image.plan.pieces(chunk):
-                segment = piece.segment
-                target = self._targets.get((segment.name, segment.place.owner))
-                if target is not None:
-                    wanted += [(target, piece, span) for span in target.claim(piece)]
+        for piece in image.plan.pieces(chunk):
+            segment = piece.segment
+            target = self._targets.get((segment.name, segment.place.owner))
+            if target is not None:
+                wanted += [(target, piece, span) for span in target.claim(piece)]
         return wanted
 
-    def _do(self, image: Source, chunk: int, scratch: Scratch, staging: Staging) -> _Done:
+    def _do(
+        self, image: Source, work: tuple[int, list[_Wanted]], scratch: Scratch, staging: Staging
+    ) -> _Done:
         """Put what is missing and lies in a chunk where it belongs; runs in any thread.
 
         If the chunk is damaged, what was wanted of it may hold anything, and stays a gap.
         """
-        wanted = self._wanted(image, chunk)
-        if not wanted:
-            return wanted, None
+        chunk, wanted = work
         begins = chunk * image.plan.chunk_bytes
         copies: list[tuple[Target, int, Copy, Home | None]] = []
         for target, piece, span in wanted:
