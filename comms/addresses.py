@@ -10,6 +10,9 @@ from contextlib import suppress
 from ftrain.comms.errors import UsageError
 
 _SIOCGIFADDR = 0x8915
+# All hosts or ranks of a job connect at once.  The kernel lowers this to net.core.somaxconn;
+# socket.SOMAXCONN is only 128 in conda's Python.
+_BACKLOG = 65535
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -96,7 +99,7 @@ def listen_tcp(address: str) -> socket.socket:
         # Accepted sockets inherit both buffer sizes and this option.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         listener.bind((host, port))
-        listener.listen(socket.SOMAXCONN)  # all hosts or ranks of a job connect at once
+        listener.listen(_BACKLOG)
     except OSError as error:
         listener.close()
         raise UsageError(
