@@ -10,6 +10,7 @@ from pathlib import Path
 PLANTED = '''
 import os, socket, subprocess, sys, threading, mmap
 import pytest
+from ftrain.comms.syscalls import memfd_create
 
 kept = []
 

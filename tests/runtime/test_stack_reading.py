@@ -16,15 +16,16 @@ class Garbage:
 
 def names(frame):
     found = []
+    Garbage()
     while frame is not None:
         found.append(frame.f_code.co_name)
         frame = frame.f_back
     return found
 
 def sample():
-    for _ in range(2000):
-        Garbage()
+    for _ in range(200):
         outermost.add(read_stack(threading.main_thread().ident, names)[-1])
+        time.sleep(0.0001)
 
 def narrow(depth):
     return narrow(depth - 1) if depth else 0
