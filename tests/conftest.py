@@ -34,6 +34,9 @@ os.environ.update(
     WANDB_MODE="offline", WANDB_ERROR_REPORTING="false", MLFLOW_DISABLE_TELEMETRY="true"
 )
 
+# OpenMP threads would spin after each operation, on cores that other processes are waiting for.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+
 GRACE_S = 2.0  # a killed process takes a moment to go
 
 # A shell starts background commands with SIGINT ignored, and child processes inherit that. The
