@@ -37,7 +37,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import asdict, replace
 
-from ftrain.comms.membership.protocol import saving
+from ftrain.comms.membership.protocol import phase_waits, saving
 from ftrain.comms.membership.protocol.blame import faults_of, lost_a_peer
 from ftrain.comms.membership.protocol.directives import (
     Outbox,
@@ -114,11 +114,10 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 from ftrain.comms.protocol.ready import Address, Ready
-from ftrain.comms.protocol.waits import Wait, stall_limit
+from ftrain.comms.protocol.waits import Wait
 
 _SAVE_TRIES = 3
 _WRITE_PAUSE_TICKS = 10  # before the end of the run is tried to be written again
-_FORK_SERVER_LIMIT = "up to 5 min in all"
 _NEW_COORDINATOR = "the coordinator was replaced"
 _RUNS = (NodeState.RUNNING, NodeState.DONE)
 _Awaited = tuple[str, float, str]  # what, the ticks until the deadline, and its setting
@@ -1194,63 +1193,28 @@ class Membership:
             what, ticks, key = self._awaited
             starting = not self._hard.formations and bool(self._roster.unheard())
             yield Wait("nodes", what, ticks * tick_s, key, routine=starting)
+        running, reports = phase is Phase.RUNNING, self.member_reports()
+        busy = [r.node for r in reports if r.state is not NodeState.DONE]
+        save = phase_waits.for_save(self._checkpoint, self._writers, tick_s, routine=running)
         if phase in (Phase.STOPPING, Phase.GATHERING):
-            stuck = self._roster.stuck
-            present = [r for r in self._roster.present() if r.node not in stuck]
-            if slow := [r.node for r in present if r.state not in (*AT_REST, NodeState.PARKED)]:
-                verb = "pause at a step boundary" if self._parking else "exit and free their memory"
-                ticks, key = self._stop_limit()
-                what = f"the ranks on {name_nodes(slow)} to {verb}"
-                yield Wait("ranks_exit", what, ticks * tick_s, key)
+            (ticks, key), parking = self._stop_limit(), self._parking is not None
+            if ranks := phase_waits.for_exit(self._roster, ticks * tick_s, key, parking=parking):
+                yield ranks
             elif self._awaited is None:
-                yield self._wait_for_save(tick_s) or Wait("restart", f"a retry: {self._reason}")
+                yield save or Wait("restart", f"a retry: {self._reason}")
         elif phase in (Phase.FORMING, Phase.STARTING):
-            yield self._wait_for_start(epoch)
+            behind = [r for r in reports if r.epoch != epoch or r.state not in _RUNS]
+            yield phase_waits.for_start(behind, forming=phase is Phase.FORMING)
         elif phase is Phase.PAUSING:
-            yield self._wait_for_pause(tick_s)
+            limited = self._hard.stop_cause and self._save_at_end and self._hard.snapshots
+            left_s = (self._grace_ticks - self._save_reserve_ticks) * tick_s
+            yield phase_waits.for_pause(busy, left_s if limited else None)
         elif phase is Phase.SAVING:
-            yield self._wait_for_save(tick_s) or Wait("save", "the checkpoint directory to be read")
-        elif phase is Phase.RUNNING:
-            reports = self.member_reports()
-            busy = [r.node for r in reports if r.state is not NodeState.DONE]
-            if not busy:
-                yield from filter(None, [self._wait_for_save(tick_s)])
-            elif len(busy) < len(reports):
-                yield Wait("end", f"the script to end on {name_nodes(busy)}", routine=True)
-
-    def _wait_for_start(self, epoch: int) -> Wait:
-        reports = self.member_reports()
-        behind = [r for r in reports if r.epoch != epoch or r.state not in _RUNS]
-        if warming := [r.node for r in behind if r.warming]:
-            what = f"the script's libraries to be imported on {name_nodes(warming)}"
-            return Wait("start", what, limit=_FORK_SERVER_LIMIT, routine=True)
-        if self._phase is Phase.FORMING:
-            return Wait("start", "the checkpoint directory and the ranks' store", routine=True)
-        what = f"the script's setup and first step on {name_nodes(r.node for r in behind)}"
-        return Wait("start", what, routine=True)
-
-    def _wait_for_pause(self, tick_s: float) -> Wait:
-        busy = [r.node for r in self.member_reports() if r.state is not NodeState.DONE]
-        what = f"the ranks on {name_nodes(busy)} to finish their step and exit"
-        if not (self._hard.stop_cause and self._save_at_end and self._hard.snapshots):
-            return Wait("pause", what)
-        ticks = self._grace_ticks - self._save_reserve_ticks  # then the newest snapshot is saved
-        return Wait("pause", what, ticks * tick_s, "launch.stop_grace_s")
-
-    def _wait_for_save(self, tick_s: float) -> Wait | None:
-        flush, publishing = self._checkpoint.round, self._checkpoint.publishing
-        if publishing is not None:
-            return Wait("save", f"the manifest of step {publishing.version.step} to be written")
-        if flush is None:
-            return None
-        writers = name_nodes({*self._writers} - flush.answered or self._writers)
-        return Wait(
-            "save",
-            f"{writers} to write the checkpoint of step {flush.target.step}",
-            key="checkpoint.stall_timeout_s",
-            limit=stall_limit(self._checkpoint.timeout_ticks * tick_s),
-            routine=self._phase is Phase.RUNNING,
-        )
+            yield save or Wait("save", "the checkpoint directory to be read")
+        elif running and save and not busy:
+            yield save
+        elif running and 0 < len(busy) < len(reports):
+            yield Wait("end", f"the script to end on {name_nodes(busy)}", routine=True)
 
     # ------------------------------------------------------------------ directives
 

@@ -1,0 +1,60 @@
+"""Describes what a job waits for in each phase, for the terminal and ``ftrain status``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from ftrain.comms.membership.protocol.flush import CheckpointCommit
+from ftrain.comms.membership.protocol.roster import AT_REST, Roster, name_nodes
+from ftrain.comms.protocol.messages import NodeReport, NodeState
+from ftrain.comms.protocol.waits import Wait, stall_limit
+
+_FORK_SERVER_LIMIT = "up to 5 min in all"
+
+
+def for_exit(roster: Roster, left_s: float, key: str, *, parking: bool) -> Wait | None:
+    """The ranks that have to exit or park; None if all have."""
+    present = (r for r in roster.present() if r.node not in roster.stuck)
+    slow = [r.node for r in present if r.state not in (*AT_REST, NodeState.PARKED)]
+    if not slow:
+        return None
+    verb = "pause at a step boundary" if parking else "exit and free their memory"
+    return Wait("ranks_exit", f"the ranks on {name_nodes(slow)} to {verb}", left_s, key)
+
+
+def for_start(behind: Sequence[NodeReport], *, forming: bool) -> Wait:
+    """The members that do not train yet."""
+    if warming := [r.node for r in behind if r.warming]:
+        what = f"the script's libraries to be imported on {name_nodes(warming)}"
+        return Wait("start", what, limit=_FORK_SERVER_LIMIT, routine=True)
+    if forming:
+        return Wait("start", "the checkpoint directory and the ranks' store", routine=True)
+    what = f"the script's setup and first step on {name_nodes(r.node for r in behind)}"
+    return Wait("start", what, routine=True)
+
+
+def for_pause(busy: Collection[int], left_s: float | None) -> Wait:
+    """The nodes that were asked to stop.  After ``left_s``, the newest snapshot is saved."""
+    what = f"the ranks on {name_nodes(busy)} to finish their step and exit"
+    if left_s is None:
+        return Wait("pause", what)
+    return Wait("pause", what, left_s, "launch.stop_grace_s")
+
+
+def for_save(
+    checkpoint: CheckpointCommit, writers: Collection[int], tick_s: float, *, routine: bool
+) -> Wait | None:
+    """The checkpoint that is being written; None without one."""
+    flush, publishing = checkpoint.round, checkpoint.publishing
+    if publishing is not None:
+        return Wait("save", f"the manifest of step {publishing.version.step} to be written")
+    if flush is None:
+        return None
+    late = name_nodes({*writers} - flush.answered or writers)
+    return Wait(
+        "save",
+        f"{late} to write the checkpoint of step {flush.target.step}",
+        key="checkpoint.stall_timeout_s",
+        limit=stall_limit(checkpoint.timeout_ticks * tick_s),
+        routine=routine,
+    )
