@@ -89,12 +89,17 @@ def telemetry_page(environment: RankEnvironment, total_steps: float) -> Telemetr
 class Heartbeat:
     """Counts up a word of the telemetry page every 50 ms, as long as the GIL can be had.
 
-    Each beat also calls the ``polls``.
+    Each beat also calls ``poll`` and the ``others``.
     """
 
-    def __init__(self, page: TelemetryPage, *polls: Callable[[], None] | None) -> None:
+    def __init__(
+        self,
+        page: TelemetryPage,
+        poll: Callable[[], None] | None = None,
+        *others: Callable[[], None] | None,
+    ) -> None:
         self._page = page
-        self._polls = [poll for poll in polls if poll is not None]
+        self._polls = [one for one in (poll, *others) if one is not None]
         self._main = threading.main_thread().ident or 0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ftrain-heartbeat", daemon=True)
