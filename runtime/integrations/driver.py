@@ -75,7 +75,7 @@ class StepDriver:
         self.environment = environment = environment_with(config)
         self.group = group_for(replicas, shard_data, environment)  # None outside a fleet
         self.ftrain_replica_terms: dict[str, object] = {}  # must be equal in all groups
-        self._arguments = {"config": config, "override_hyperparameters": override, **objects}
+        self.arguments = {"config": config, "override_hyperparameters": override, **objects}
         self.accumulation = accumulation_of(environment)  # 0: the trainer's own setting applies
         self._position: WrappedPosition | None = None
         self._dataset: dict[str, Any] = {}  # a summary of the position's
@@ -161,7 +161,7 @@ class StepDriver:
             )
         self._state, self._stateless, self._model = state, set(map(id, watched)), held["model"]
         if subclass is not None:
-            registered = [*held.values(), *self._arguments.values()]
+            registered = [*held.values(), *self.arguments.values()]
             self.attributes = TrainerAttributes(subclass, registered, self._report)
         if self.group is not None:
             held |= self.group.session_arguments()
@@ -170,7 +170,7 @@ class StepDriver:
                 "the trainer's limit": self.limits,
                 "the hash of the frozen (base) weights": frozen_digest(held["model"]),
             }
-        self._session = Session(**held, trainer=self, **self._arguments)
+        self._session = Session(**held, trainer=self, **self.arguments)
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)

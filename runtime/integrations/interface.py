@@ -90,7 +90,6 @@ class Attachment:
         from ftrain.runtime.integrations.driver import StepDriver  # imports torch
 
         self._driver = StepDriver(config, override, objects, replicas, shard_data)
-        self._arguments = {"config": config, "override_hyperparameters": override, **objects}
         self._session: Session | None = None
 
     def will_resume(self) -> bool:
@@ -116,12 +115,12 @@ class Attachment:
                 "this trainer's adapter can't apply launch.global_accumulation: leave it out, and "
                 "set the global batch size in the trainer's own configuration"
             )
-        if shared := arguments.keys() & self._arguments.keys():
+        if shared := arguments.keys() & self._driver.arguments.keys():
             raise SessionError(
                 f"ftrain.attach() and the trainer's adapter both pass {min(shared)}=… to the "
                 "Session: give the object another name"
             )
-        self._session = Session(**arguments, **self._arguments)
+        self._session = Session(**arguments, **self._driver.arguments)
         driven(self._session)
         return self._session
 
