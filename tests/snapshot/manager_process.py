@@ -135,9 +135,9 @@ class Manager:
         while select.select([self.link], [], [], 0)[0]:
             self._take(*self.link.receive())
 
-    def newest_committed(self, version: VersionId) -> None:
-        """Wait until this version is committed."""
-        self.expect(Committed, lambda message: message.version >= version)
+    def newest_committed(self, version: VersionId) -> VersionId:
+        """Wait until this version or a later one is committed, and return that one."""
+        return self.expect(Committed, lambda message: message.version >= version).version
 
     def protected(self, version: VersionId) -> None:
         """Wait until every node has its parity of this version."""

@@ -149,7 +149,10 @@ def test_writer_killed_in_mid_copy_leaves_the_older_version(tmp_path: Path) -> N
 @pytest.mark.slow
 def test_writers_killed_at_random_never_leave_a_wrong_version(tmp_path: Path) -> None:
     rng = random.Random(5)
-    body = "step = int(input())\nprint('go', flush=True)\nwhile True: step += 1; rank.capture(step)"
+    body = (
+        "step = int(input())\nwhile not rank.capture(step := step + 1): pass\n"
+        "print(step, flush=True)\nwhile True: rank.capture(step := step + 1)"
+    )
     with Manager(tmp_path) as manager:
         base, step = None, 0
         for epoch in range(1, 13):
@@ -157,20 +160,17 @@ def test_writers_killed_at_random_never_leave_a_wrong_version(tmp_path: Path) ->
             process = child(manager, body, epoch=epoch)
             process.stdin.write(f"{step}\n")
             process.stdin.flush()
-            assert process.stdout.readline() == "go\n"
+            captured = v(int(process.stdout.readline()), epoch)
             time.sleep(rng.uniform(0.0, 0.1))
             slay(process)
             manager.rank_died(0, epoch)
             held = manager.finish_captures(epoch)
-            newest = max((h.version for h in held), default=base)
-            assert base is None or newest >= base
-            if newest is not None:
-                base = newest
-                step = base.step
+            base = max(h.version for h in held)
+            assert base >= captured
+            step = base.step
         manager.group(epoch=20, base=base)
         with Rank(manager, epoch=20) as rank:
             assert rank.restored(base.step, base.epoch) == {0: state(0, base.step)}
-        assert step > 20
 
 
 @pytest.mark.slow
@@ -184,7 +184,7 @@ def test_managers_killed_at_random_never_lose_what_was_committed(tmp_path: Path)
         assert process.stdout is not None
         assert process.stdout.readline() == "go\n"
         for _ in range(12):
-            manager.newest_committed(VersionId(1, newest.step + 1))
+            newest = manager.newest_committed(v(newest.step + 1))
             time.sleep(rng.uniform(0.0, 0.05))
             manager.kill()
             told = [m.version for m in manager.inbox if isinstance(m, Committed)]
@@ -200,7 +200,7 @@ def test_managers_killed_at_random_never_lose_what_was_committed(tmp_path: Path)
         with Rank(manager, epoch=2) as rank:
             for version in versions:
                 assert rank.restored(version.step, epoch=1) == {0: state(0, version.step)}
-        assert newest.step > 12
+        assert max(versions) >= newest
 
 
 def test_manager_killed_between_steps_loses_nothing(tmp_path: Path) -> None:
