@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from typing import TypeVar
 
 _T = TypeVar("_T")
 _reading = threading.Lock()  # one reader must not enable the collector under another
+_paused = False  # a reader has disabled the collector
 
 
 def read_stack(thread: int, read: Callable[[FrameType | None], _T]) -> _T:
@@ -20,11 +22,28 @@ def read_stack(thread: int, read: Callable[[FrameType | None], _T]) -> _T:
     finalizers may let the thread return from the frame meanwhile, and the process then crashes
     or deadlocks.
     """
+    global _paused
     with _reading:
-        enabled = gc.isenabled()
+        _paused = gc.isenabled()
         gc.disable()
         try:
             return read(sys._current_frames().get(thread))
         finally:
-            if enabled:
-                gc.enable()
+            _resume_collector()
+
+
+def _resume_collector() -> None:
+    global _paused
+    if _paused:
+        gc.enable()
+    _paused = False
+
+
+def _after_fork() -> None:
+    """A child, such as a data loader's worker, has no thread that would finish a read."""
+    global _reading
+    _reading = threading.Lock()
+    _resume_collector()
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 # Without read_stack's precaution, Python 3.11 ends this with a segmentation fault.
 SCRIPT = """
 import gc, sys, threading, time
@@ -49,3 +51,32 @@ print(outermost, gc.isenabled())
 def test_a_stack_is_read_whole_while_finalizers_release_the_gil():
     result = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True)
     assert (result.returncode, result.stdout) == (0, "{'<module>'} True\n"), result.stderr
+
+
+FORKING = """
+import gc, os, signal, sys, threading
+from ftrain.runtime.monitor.frames import read_stack
+
+def read(frame):
+    reading.set()
+    forked.wait()
+
+if sys.argv[1] == "False":
+    gc.disable()
+reading, forked, main = threading.Event(), threading.Event(), threading.get_ident()
+threading.Thread(target=read_stack, args=(main, read)).start()
+reading.wait()
+if os.fork() == 0:
+    signal.alarm(30)
+    print(read_stack(main, bool), gc.isenabled(), flush=True)
+    os._exit(0)
+forked.set()
+os.wait()
+"""
+
+
+@pytest.mark.parametrize("enabled", ["True", "False"])
+def test_a_child_forked_during_a_read_has_the_scripts_garbage_collection(enabled):
+    command = [sys.executable, "-c", FORKING, enabled]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.stdout == f"True {enabled}\n", result.stderr
