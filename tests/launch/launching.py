@@ -46,6 +46,11 @@ class Launch:
         return self._log.read_text(errors="replace")
 
     @property
+    def messages(self) -> list[str]:
+        """ftrain's own lines, without the reports of waits that a busy machine adds."""
+        return re.findall(r"^ftrain: (?!waiting for ).*", self.shown, re.MULTILINE)
+
+    @property
     def steps(self) -> bool:
         """Whether progress was shown."""
         return re.search(r"^step \d", self.shown, re.MULTILINE) is not None

@@ -154,8 +154,8 @@ def test_a_host_that_differs_is_refused_and_one_that_lost_its_directory_comes_ba
 def test_the_others_do_not_wait_for_ever_for_a_dead_launch(hosts: Hosts) -> None:
     first, second = hosts.launch(0), hosts.launch(1, "launch.rejoin_timeout_s=1")
     wait_for(lambda: began(first) and began(second))
-    first.popen.kill()
     killed_s = time.monotonic()
+    first.popen.kill()
     assert second.wait(50) == 1, second.shown
     assert time.monotonic() - killed_s >= 1
     assert f"ftrain: the coordinator at {hosts.endpoint} was unreachable for 1 s" in second.shown

@@ -14,6 +14,7 @@ from ftrain.comms.environment import changed_variables, environment_snapshot, wa
 from ftrain.comms.handoff import Handoff
 from ftrain.launch.worker import late_imports
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
+from ftrain.recovery.injection.coordinator_hold import hold_node
 from ftrain.recovery.node_file import node_file_path, read_node_file
 
 # A forked rank runs the script; then its parent preloads what the rank has recorded.
@@ -197,6 +198,7 @@ def test_restart_and_spare_inherit_an_import_of_the_first_step(tmp_path):
             text = f"node {node}: each restart repeats `import by_rank`, because it reads RANK"
             wait_for(lambda text=text: text in job.shown, 120)
         before = len(rows(tmp_path / "rows"))
+        hold_node(job.run_dir, 1, 600)  # if it is back before the ranks restart, it keeps its place
         os.kill(read_node_file(node_file_path(job.run_dir, 1)).agent_pid, signal.SIGKILL)
         wait_for(lambda: len(rows(tmp_path / "rows")) >= before + 2)
         assert "the fork server ended" not in job.shown

@@ -76,7 +76,7 @@ def test_without_checkpoints_a_launch_whose_snapshots_do_not_fit_is_refused(tmp_
     with launched(tmp_path, TRAIN, *TWO, NONE_FIT, "checkpoint=off") as launch:
         assert launch.wait() == 2, launch.shown
         assert launch.gone_after(0)
-    said = [line for line in launch.shown.splitlines() if line.startswith("ftrain: ")]
+    said = launch.messages
     assert said.pop(0).startswith("ftrain: run directory ")
     assert len(said) == 1
     for word in ("MiB", "snapshot.slots", "snapshot.memory_share_max", "snapshot=off"):

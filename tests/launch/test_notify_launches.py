@@ -6,6 +6,7 @@ import signal
 import pytest
 from launching import Launch, launched, wait_for
 from s3_server import free_port
+from serving import gone
 from webhook import TOKEN, receiving
 
 SECRET = "guessable"
@@ -51,7 +52,8 @@ def test_an_incident_and_the_end_are_sent_and_the_url_is_in_no_file(tmp_path, ho
         wait_for(lambda: runs(tmp_path))
         (tmp_path / "fail").touch()
         incident = hook.wait_for("incident")
-        os.kill(sender_of(launch), signal.SIGKILL)  # the end is sent all the same
+        os.kill(sender := sender_of(launch), signal.SIGKILL)  # the end is sent all the same
+        assert gone(sender)  # until then its socket takes messages
         (tmp_path / "go-on").touch()
         assert launch.wait() == 0
     assert hook.kinds == ["incident", "finished"]

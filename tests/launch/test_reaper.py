@@ -22,7 +22,9 @@ first = subprocess.Popen(["sleep", "60"])
 second = subprocess.Popen(["sleep", "60"], process_group=0)
 port = socket.create_server(("127.0.0.1", 0))
 server = subprocess.Popen(["sleep", "60"], start_new_session=True, pass_fds=[port.fileno()])
-helper = subprocess.Popen(["sh", "-c", "trap '' TERM; sleep 600"], start_new_session=True)
+script = "trap '' TERM; sleep 600 & echo; wait"
+helper = subprocess.Popen(["sh", "-c", script], start_new_session=True, stdout=subprocess.PIPE)
+helper.stdout.readline()  # during an exec it has no command line, and counts as no helper
 print(first.pid, second.pid, server.pid, helper.pid, flush=True)
 time.sleep(60)
 """

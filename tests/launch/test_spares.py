@@ -13,6 +13,7 @@ from ftrain.comms.events import read_events
 from ftrain.launch.cli import main
 from ftrain.launch.reporting.status import read_status
 from ftrain.launch.supervisor.start import launch as start
+from ftrain.recovery.injection.coordinator_hold import hold_node, let_go
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +89,18 @@ def stepped(launch: Launch, nodes: tuple[int, int]) -> None:
     wait_for(waiting, 40)
 
 
+def lose(launch: Launch, node: int, held_at: int) -> None:
+    """Train on until the injector has killed ``node``, which returns once a spare has its seat.
+
+    A node that is back before the ranks restart would keep it.
+    """
+    before = len(seats(launch))
+    hold_node(launch.run_dir, node, 600)
+    (launch.folder / f"go-on-{held_at}").touch()
+    wait_for(lambda: len(seats(launch)) > before)
+    let_go(launch.run_dir, node)
+
+
 def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -110,12 +123,12 @@ def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
         wait_for(lambda: any(event.get("outcome") == "ended" for event in read_events(log)))
         stepped(rough, (0, 1))
         assert events(rough, "incident") == []
-        (rough.folder / "go-on-4").touch()
+        lose(rough, node=1, held_at=4)
         stepped(rough, (0, 2))  # node 1 was started again and waits
         capsys.readouterr()
         assert main(["status", str(rough.run_dir)]) == 0
         assert "waits as a spare" in capsys.readouterr().out
-        (rough.folder / "go-on-8").touch()
+        lose(rough, node=2, held_at=8)
         stepped(rough, (0, 1))
         (rough.folder / "go-on-12").touch()
         assert rough.wait() == 0

@@ -181,7 +181,7 @@ def test_a_mistake_with_session_is_one_sentence_and_no_restart(
     with launched(tmp_path, f"{begin}\n{MISTAKES[mistake]}", *TWO) as launch:
         assert launch.wait() == 2, launch.shown
         assert launch.gone_after(0)
-    said = [line for line in launch.shown.splitlines() if line.startswith("ftrain: ")]
+    said = launch.messages
     assert said.pop(0).startswith("ftrain: run directory ")
     assert len(said) == 1
     assert "can't continue: " in said[0]

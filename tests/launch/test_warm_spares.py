@@ -95,7 +95,9 @@ def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeyp
     spare_cache = tmp_path / "spare"
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(spare_cache))
     options = ["--local-nodes=2", "--nproc-per-node=1", "--spares=1", "snapshot.slots=4"]
-    options += ["detection.node_lease_s=15", "faults.schedule=[{kind:node,at_step:5,node:1}]"]
+    # A node that is back before the ranks restart keeps its place, so this one stays down.
+    fault = "faults.schedule=[{kind:node,at_step:5,node:1,down_s:600}]"
+    options += ["detection.node_lease_s=15", fault]
     with launched(tmp_path, TRAINING, *options) as launch:
 
         def is_prepared():
