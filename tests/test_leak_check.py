@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 PLANTED = '''
@@ -19,7 +20,12 @@ def test_process():
 
 def test_orphan():
     """Its parent is gone, so that only the environment tells whose it is."""
-    code = "import subprocess; subprocess.Popen(['sleep', '601'])"
+    code = """
+import pathlib, subprocess, time
+child = subprocess.Popen(['sleep', '601'])
+while not pathlib.Path(f'/proc/{child.pid}/environ').read_bytes():  # the exec is not complete
+    time.sleep(0.001)
+"""
     subprocess.run([sys.executable, "-c", code], check=True)
 
 def test_thread():
@@ -72,4 +78,7 @@ def test_every_kind_of_leak_is_caught(tmp_path: Path) -> None:
     assert "9 passed, 7 errors" in text, text
     left_behind = re.findall(r"left behind: process (\d+): sleep", text)
     assert len(left_behind) >= len(processes), text
-    assert all(has_ended(pid) for pid in left_behind), text
+    deadline = time.monotonic() + 30  # a killed process has to be scheduled to end
+    while not all(map(has_ended, left_behind)):
+        assert time.monotonic() < deadline, text
+        time.sleep(0.01)

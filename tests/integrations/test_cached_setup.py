@@ -30,6 +30,7 @@ def set_up(tokenize):
 
 def train(steps, tokens, target, model, optimizer):
     for step, _ in steps:
+        dist.barrier()  # the kill of rank 1 must not interrupt rank 0's set-up
         optimizer.zero_grad()
         (model(tokens[step % len(tokens)]) - target).square().sum().backward()
         optimizer.step()

@@ -29,6 +29,7 @@ def exit_at_once(*error):
 
 
 sys.excepthook = exit_at_once
+threading.excepthook = lambda failure: exit_at_once(failure.exc_value)
 backend, path, rank = sys.argv[1], sys.argv[2], int(sys.argv[3])
 device = torch.device("cuda", rank) if backend != "gloo" else torch.device("cpu")
 if backend != "gloo":
@@ -136,11 +137,22 @@ def another_threads_collective_holds_up_no_training():
 
 
 def the_wait_for_a_late_rank_is_not_compute(model, first_step):
-    """Rank 1 is late until rank 0 has been at work for 0.3 s."""
+    """In the third step, rank 1 is late until rank 0 has been in a collective for 0.3 s."""
+
+    def tell_when_pending():
+        pending()
+        store.set(f"waits{first_step}", "")
+
     for step in range(first_step, first_step + 3):
         telemetry.set_phase(Phase.STEP)
-        store.set(f"step{step}", "") if rank == 0 else store.get(f"step{step}")
-        time.sleep(0.3 * rank * (step == first_step + 2))
+        if step == first_step + 2:
+            settled()
+            values().sum().item()  # a GPU has begun the step too
+            if rank == 0:
+                threading.Thread(target=tell_when_pending).start()
+            else:
+                store.get(f"waits{first_step}")
+                time.sleep(0.3)
         model(values()).sum().backward()
         values().sum().item()
         telemetry.set_phase(Phase.BOUNDARY)
@@ -177,6 +189,7 @@ else:
         [dist.P2POp(dist.isend if rank else dist.irecv, values(), 1 - rank)]
     ):
         work.wait()
+    settled()  # wait() blocks only the stream
     batched_transfers_are_pending_while_the_gpu_waits_for_them()
 ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=device))
 the_wait_for_a_late_rank_is_not_compute(ddp, 62)
