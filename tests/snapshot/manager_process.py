@@ -45,10 +45,24 @@ TOPOLOGY = "ab" * 16
 CHUNK_BYTES = 4096
 SMALL = b"random numbers of rank %d at step %d"
 _Message = TypeVar("_Message")
+_AVAILABLE_BYTES = 1 << 30
+_WITH_FIXED_MEMORY = f"""
+import os, sys
+if "WARM_START_PATH" in os.environ and "ftrain.snapshot.manager" not in sys.modules:
+    import sitecustomize, warm_interpreter  # run this again in the manager's stored interpreter
+    layers = sitecustomize._layers(["-m", "ftrain.snapshot.manager"])
+    warm_interpreter.become([], layers, sys.orig_argv[1:])
+from ftrain.snapshot import manager, memory
+memory.available_memory_bytes = lambda: {_AVAILABLE_BYTES}
+raise SystemExit(manager.main())
+"""
 
 
 class Manager:
-    """One snapshot manager, as its agent sees it. Closes itself as a context manager."""
+    """One snapshot manager, as its agent sees it. Closes itself as a context manager.
+
+    With ``budget_bytes`` it may use that much memory, whatever other processes take or free.
+    """
 
     def __init__(
         self,
@@ -58,6 +72,7 @@ class Manager:
         incarnation: int = 100,
         slots: int = 3,
         wait: bool = True,
+        budget_bytes: float | None = None,
         **more: Any,
     ) -> None:
         self.directory = directory
@@ -71,6 +86,10 @@ class Manager:
             "checkpoint_dir": str(directory / "checkpoints"),
             **more,
         }
+        self.program = ["-m", "ftrain.snapshot.manager"]
+        if budget_bytes is not None:
+            self.program = ["-c", _WITH_FIXED_MEMORY]
+            self.settings["memory_share_max"] = budget_bytes / _AVAILABLE_BYTES
         self.socket_path = str(directory / f"smp{node}.sock")
         self.memory: dict[tuple[int, int], int] = {}  # descriptors kept for the next manager
         self.starts = 0
@@ -84,7 +103,7 @@ class Manager:
         self.link, theirs = local.pair()
         fd = theirs.fileno()
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "ftrain.snapshot.manager", "--fd", str(fd)], pass_fds=[fd]
+            [sys.executable, *self.program, "--fd", str(fd)], pass_fds=[fd]
         )
         theirs.close()
         places = sorted(self.memory)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import mmap
 import os
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
 import torch
-from manager_process import CHUNK_BYTES, RUN_ID, SECRET, SMALL, Manager, Rank, state
+from manager_process import CHUNK_BYTES, RUN_ID, SECRET, SMALL, Manager, Rank, state, until
 
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import StateTensor
@@ -85,10 +85,13 @@ def fetched(manager, client):
 
 def cached_bytes(manager):
     folder = f"/proc/{manager.process.pid}/fd"
-    paths = [f"{folder}/{fd}" for fd in os.listdir(folder)]
-    names = {path: os.path.realpath(path) for path in paths}
-    files = {os.stat(p).st_ino: os.stat(p) for p in paths if "ftrain-fetched" in names[p]}
-    return sum(file.st_blocks * 512 for file in files.values())
+    files = {}
+    for fd in os.listdir(folder):
+        with suppress(FileNotFoundError):  # closed meanwhile
+            if "ftrain-fetched" in os.readlink(f"{folder}/{fd}"):
+                file = os.stat(f"{folder}/{fd}")
+                files[file.st_ino] = file.st_blocks * 512
+    return sum(files.values())
 
 
 def damage(donor, chunks):
@@ -108,7 +111,7 @@ def test_a_node_fetches_the_state_once_from_all_donors_and_frees_it(tmp_path):
         assert cached_bytes(nodes.node) == NBYTES
         data = fetched(nodes.node, ranks[0][1])
         assert (data["nbytes"], list(data["donors"])) == (NBYTES, [0, 1, 2])
-        assert cached_bytes(nodes.node) == 0
+        until(lambda: cached_bytes(nodes.node) == 0)
 
 
 def test_a_dead_donor_and_a_damaged_one_are_replaced(tmp_path):
@@ -147,8 +150,7 @@ def test_what_no_donor_has_intact_is_an_error_even_without_verification(tmp_path
 def test_without_room_in_the_budget_nothing_is_cached_and_the_restore_succeeds(tmp_path):
     with cluster(tmp_path, (0, 1), memory_share_max=1e-12) as nodes:
         assert restored(Restoration([], nodes.sources(0)[0])) == WEIGHTS
-        nodes.node.inventory()  # it has finished with the last chunk
-        assert cached_bytes(nodes.node) == 0
+        until(lambda: cached_bytes(nodes.node) == 0)  # a fetching thread may still hold a chunk
 
 
 @pytest.mark.slow

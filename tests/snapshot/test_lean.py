@@ -11,7 +11,6 @@ from parity_group import ParityNodes
 from test_parity_lag import polling
 
 from ftrain.comms.errors import MemoryShortError
-from ftrain.comms.process import available_memory_bytes
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.snapshot.protocol.lag import ParityLag
 
@@ -20,7 +19,7 @@ NBYTES = 2_000_000
 
 def budget(states):
     """Options for a manager that may use this multiple of a rank's state."""
-    return {"lean_if_short": True, "memory_share_max": states * NBYTES / available_memory_bytes()}
+    return {"lean_if_short": True, "budget_bytes": states * NBYTES}
 
 
 def memory_bytes(manager):

@@ -10,7 +10,6 @@ import pytest
 from manager_process import Manager, Rank, state, until
 from parity_group import ParityNodes
 
-from ftrain.comms.process import available_memory_bytes
 from ftrain.comms.protocol.messages import Notice, VersionId
 from ftrain.snapshot.protocol.messages import PARITY
 
@@ -150,8 +149,8 @@ def test_too_much_lost_is_said(tmp_path: Path) -> None:
 def test_too_little_memory_for_parity_is_said_once_and_training_goes_on(tmp_path: Path) -> None:
     sizes = [2_000_000] * 3
     slots = 4 * (sizes[0] + 20_000)
-    share = (slots + 600_000) / available_memory_bytes()  # parity takes 1 MB for each version
-    with ParityNodes(tmp_path, 3, sizes=sizes, memory_share_max=share) as world:
+    budget_bytes = slots + 600_000  # parity takes 1 MB for each version
+    with ParityNodes(tmp_path, 3, sizes=sizes, budget_bytes=budget_bytes) as world:
         world.join()
         for step in range(1, 6):
             world.capture(step)
