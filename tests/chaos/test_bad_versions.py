@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,9 @@ from small_runs import command, events, losses, node_file, run, slots, wait_for
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.telemetry import Word
 from ftrain.launch.coordinator.state import RecoveryStore
+from ftrain.recovery.injection.job_view import JobView
 from ftrain.recovery.node_file import NodeFile
 
 pytestmark = pytest.mark.slow
@@ -72,6 +74,14 @@ def test_a_version_damaged_in_memory_gives_way_to_an_older_one(
 
 
 TWO_NODES = ("--local-nodes", "2", "--nproc-per-node", "1", "snapshot.chunk_bytes=1048576")
+TWO_NODES += ("snapshot.slots=4",)  # so that a late commit does not cost the newest snapshot
+
+
+def is_committed(run_dir: Path) -> bool:
+    """Whether both nodes have committed ``HELD_AT``, and so hold each other's small sections."""
+    with closing(JobView(run_dir, 2)) as view:
+        view.look()
+        return [seen.page[Word.COMMITTED_STEP] for seen in view.ranks()] == [HELD_AT + 1] * 2
 
 
 def check_repaired(run_dir: Path, damaged: list[str], sources: list[str]) -> None:
@@ -99,7 +109,7 @@ def test_a_damaged_copy_is_repaired_from_another_nodes(
     run_dir = tmp_path / "run"
     newest = VersionId(1, HELD_AT)
     with held(run_dir, *TWO_NODES) as (process, node):
-        wait_for(lambda: all(newest in slots(node_file(run_dir, n), n) for n in range(2)))
+        wait_for(lambda: is_committed(run_dir))
         damage(slots(node, 0)[newest], what)
         os.kill(node.ranks[0].pid, signal.SIGKILL)
         assert process.wait(60) == 0
@@ -138,7 +148,7 @@ def test_memory_that_is_all_damaged_gives_way_to_a_durable_version(
         process,
         node,
     ):
-        wait_for(lambda: VersionId(1, HELD_AT) in slots(node, 0))
+        wait_for(lambda: all(VersionId(1, HELD_AT) in slots(node, rank) for rank in range(2)))
         wait_for(lambda: events(run_dir, "published"))
         for path in slots(node, 0).values():
             damage(path)

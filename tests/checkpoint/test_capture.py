@@ -485,6 +485,7 @@ def left_behind(state: tuple[StateTensor, ...], version: VersionId) -> memoryvie
     )
     engine.start(VersionId(version.epoch, version.step - 1), state, b"")
     engine.barrier(10)
+    assert engine.drain(10)
     assert memory.handed_in
     engine._begin(version, state, b"small", 3)  # and no further
     engine.close()

@@ -6,9 +6,8 @@ import json
 import os
 import random
 import struct
-import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -284,9 +283,14 @@ def test_nobody_writes_to_a_file_that_was_given_up(path: Path) -> None:
     planned = plan_file(ImageReader(image))
     slow = Pace(4096)  # bytes per second: who has got as far waits for its turn
     slow.wait(1024)
-    met = threading.Barrier(2)
-    with ThreadPoolExecutor(2) as workers:
+    tasks: list[Future[None]] = []
+
+    class Workers(ThreadPoolExecutor):
+        def submit(self, *args):
+            tasks.append(super().submit(*args))
+            return tasks[-1]
+
+    with Workers(2) as workers:
         with NewFile(path, planned.nbytes) as file, pytest.raises(CorruptionError):
             write_file(planned, file, workers, slow)
-        idle = [workers.submit(met.wait, 0.3) for _ in range(2)]
-        assert sorted(one.result() for one in idle) == [0, 1]
+        assert [task.done() for task in tasks] == [True] * planned.reader.chunks

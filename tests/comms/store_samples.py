@@ -31,6 +31,7 @@ class Backend:
     folder: Path | None = None
     cluster: EtcdCluster | None = None
     prefix: str = ""
+    lease_s: int = LEASE_S
     opened: list[CoordinatorStore] = field(default_factory=list)
 
     @property
@@ -47,7 +48,11 @@ class Backend:
     def where(self) -> dict[str, Any]:
         """What another process opens it by."""
         if self.cluster is not None:
-            return {"endpoints": self.cluster.endpoints, "prefix": self.prefix}
+            return {
+                "endpoints": self.cluster.endpoints,
+                "prefix": self.prefix,
+                "lease_s": self.lease_s,
+            }
         return {"folder": str(self.folder)}
 
     def open(self) -> CoordinatorStore:
@@ -79,7 +84,7 @@ def open_store(where: dict[str, Any], call_timeout_s: float = 5.0) -> Coordinato
         EtcdOptions(
             endpoints=tuple(where["endpoints"]),
             prefix=where["prefix"],
-            lease_s=LEASE_S,
+            lease_s=where.get("lease_s", LEASE_S),
             call_timeout_s=call_timeout_s,
         )
     )

@@ -66,12 +66,14 @@ def test_messages_that_are_sent_meanwhile_follow_behind(pool: ThreadPoolExecutor
 def test_a_cancelled_transfer_ends_the_channel_and_the_thread(pool: ThreadPoolExecutor) -> None:
     async def run() -> None:
         seen: list[BaseException] = []
+        cancelled = asyncio.Event()
 
         async def handler(channel: Channel) -> None:
             await channel.receive()
             bulk = asyncio.create_task(channel.send_data_by(pool, [memoryview(bytes(1 << 26))]))
             await asyncio.sleep(0.1)
             bulk.cancel()
+            cancelled.set()
             try:
                 await bulk
             except asyncio.CancelledError as error:
@@ -80,7 +82,7 @@ def test_a_cancelled_transfer_ends_the_channel_and_the_thread(pool: ThreadPoolEx
 
         channel, server = await pair(handler)
         await channel.send(StopRequest("go"))
-        await asyncio.sleep(0.3)  # the pipe stays full until then
+        await cancelled.wait()  # the pipe stays full until then
         with pytest.raises(PeerLostError):
             await channel.receive_data_into(bytearray(1 << 26))
         server.close()  # type: ignore[attr-defined]

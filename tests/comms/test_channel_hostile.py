@@ -116,6 +116,7 @@ def test_a_silent_or_slow_stranger_is_cut_off(monkeypatch: pytest.MonkeyPatch) -
             await ends
         assert 0.15 < time.monotonic() - started < 15
         assert server.refused == 2
+        monkeypatch.undo()  # the honest peer gets the usual time
 
     attack(body)
 

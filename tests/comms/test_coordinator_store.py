@@ -16,6 +16,8 @@ from store_samples import TAKE_OVER_S_MAX, Backend, Candidate, Heard, eventually
 from ftrain.comms.errors import LeadershipLostError, StoreUnreachableError, UsageError
 from ftrain.comms.store.base import STATE_BYTES_MAX, Leader
 
+LONG_LEASE_S = 600  # longer than won() waits
+
 
 @pytest.fixture(scope="module", params=["files", "etcd"])
 def cluster(
@@ -45,6 +47,7 @@ def backend(
 
 class TestCoordinatorStore:
     def test_one_wins_and_the_other_takes_its_place(self, backend: Backend) -> None:
+        backend.lease_s = LONG_LEASE_S
         one, other = backend.open(), backend.open()
         first = won(one, "host-a:1")
         began = time.monotonic()
@@ -52,7 +55,7 @@ class TestCoordinatorStore:
         assert backend.moment_s <= time.monotonic() - began < 10
         assert first.assured_s() > 0
         first.resign()
-        second = won(other, "host-b:1", 1.0)
+        second = won(other, "host-b:1")
         assert second.number > first.number
         assert first.lost.is_set()
         assert not second.lost.is_set()
@@ -158,6 +161,7 @@ class TestCoordinatorStore:
         assert term.load() == b"its state"
 
     def test_one_that_was_seen_to_end_is_not_waited_for(self, backend: Backend) -> None:
+        backend.lease_s = LONG_LEASE_S
         candidate = Candidate(backend.where, "killed:1")
         try:
             number = int(candidate.line().removeprefix("leads "))
@@ -167,7 +171,7 @@ class TestCoordinatorStore:
         finally:
             candidate.kill()
         store.bury(number, 10)
-        assert won(store, "b:1", 0.8).number > number
+        assert won(store, "b:1").number > number
 
     @pytest.mark.slow
     def test_a_stopped_leader(self, backend: Backend) -> None:

@@ -107,7 +107,7 @@ def test_grpc_says_nothing_of_its_own(secured: Secured) -> None:
         "from ftrain.comms.errors import FtrainError\n"
         f"store = open_etcd(EtcdOptions(endpoints=({secured.node.endpoint!r},), prefix='x',"
         f" ca={str(secured.folder / 'other-ca.pem')!r}))\n"
-        "try: store.leader(1.0)\n"
+        "try: store.leader(20)\n"
         "except FtrainError as error: print(type(error).__name__)\n"
         "store.close()\n"
     )

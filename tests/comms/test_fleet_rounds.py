@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 import torch
-from fleet_samples import SECRET, Coordinator, until
+from fleet_samples import PATIENT, SECRET, Coordinator, until
 from shared_state_samples import StatePeer, processes, sync_all
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
@@ -17,7 +18,6 @@ from ftrain.comms.fleet.collectives import all_reduce, memory
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.operations import Operations, is_before
 from ftrain.comms.fleet.protocol.messages import TAGS_MAX
-from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.protocol.rounds import ROUND
 from ftrain.comms.protocol.ring import Kind
 
@@ -50,7 +50,7 @@ def test_who_comes_between_synchronise_and_all_reduce_waits_for_the_next_round()
 
 
 def test_who_comes_does_not_interrupt_an_operation_however_long_it_takes() -> None:
-    coordinator = Coordinator(members_expected=2, limits=Limits(silence_ticks=50, change_ticks=5))
+    coordinator = Coordinator(members_expected=2)
     made = [Fleet(coordinator.address, "run", SECRET, peer, 1) for peer in range(2)]
     try:
         for fleet in made:
@@ -58,6 +58,8 @@ def test_who_comes_does_not_interrupt_an_operation_however_long_it_takes() -> No
         ops = [fleet.open() for fleet in made]
         made.append(Fleet(coordinator.address, "run", SECRET, 2, 1))
         made[2].wait_for_view(10)
+        # Only now, because the same limit applies to connecting the rings.
+        coordinator.machine._limits = replace(PATIENT, change_ticks=5)
         late = all_reduce(made[2], torch.ones(8))
         time.sleep(1)  # the long step: four times what a change may take that waits for nobody
         for fleet, op in zip(made, ops, strict=False):

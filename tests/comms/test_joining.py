@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 
 import pytest
-from fleet_samples import Coordinator
+from fleet_samples import Coordinator, until
 from test_finishing import Group
 
 from ftrain.runtime.replicas import connection
@@ -23,6 +23,7 @@ def test_the_first_group_waits_for_others_as_long_as_it_takes(
     monkeypatch.setattr(connection, "_QUIET_S", 0.2)
     coordinator = Coordinator(members_min=2, gather_ticks=1)
     first = Group(coordinator, 0, 1.0)
+    until(lambda: not first.member._fleet.absent_s, "its connection to the coordinator")
     give_up_after(first, 0.3)
     first.begin(first.come)
     time.sleep(2)

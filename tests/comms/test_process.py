@@ -116,7 +116,7 @@ def test_exits_in_words() -> None:
 
 
 def test_pidfds_tell_of_an_end_and_start_times_tell_processes_apart() -> None:
-    with run("input()") as child:
+    with run("import time; time.sleep(60)") as child:
         fd = pidfd_open(child.pid)
         assert not select.select([fd], [], [], 0)[0]
         ticks = process.start_ticks(child.pid)

@@ -4,6 +4,7 @@
 hang, or are slow, in one particular way after a first healthy moment.  ``train`` takes the further
 arguments RUN_DIR NODE RANK EPOCH.  If the file ``held`` is in the run directory, it waits for the
 injector as real ranks do, and if ``slow-restore`` is, it never leaves the second epoch's restore.
+While ``await-fault`` is there, a restarted rank restores until a lasting fault is back in its page.
 """
 
 from __future__ import annotations
@@ -42,6 +43,9 @@ def train(page: TelemetryPage) -> None:
     page.set_phase(Phase.RESTORING, time.monotonic_ns())
     for _ in range(10**6 if epoch == 2 and (run_dir / "slow-restore").exists() else 50):
         poll_fault(page, 0, Phase.RESTORING)
+        time.sleep(0.002)
+    lasting = Word.BAD_NODE_UNTIL_NS, Word.SLOW_STEP_UNTIL_NS
+    while epoch > 1 and (run_dir / "await-fault").exists() and not any(page[w] for w in lasting):
         time.sleep(0.002)
     page[Word.STEP_MEDIAN_NS] = 6_000_000
     collectives = 0

@@ -85,11 +85,13 @@ def test_faults_in_turn_are_recorded_with_their_true_times_and_replayed(job, vie
 
 @pytest.mark.slow
 def test_a_slowdown_returns_after_a_restart_and_stays_behind_when_the_rank_moves(job, view):
+    (job.run_dir / "await-fault").touch()
     with lasting(job, FaultConfig(kind="slow_rank", at_step=5, rank=1, factor=5.0)) as begin:
         os.kill(begin["pid"], signal.SIGKILL)
         wait_for(lambda: rank_on(view, 1).file.epoch == 2 and rank_on(view, 1).step > 3, 30)
         seen = rank_on(view, 1)
         assert all(step_s(seen, seen.step - back) >= begin["added_s"] for back in (2, 3))
+        (job.run_dir / "await-fault").unlink()
         job.start_node(2, 1, 1, 1, 10)  # the spare takes rank 1
         wait_for(lambda: rank_on(view, 2) and rank_on(view, 2).step > 3, 30)
         assert rank_on(view, 2).page[Word.SLOW_STEP_UNTIL_NS] == 0
@@ -102,9 +104,11 @@ def test_a_slowdown_returns_after_a_restart_and_stays_behind_when_the_rank_moves
 
 
 def test_a_bad_node_fails_after_every_start_until_the_fault_ends(job, view):
+    (job.run_dir / "await-fault").touch()
     with lasting(job, FaultConfig(kind="bad_node", at_step=5, node=1)):
         wait_for(lambda: len(job.ends(1)) >= 2, 30)
         assert rank_on(view, 1).page[Word.STEPS_DONE] == 0
+    (job.run_dir / "await-fault").unlink()
     wait_for(lambda: rank_on(view, 1).step > 3, 30)
     assert {end["code"] for end in job.ends(1)} == {1}
     assert job.ends(0) == []

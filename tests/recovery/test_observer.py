@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from fake_job import wait_for
 
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
@@ -30,16 +31,24 @@ class Ranks:
     processes: list[subprocess.Popen[bytes]]
     pages: list[TelemetryPage]
     observer: Observer
+    beats: dict[int, int]  # at the newest poll, of the ranks that let other threads run
 
     def watch(self, seconds: float) -> list[Verdict]:
         """What the observer says in that time, or until it says something."""
         deadline_s = time.monotonic() + seconds
         while time.monotonic() < deadline_s:
+            wait_for(self._have_beaten)  # a beat thread without CPU time looks like a held GIL
             said = self.observer.poll(time.monotonic_ns())
+            self.beats = {rank: self.pages[rank][Word.GIL_BEAT] for rank in self.beats}
             if said:
                 return said
             time.sleep(CONFIG.poll_s)
         return []
+
+    def _have_beaten(self) -> bool:
+        samples = self.observer.samples()
+        able = (sample for sample in samples if sample.alive and sample.state != "T")
+        return all(sample.gil_beat != self.beats.get(sample.rank) for sample in able)
 
 
 @contextmanager
@@ -60,7 +69,8 @@ def running(
                 assert process.poll() is None
                 time.sleep(0.005)
             observer.add(rank, process.pid, pages[rank])
-        yield Ranks(processes, pages, observer)
+        beats = {rank: 0 for rank, name in enumerate(behaviours) if not name.endswith("with_gil")}
+        yield Ranks(processes, pages, observer, beats)
     finally:
         observer.close()
         for process in processes:
@@ -148,10 +158,9 @@ def test_long_user_code_is_warned_about_with_its_stack() -> None:
         assert ranks.pages[0][Word.STALL_WARNED_NS]
         [verdict] = ranks.watch(5)
         assert (verdict.kind, verdict.action) == ("stall", "restart")
-        ranks.processes[0].kill()
         stream = ranks.processes[0].stderr
         assert stream is not None
-        assert b"in sleep" in stream.read()
+        assert any(b"in sleep" in line for line in stream)
 
 
 def test_rank_that_ended_is_left_out_of_the_collective() -> None:
