@@ -25,6 +25,7 @@ from ftrain.launch.worker.messages import (
     Forked,
     ForkFailed,
     ForkRequest,
+    InterruptLateImports,
     LateImportsDone,
     LateImportsFollow,
     Preload,
@@ -156,7 +157,13 @@ class ForkServerClient:
         self._left = {spec.rank for spec in request.ranks}
         self._late = ""
         self._ready_timeout.begin()
+        self.interrupt_late_imports()
         self._ask()
+
+    def interrupt_late_imports(self) -> None:
+        """Have the server get ready now; it continues them when it has no request."""
+        if self._importing is not None and self._importing.index == _LATE:
+            self._process.post(InterruptLateImports())
 
     def call_off(self) -> None:
         """Ranks are not wanted any more.
@@ -235,7 +242,9 @@ class ForkServerClient:
             self._become_ready()
         elif isinstance(message, LateImportsDone):
             self._end_importing()
-            if message.skipped:
+            if message.skipped is None:
+                self._late_imports = self._loop.create_task(self._send_late_imports())
+            elif message.skipped:
                 module, problem = next(iter(message.skipped.items()))
                 text = f"each restart repeats `import {module}`, because it {problem}"
                 others = ", ".join(list(message.skipped)[1:])

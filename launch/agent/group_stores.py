@@ -65,6 +65,7 @@ class GroupStores:
         if self._wanted != message.epoch:
             self._wanted = message.epoch
             self._ready_timeout.begin()
+            self._server.interrupt_late_imports()
         self._go_on()
 
     def served(self, message: StoreServed) -> None:

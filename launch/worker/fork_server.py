@@ -218,7 +218,7 @@ class ForkServer:
         late = self._receive(LateImports)[0]
         gc.disable()
         with self._importing_for_script():
-            skipped = self._preloader.run_late(late) if self._preloader else {}
+            skipped = self._preloader.run_late(late, self._socket) if self._preloader else {}
         gc.freeze()
         gc.enable()
         self._socket.send(LateImportsDone(skipped))

@@ -72,10 +72,15 @@ class LateImports:
 
 
 @dataclass(frozen=True, slots=True)
+class InterruptLateImports:
+    """A restart needs the server. It is ignored if the late imports are done."""
+
+
+@dataclass(frozen=True, slots=True)
 class LateImportsDone:
     """The server forks again."""
 
-    skipped: dict[str, str]  # by module, the problem; completes "it ..."
+    skipped: dict[str, str] | None  # by module, the problem, completing "it ..."; None: interrupted
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +153,7 @@ wire.register(
     ServerReady,
     LateImportsFollow,
     LateImports,
+    InterruptLateImports,
     LateImportsDone,
     RankSpec,
     ForkRequest,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import os
 import random
+import select
 import signal
 import sys
 import types
@@ -25,8 +26,9 @@ from ftrain.comms.environment import (
     is_rank_variable,
     set_variable,
 )
+from ftrain.comms.local import LocalSocket
 from ftrain.comms.process import describe_exit, die_with_parent
-from ftrain.comms.syscalls import memfd_create
+from ftrain.comms.syscalls import memfd_create, pidfd_open
 from ftrain.launch.worker.import_checks import (
     ImportEffects,
     set_ranks,
@@ -102,16 +104,21 @@ class Preloader:
             if is_early:
                 _check_early_load(effects, script.later_variables)
 
-    def run_late(self, late: LateImports) -> dict[str, str]:
-        """Import what is safe of what ranks have imported; returns the others' problems."""
+    def run_late(self, late: LateImports, agent: LocalSocket) -> dict[str, str] | None:
+        """Import what is safe of what ranks have imported; returns the others' problems.
+
+        A message from ``agent`` ends the trials and gives None.  Another call continues them.
+        """
         self._has_late_imports = True
         self._pending.clear()  # the ranks have reported them as changed
         _keep_cuda_uninitialized()
         batches, skipped = list(_batches(late)), dict[str, str]()
-        # Each import that needs a refused one tries that again, and a restart would have to wait.
+        # Each import that needs a refused one tries that again, which could take minutes.
         limit_s = _children_cpu_s() + _TRIALS_S_MIN + 2 * sum(late.import_s.values())
         while batches and _children_cpu_s() < limit_s:
-            count, problem = self._try_in_child(batches, late)
+            if (outcome := self._try_in_child(batches, late, agent)) is None:
+                return None
+            count, problem = outcome
             if count:
                 self._execute(partial(_import_each, chain(*batches[:count])))
             failed, batches = list(chain(*batches[count : count + 1])), batches[count + 1 :]
@@ -132,16 +139,22 @@ class Preloader:
         if self._script.files and not self._has_late_imports:
             record_late_imports(self._directory, tuple(self._script.files))
 
-    def _try_in_child(self, batches: list[list[str]], late: LateImports) -> tuple[int, str]:
+    def _try_in_child(
+        self, batches: list[list[str]], late: LateImports, agent: LocalSocket
+    ) -> tuple[int, str] | None:
         """How many of the first batches are safe, and the problem of the next one."""
         with open(memfd_create("ftrain-import-trial"), "r+b", buffering=0) as report:
             server = os.getpid()
             if (child := os.fork()) == 0:
                 self._trial(server, batches, late, report.write)
-            os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+            with open(pidfd_open(child), "rb", buffering=0) as ended:
+                interrupted = agent in select.select([ended, agent], [], [])[0]
+            os.kill(child, signal.SIGKILL)
             with suppress(OSError):
                 os.killpg(child, signal.SIGKILL)  # what its imports have started
             status = os.waitpid(child, 0)[1]
+            if interrupted:
+                return None
             report.seek(0)
             *passed, problem = report.read().decode().split("\n")
         if os.waitstatus_to_exitcode(status) == -signal.SIGALRM:

@@ -20,6 +20,7 @@ from ftrain.recovery.node_file import node_file_path, read_node_file
 # A forked rank runs the script; then its parent preloads what the rank has recorded.
 PRELOAD = """
     import json, os, runpy, sys
+    from ftrain.comms.local import pair
     from ftrain.launch.worker.import_recorder import ImportRecorder
     from ftrain.launch.worker.messages import LateImports, Preload
     from ftrain.launch.worker.preloader import Preloader
@@ -33,8 +34,9 @@ PRELOAD = """
             json.dump([dict(recorder.imports), recorder.digests, recorder.import_s], file)
         os._exit(0)
     assert os.wait()[1] == 0
+    agent, server = pair()
     with open("record") as file:
-        skipped = preloader.run_late(LateImports(*json.load(file), ()))
+        skipped = preloader.run_late(LateImports(*json.load(file), ()), server)
     loaded = [name for name in ("early", "library", "later") if name in sys.modules]
     print(json.dumps([loaded, skipped]), flush=True)
     os._exit(0)
@@ -205,3 +207,28 @@ def test_restart_and_spare_inherit_an_import_of_the_first_step(tmp_path):
     found = rows(tmp_path / "rows")
     assert [row["early"] for row in found[:2] + found[-2:]] == [False, False, True, True]
     assert all(row["rank"] == row["seen"] for row in found)
+
+
+BLOCKS_FIRST_TRIAL = """
+        if os.getsid(0) != os.getpid() and not os.path.exists("tried"):  # not in a rank
+            open("tried", "w").close()
+            time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+def test_a_restart_interrupts_the_trials_which_continue_afterwards(tmp_path):
+    write(tmp_path, LIBRARIES | {"@slow.py": LIBRARIES["@slow.py"].rstrip() + BLOCKS_FIRST_TRIAL})
+
+    def restart():
+        before = len(rows(tmp_path / "rows"))
+        os.kill(read_node_file(node_file_path(job.run_dir, 0)).ranks[0].pid, signal.SIGKILL)
+        wait_for(lambda: len(rows(tmp_path / "rows")) > before, 120)
+
+    with launched(tmp_path, SCRIPT, "--nproc-per-node=1", "launch.preload=[paths]") as job:
+        wait_for((tmp_path / "tried").exists, 120)
+        restart()
+        wait_for(lambda: "each restart repeats `import by_rank`" in job.shown, 120)
+        restart()
+    # A trial that the restart had waited for would have timed out, and refused the import.
+    assert rows(tmp_path / "rows")[-1]["early"], job.shown

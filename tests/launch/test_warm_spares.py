@@ -98,7 +98,7 @@ def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeyp
     # A node that is back before the ranks restart keeps its place, so this one stays down.
     fault = "faults.schedule=[{kind:node,at_step:5,node:1,down_s:600}]"
     options += ["detection.node_lease_s=15", fault]
-    # A restart would wait for a fork server that has begun to try the ranks' imports of Inductor.
+    # Three fork servers would spend much CPU time on the ranks' imports of Inductor.
     options += ["launch.preload_imports=false"]
     with launched(tmp_path, TRAINING, *options) as launch:
 
