@@ -64,6 +64,7 @@ class SlotStore:
         self.numa_nodes: dict[int, int] = {}  # by rank; -1: it is not bound to one
         self._regions: dict[Place, Region] = {}
         self._held: dict[Place, Held] = {}
+        self._adopted: set[Place] = set()  # from an earlier manager
         self._shares: dict[int, tuple[bytes, tuple[Share, ...]]] = {}  # by rank: of which index
         self.smalls_too_large = False  # the newest announcement had to leave them out
         self._smalls: dict[VersionId, dict[int, tuple[Held, bytes]]] = {}
@@ -82,6 +83,7 @@ class SlotStore:
             os.close(fd)
             return
         self._regions[rank, slot] = Region(fd)
+        self._adopted.add((rank, slot))
         self.reload(rank, slot)
 
     def region(self, rank: int, slot: int) -> Region:
@@ -291,8 +293,11 @@ class SlotStore:
             self.custody.writes(rank, slot, reader.identity.version)
 
     def reload_rank(self, rank: int) -> None:
-        """Reload every slot that a dead rank was writing."""
+        """Reload every slot that a dead rank was writing, perhaps by an earlier manager's grant."""
         for slot, state in enumerate(self.custody.slots(rank)):
+            is_unsure = state.state is SlotState.SEALED and (rank, slot) in self._adopted
+            if is_unsure and (reader := self._readable(rank, slot)) is not None:
+                self.claim(rank, slot, reader.identity.version)  # unless it has the same version
             if state.state is SlotState.WRITING:
                 self.reload(rank, slot)
 

@@ -243,6 +243,30 @@ def test_manager_killed_in_mid_capture_costs_no_version(tmp_path: Path) -> None:
             assert rank.restored(3) == {0: state(0, 3)}
 
 
+@pytest.mark.parametrize("sealed", [True, False])
+def test_a_rank_overwrites_an_adopted_slot_and_dies_before_it_reconnects(tmp_path, sealed):
+    with Manager(tmp_path) as manager:
+        manager.group()
+        with Rank(manager) as rank:
+            for step in range(1, 6):
+                assert rank.capture(step)
+                manager.newest_committed(v(step))
+            manager.kill()
+            manager.start()
+            manager.group()
+            assert steps_held(manager) == [3, 4, 5]
+            writer = rank.start(6)  # in the slot that was granted ahead
+            if sealed:
+                writer.seal()
+            manager.rank_died(0)
+            held = sorted(one.version.step for one in manager.finish_captures(deadline_s=0.1))
+        assert held == [4, 5] + [6] * sealed
+        manager.group(epoch=2, base=v(held[-1]))
+        with Rank(manager, epoch=2) as rank:
+            for step in held:
+                assert rank.restored(step, epoch=1) == {0: state(0, step)}
+
+
 def test_without_a_manager_captures_are_denied_soon_and_come_back(tmp_path: Path) -> None:
     with Manager(tmp_path) as manager:
         manager.group()
