@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -362,6 +362,16 @@ def test_grpc_is_imported_only_when_it_is_used() -> None:
 def test_options_that_can_not_be(options: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         EtcdOptions(**({"endpoints": ("127.0.0.1:1",), "prefix": "p"} | options))
+
+
+def test_the_end_of_a_campaign_leaves_etcd_time_to_answer(cluster, monkeypatch):
+    where, limits_s = {"endpoints": cluster.endpoints, "prefix": "/ending", "lease_s": 60}, []
+    with closing(open_store(where, 30)) as store:
+        won(store, "a:1")
+        ask = store.leader
+        monkeypatch.setattr(store, "leader", lambda limit_s: limits_s.append(limit_s) or ask(30))
+        assert store.campaign("b:1", 1.1) is None  # it asks again after a second
+    assert min(limits_s) >= 1
 
 
 def test_a_closed_port_is_a_sentence() -> None:

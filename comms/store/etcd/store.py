@@ -30,13 +30,14 @@ class EtcdStore:
         """As the protocol says."""
         check_address(address)
         deadline_s = time.monotonic() + timeout_s
+        least_s = min(timeout_s, _LOOK_AGAIN_S)  # for an answer, however close the deadline is
         freed = threading.Event()
         watch = self.watch_leader(lambda leader: freed.set() if leader is None else None)
         try:
             while (left_s := deadline_s - time.monotonic()) > 0:
                 freed.clear()  # before asking, so that what changes after the answer is noticed
-                if self.leader(left_s) is None:
-                    term = self._try(address, max(0.001, deadline_s - time.monotonic()))
+                if self.leader(max(least_s, left_s)) is None:
+                    term = self._try(address, max(least_s, deadline_s - time.monotonic()))
                     if term is not None:
                         return term
                 freed.wait(max(0.0, min(deadline_s - time.monotonic(), _LOOK_AGAIN_S)))
