@@ -148,12 +148,12 @@ class Preloader:
             if (child := os.fork()) == 0:
                 self._trial(server, batches, late, report.write)
             with open(pidfd_open(child), "rb", buffering=0) as ended:
-                interrupted = agent in select.select([ended, agent], [], [])[0]
+                readable = select.select([ended.fileno(), agent.fileno()], [], [])[0]
             os.kill(child, signal.SIGKILL)
             with suppress(OSError):
                 os.killpg(child, signal.SIGKILL)  # what its imports have started
             status = os.waitpid(child, 0)[1]
-            if interrupted:
+            if agent.fileno() in readable:
                 return None
             report.seek(0)
             *passed, problem = report.read().decode().split("\n")
