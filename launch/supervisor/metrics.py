@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import signal
 import socket
 import time
@@ -89,9 +90,9 @@ class Exporter:
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with closing(writer), suppress(OSError, EOFError, asyncio.LimitOverrunError):
                 request = await reader.readuntil(b"\r\n\r\n")
-                writer.write(response.encode())
-                if b"x-prometheus-scrape" in request.lower():
+                if b"x-prometheus-scrape" in request.lower() and not _has_hung_up(writer):
                     waiting.discard(writer.get_extra_info("peername")[0])
+                writer.write(response.encode())
 
         limit_s = _LAST_SCRAPE_S if code == 0 else _LAST_SCRAPE_HURRIED_S
         with closing(await asyncio.start_server(answer, sock=self._listener.dup())):
@@ -117,3 +118,12 @@ class Exporter:
                     listener.shutdown(socket.SHUT_RDWR)  # refuse scrapes instead of queueing them
                 return
             self._warn(f"the exporter ended ({child.ended}) and is restarted")
+
+
+def _has_hung_up(writer: asyncio.StreamWriter) -> bool:
+    """Whether the client has closed the connection, as Prometheus does when a scrape times out."""
+    if writer.is_closing():
+        return True
+    poller = select.poll()
+    poller.register(writer.get_extra_info("socket"), select.POLLRDHUP)
+    return bool(poller.poll(0))

@@ -1,10 +1,13 @@
 """The parts of the metrics exporter, the accounting of time, and the shipped alert rules."""
 
+import asyncio
 import math
 import re
 import socket
 import threading
+import time
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -23,6 +26,7 @@ from ftrain.launch.exporter.collector import (
 from ftrain.launch.exporter.server import CONNECTIONS_MAX, MetricsServer
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.launch.supervisor.metrics import Exporter
 
 
 def test_time_is_split_during_and_after_an_incident():
@@ -171,3 +175,24 @@ def test_each_alert_fires_on_its_own_problem_only(tmp_path):
     suite = {"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}
     (tmp_path / "suite.yml").write_text(yaml.safe_dump(suite))
     promtool("test", "rules", tmp_path / "suite.yml")
+
+
+def test_the_exit_code_waits_for_a_scrape_that_has_not_timed_out():
+    request = b"GET /metrics HTTP/1.1\r\nX-Prometheus-Scrape-Timeout-Seconds: 1\r\n\r\n"
+
+    async def scrape_twice(listener):
+        exporter = Exporter(None, None, [])
+        exporter._listener, exporter._service = listener, Mock(alive=False)
+        exporter._scrapers["127.0.0.1"] = time.monotonic(), 30.0
+        with socket.create_connection(listener.getsockname()) as given_up:
+            given_up.sendall(request)
+        serving = asyncio.create_task(exporter.serve_exit_code(0))
+        assert not (await asyncio.wait([serving], timeout=0.3))[0]
+        reader, writer = await asyncio.open_connection(*listener.getsockname())
+        with closing(writer):
+            writer.write(request)
+            assert (await reader.read()).endswith(b"\nftrain_exit_code 0\n")
+        await asyncio.wait_for(serving, 30)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        asyncio.run(scrape_twice(listener))
