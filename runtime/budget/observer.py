@@ -170,9 +170,8 @@ class BudgetObserver(StepObserver):
 
     def _is_granted(self, backend: SnapshotBackend) -> bool:
         """Whether the schedule in force is the newest, and follows this rank's newest wish."""
-        step, timetable = self._run.step, backend.pacer.timetable
-        schedule = timetable.at(step)
-        if schedule is None or schedule is not timetable.newest:
+        step, schedule = self._run.step, backend.pacer.schedule
+        if schedule is None or schedule is not backend.pacer.timetable.newest:
             return False
         return step >= self._changed_step and schedule.every >= self._budget.every
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from ftrain.configs.schema import FtrainConfig, SnapshotConfig
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.lag import ParityLag
-from ftrain.snapshot.protocol.schedule import Timetable, serves_checkpoint
+from ftrain.snapshot.protocol.schedule import Schedule, Timetable, serves_checkpoint
 
 SMALL_BYTES = 32 << 20
 SMALL_S = 60.0
@@ -23,6 +23,7 @@ class Pacer:
     ) -> None:
         self.every = config.snapshot.fixed_steps  # the intervals in force, in steps
         self.parity_every = 1
+        self.schedule: Schedule | None = None  # that they are from; it changes between updates
         self.next_is_due = True  # every update gets a snapshot
         self.every_update = False  # whatever the schedule says
         self.timetable = Timetable()
@@ -60,7 +61,7 @@ class Pacer:
 
     def _is_due(self, step: int, copied_step_s: float) -> bool:
         previous = step - 1 if self._previous is None else self._previous
-        schedule = self.timetable.at(step)
+        self.schedule = schedule = self.timetable.at(step)
         self.parity_every = schedule.parity_every if schedule else 1
         if schedule is not None and schedule.every > 1:
             self.every = schedule.every

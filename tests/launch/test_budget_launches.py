@@ -2,14 +2,20 @@
 
 import os
 import signal
+from collections import deque
+from unittest.mock import Mock
 
 import pytest
 from budget_runs import events, require_undisturbed_weights
 from launching import launched, rows, wait_for
 
 from ftrain.comms.errors import ConfigError
+from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.node_file import node_file_path, read_node_file
+from ftrain.runtime.budget.observer import BudgetObserver
+from ftrain.runtime.budget.pacer import Pacer
 from ftrain.runtime.config.resolve import resolve
+from ftrain.snapshot.protocol.schedule import NEVER, Schedule, ScheduleStatus
 
 SCRIPT = """
 import os, time, torch, torch.distributed as dist, ftrain
@@ -77,3 +83,20 @@ def test_a_budget_out_of_range_is_refused(budget):
         ConfigError, match=r"overhead_max must be (more than 0 and at most 1|a num).*0\.03"
     ):
         resolve([f"snapshot.overhead_max={budget}"])
+
+
+@pytest.mark.parametrize("every", [6, NEVER])
+def test_a_schedule_that_begins_within_an_update_is_reported_only_after_it(every):
+    schedules = deque([Schedule(1, 1, 0, 24, 1), Schedule(1, 2, 31, every, 1)])
+    client = Mock(schedules=schedules, schedule_status=ScheduleStatus(), lean=False)
+    pacer = Pacer(FtrainConfig(), client, print)
+    pacer.wait_for_parity = Mock()
+    observer = Mock(_changed_step=31, _budget=Mock(every=every))
+    reported = {}
+    for step in range(30, 34):
+        if step % 3 == 0:
+            pacer.at_boundary(step, last=False, copied_step_s=0.0)
+        observer._run.step = step
+        if BudgetObserver._is_granted(observer, Mock(pacer=pacer)):
+            reported[step] = pacer.every
+    assert reported == {33: every}
