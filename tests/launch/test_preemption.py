@@ -6,8 +6,10 @@ import signal
 from contextlib import suppress
 
 import pytest
+from budget_runs import events
 from launching import launched, wait_for
 
+from ftrain.comms.disk_faults import DiskFault, disk_fault
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.coordinator.grace import GraceCheck
 
@@ -21,6 +23,8 @@ evaluation = iter(other)
 for step, batch in ftrain.Session(model=model, optimizer=optimizer, data=loader).steps():
     model(batch + next(evaluation)).sum().backward()
     if step == 3 and os.path.exists("bug"):
+        while not os.path.exists("go-on"):
+            time.sleep(0.01)
         raise ValueError("a bug")
     optimizer.step()
     optimizer.zero_grad()
@@ -64,10 +68,14 @@ def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
     (tmp_path / "bug").touch()
     slow = ("checkpoint.bytes_per_s_max=1e6", "launch.stop_grace_s=2", "launch.max_restarts=0")
     with launched(tmp_path, TRAINS, *slow, "snapshot.finish_capture_s=10") as launch:
-        assert launch.wait() == 1
+        wait_for(lambda: "writing a checkpoint may take" in launch.shown)
+        with disk_fault(launch.run_dir / "state", "slow", DiskFault(bytes_per_s=1.2e6)):
+            (tmp_path / "go-on").touch()
+            assert launch.wait() == 1
     assert "step 3 is saved" in launch.shown
+    (written,) = events(launch, "written")
+    assert written["data"]["seconds"] > 2
     assert launch.shown.count("after a stop signal only 1 s are reserved") == 1
-    assert "writing a checkpoint may take" in launch.shown
 
 
 @pytest.mark.slow
