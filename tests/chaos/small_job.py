@@ -49,6 +49,12 @@ def hold() -> None:
         time.sleep(1)
 
 
+def await_checkpoint() -> None:
+    """Return once the coordinator has published a checkpoint."""
+    while b'"published"' not in Path("run/events.jsonl").read_bytes():
+        time.sleep(0.02)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=120)
@@ -61,7 +67,7 @@ def main() -> None:
     parser.add_argument("--leave-again", action="store_true")
     parser.add_argument("--alone-in-store", action="store_true")
     parser.add_argument("--hold-at", type=int, default=-1)
-    parser.add_argument("--save-at", type=int, nargs="*", default=[])
+    parser.add_argument("--await-checkpoint-at", type=int, default=-1)
     parser.add_argument("--pause-s", type=float, default=0.0)
     args = parser.parse_args()
     dist.init_process_group("gloo")
@@ -79,11 +85,11 @@ def main() -> None:
         x = torch.randn(64, args.width, generator=torch.Generator().manual_seed(step))
         loss = model(x).pow(2).mean()
         loss.backward()
+        if step == args.await_checkpoint_at:
+            await_checkpoint()
         optimizer.step()
         optimizer.zero_grad()
         session.log(loss=loss)
-        if step in args.save_at:
-            session.save()
         if step == args.hold_at and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
             hold()
         if step % args.every == args.every - 1 and dist.get_rank() == 0:

@@ -144,10 +144,8 @@ def test_memory_that_is_all_damaged_gives_way_to_a_durable_version(
     tmp_path: Path, undisturbed: list[dict[int, float]]
 ) -> None:
     run_dir = tmp_path / "run"
-    with held(run_dir, "checkpoint.durable_every_s=0.1", "launch.max_restarts=5") as (
-        process,
-        node,
-    ):
+    durable = f"checkpoint.durable_every_steps={HELD_AT}"  # a timer may aim beyond the held step
+    with held(run_dir, durable, "launch.max_restarts=5") as (process, node):
         wait_for(lambda: all(VersionId(1, HELD_AT) in slots(node, rank) for rank in range(2)))
         wait_for(lambda: events(run_dir, "published"))
         for path in slots(node, 0).values():
@@ -163,7 +161,8 @@ def test_memory_that_is_all_damaged_gives_way_to_a_durable_version(
 def test_a_damaged_durable_version_gives_way_and_another_model_does_not(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     options = ["--nproc-per-node", "2"]
-    run(run_dir, options, ["--steps", "120", "--save-at", "20", "80"])
+    periodic = [*options, "checkpoint.durable_every_steps=80"]
+    run(run_dir, periodic, ["--steps", "120", "--await-checkpoint-at", "80"])
     newest, older = DurableStore(run_dir / "checkpoints").versions()
     before = losses(run_dir)
 

@@ -18,7 +18,8 @@ def test_a_collective_skipped_on_another_node_is_a_desync_and_is_undone(
 ) -> None:
     faults = ["faults.kind=skip_collective", "faults.at_step=10", f"faults.rank={rank}"]
     layout = ["--local-nodes=2", "--nproc-per-node=1"]
-    run(tmp_path / "run", [*layout, *faults], ["--steps", "100"])
+    # The counts are compared periodically, so the first attempt must not reach its end.
+    run(tmp_path / "run", [*layout, *faults], ["--steps", "100", "--hold-at", "99"])
     (incident,) = events(tmp_path / "run", "incident")
     assert [(f["rank"], f["kind"]) for f in incident["failures"]] == [(rank, "desync")]
     assert "collectives up to step" in incident["cause"]
