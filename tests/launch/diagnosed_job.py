@@ -38,6 +38,10 @@ model = torch.nn.parallel.DistributedDataParallel(layer)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=settings["steps"])
 for step, _ in session.steps():
+    if "steps_after_restart" in settings and ftrain.attempt().restarts:
+        if not settings["steps_after_restart"]:
+            break
+        settings["steps_after_restart"] -= 1
     if str(step) in first_attempt:
         Path(f"bug-{{step}}-{{rank}}").touch()
         globals()[settings["bugs"][str(step)]]()

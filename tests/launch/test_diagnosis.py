@@ -152,12 +152,13 @@ def test_a_node_behind_a_cut_link_is_swapped(tmp_path):
 
 @pytest.mark.slow
 def test_a_straggler_is_swapped_on_request(tmp_path):
+    """The swap comes ten seconds after the verdict, and only if the job still trains then."""
     tokens = "--local-nodes=2", "--spares=1", "detection.stragglers=swap"
-    with job(
-        tmp_path, 80, *tokens, schedule("kind:slow_rank,rank:0,at_step:15,factor:5")
-    ) as launch:
-        ends_undisturbed(launch, 80)
-    verdict(launch.run_dir, "noncommunication_slow", nodes=[0], action="swap")
+    slow = schedule("kind:slow_rank,rank:0,at_step:15,factor:5")
+    with job(tmp_path, 10**6, *tokens, slow, steps_after_restart=10) as launch:
+        verdict(launch.run_dir, "noncommunication_slow", nodes=[0], action="swap")
+        assert launch.wait(240) == 0
+        ends_undisturbed(launch, events(launch.run_dir, "published")[-1]["version"]["step"])
     places = events(launch.run_dir, "formation")[-1]["formation"]["places"]
     assert [place["node"] for place in places] == [2, 1]
 

@@ -46,10 +46,10 @@ def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # no
     with NamespaceJob(hosts, tmp_path, *options, steps=40, step_s=0.3) as job:
         begin(job)
         victim = job.leader()
+        wait_for(lambda: "as may any one of the racks rack0, rack" in job.shown(victim))
         victim.go_dark()
         job.finish([host for host in hosts if host is not victim])
         assert job.leader() is not victim
-        assert "as may any one of the racks rack0, rack" in job.shown(victim)
         assert [event["restore"]["level"] for event in job.events("incident")] == ["parity"]
         assert job.events("incident")[0]["detection_s"] > 3, "the election is lost time too"
         assert job.events("total_steps")[-1]["term"] == job.events("leader")[-1]["term"]
