@@ -293,10 +293,13 @@ class SlotStore:
             self.custody.writes(rank, slot, reader.identity.version)
 
     def reload_rank(self, rank: int) -> None:
-        """Reload every slot that a dead rank was writing, perhaps by an earlier manager's grant."""
+        """Reload every slot that a dead rank was writing.
+
+        An adopted slot may be one of them, if the earlier manager had granted it to the rank.
+        """
         for slot, state in enumerate(self.custody.slots(rank)):
-            is_unsure = state.state is SlotState.SEALED and (rank, slot) in self._adopted
-            if is_unsure and (reader := self._readable(rank, slot)) is not None:
+            may_be_stale = state.state is SlotState.SEALED and (rank, slot) in self._adopted
+            if may_be_stale and (reader := self._readable(rank, slot)) is not None:
                 self.claim(rank, slot, reader.identity.version)  # unless it has the same version
             if state.state is SlotState.WRITING:
                 self.reload(rank, slot)

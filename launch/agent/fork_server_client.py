@@ -161,7 +161,7 @@ class ForkServerClient:
         self._ask()
 
     def interrupt_late_imports(self) -> None:
-        """Have the server get ready now; it continues them when it has no request."""
+        """Stop the server's import trials, so that it can fork; they resume when it is idle."""
         if self._importing is not None and self._importing.index == _LATE:
             self._process.post(InterruptLateImports())
 

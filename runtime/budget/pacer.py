@@ -21,9 +21,8 @@ class Pacer:
     def __init__(
         self, config: FtrainConfig, client: SnapshotClient, warn: Callable[[str], None]
     ) -> None:
-        self.every = config.snapshot.fixed_steps  # the intervals in force, in steps
-        self.parity_every = 1
-        self.schedule: Schedule | None = None  # that they are from; it changes between updates
+        self.every = config.snapshot.fixed_steps  # the snapshot interval in force, in steps
+        self.schedule: Schedule | None = None  # in force; it changes only between optimizer updates
         self.next_is_due = True  # every update gets a snapshot
         self.every_update = False  # whatever the schedule says
         self.timetable = Timetable()
@@ -34,6 +33,11 @@ class Pacer:
         self._previous: int | None = None  # the newest boundary that could have a snapshot
         self._unchecked_step: int | None = None  # whose parity lag is still to be checked
         self._began_s: float | None = None
+
+    @property
+    def parity_every(self) -> int:
+        """The parity interval in force, in steps."""
+        return self.schedule.parity_every if self.schedule else 1
 
     @property
     def exempt(self) -> bool:
@@ -62,7 +66,6 @@ class Pacer:
     def _is_due(self, step: int, copied_step_s: float) -> bool:
         previous = step - 1 if self._previous is None else self._previous
         self.schedule = schedule = self.timetable.at(step)
-        self.parity_every = schedule.parity_every if schedule else 1
         if schedule is not None and schedule.every > 1:
             self.every = schedule.every
             waiting = self.client.schedule_status.checkpoint_step
