@@ -106,9 +106,7 @@ def protected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
     """Measures from a snapshot after the schedule was announced, for whole intervals."""
     import ftrain
     from ftrain.comms.telemetry import Word
-    from ftrain.runtime.budget import pacer
 
-    pacer.SMALL_S = 0.0  # the first minute of a job with little state is not measured
     copy_s = training.plain_copy_s()
     session = ftrain.Session(model=training.model, optimizer=training.optimizer, total_steps=10**9)
     page = session._lifecycle.generation.page

@@ -143,15 +143,13 @@ class BudgetObserver(StepObserver):
             return
         if self._config.snapshot.fixed:
             share = self._measured_share()
-        elif pacer.exempt:
-            return
         else:
             self._ask(backend, costs, needs, now_s)
             settled = page[Word.OVERHEAD_PPM] or (
                 self._budget.settled and self._is_granted(backend)
             )
             share = self._budget.share(costs, needs, pacer.every, parity_every) if settled else 0.0
-        if share and not pacer.exempt:
+        if share:
             page[Word.STEP_OVERHEAD_PPM] = round(
                 1e6 * costs.bookkeeping_s / costs.step_s * (1 - share)
             )

@@ -5,14 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from ftrain.configs.schema import FtrainConfig, SnapshotConfig
+from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.lag import ParityLag
 from ftrain.snapshot.protocol.schedule import Schedule, Timetable, serves_checkpoint
-
-SMALL_BYTES = 32 << 20
-SMALL_S = 60.0
-_DEFAULT_BUDGET = SnapshotConfig().overhead_max
 
 
 class Pacer:
@@ -32,28 +28,15 @@ class Pacer:
         self._lag = ParityLag(self._config)
         self._previous: int | None = None  # the newest boundary that could have a snapshot
         self._unchecked_step: int | None = None  # whose parity lag is still to be checked
-        self._began_s: float | None = None
 
     @property
     def parity_every(self) -> int:
         """The parity interval in force, in steps."""
         return self.schedule.parity_every if self.schedule else 1
 
-    @property
-    def exempt(self) -> bool:
-        """Whether the default budget does not apply yet.
-
-        In a small job's first minute, longer intervals would save only a few seconds.
-        """
-        if self._config.overhead_max != _DEFAULT_BUDGET:
-            return False
-        young = self._began_s is None or time.monotonic() < self._began_s + SMALL_S
-        return young and self.client.slot_bytes <= SMALL_BYTES
-
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
         self.wait_for_parity()  # for a step that did not call the optimizer
-        self._began_s = self._began_s or time.monotonic()
         while self.client.schedules:
             self.timetable.add(self.client.schedules.popleft())
         self._unchecked_step = None if last or copied_step_s else step
@@ -96,8 +79,7 @@ class Pacer:
             return
         needs_slot = self.client.lean and self._is_due(step + 1, 0.0)
         required = self._lag.required_step(step, needs_slot=needs_slot)
-        bounded = self._config.fixed or (self.exempt and self.timetable.at(step) is None)
-        if required is None or not (bounded or needs_slot):
+        if required is None or not (self._config.fixed or needs_slot):
             return
         began_s = time.monotonic()
         stuck_at = self.client.wait_for_parity(required, self._lag.timeout_s(began_s))
