@@ -1,0 +1,98 @@
+"""What must hold after every launch, whatever its test is about."""
+
+import json
+import re
+import sysconfig
+from dataclasses import dataclass
+
+_TRACEBACK = re.compile(
+    r"^(?P<prefix>.*?)Traceback \(most recent call last\):\n"
+    r"(?P<frames>(?:(?P=prefix) .*\n)+)(?P=prefix)(?P<error>[\w.]+).*\n?"
+    r"(?P<chained>.*\n.*(?:The above exception|During handling))?",
+    re.MULTILINE,
+)
+_OURS = re.compile(r"/ftrain/(launch|runtime|recovery|snapshot|checkpoint|comms|configs)/")
+_BUGS = re.compile(
+    "(Assertion|Attribute|Index|Key|Name|Type|UnboundLocal|Value|ZeroDivision|Buffer)Error"
+)
+_INTERRUPTED = ("another failure came first", "the job ended first")
+
+
+@dataclass
+class Expected:
+    """How a launch may differ from a healthy one."""
+
+    # The restart check's verdicts: one for all incidents, or a list. None: see verdicts_for().
+    checks: str | list[str] | None = None
+    update_steps: int = 1  # the Session's steps in one optimizer update
+    # The tiers that the test breaks: snapshot, parity, checkpoint, upload; and "final" if the
+    # launch may end with a checkpoint that lacks completed updates.
+    lapses: tuple[str, ...] = ()
+    tracebacks: bool = False  # the test crashes ftrain's own code
+
+
+def rows(path):
+    """The whole lines of JSON in a file; none if it is not there yet."""
+    found = []
+    for line in path.read_text(errors="replace").splitlines() if path.is_file() else ():
+        try:
+            found.append(json.loads(line))
+        except ValueError:
+            continue  # being written, or torn by a SIGKILL
+    return found
+
+
+def check_launch(run_dir, shown, expected, since_s=0.0):
+    """Check the terminal's output, and what was logged from Unix time ``since_s`` on."""
+    verdicts = []
+    for log in sorted(run_dir.glob("**/events.jsonl")):  # a fleet has one for each group
+        events = [event for event in rows(log) if event.get("wall_s", 0) >= since_s]
+        formations = {e["formation"]["epoch"]: e["formation"] for e in events if "formation" in e}
+        for event in events:
+            if event["kind"] == "lapse":
+                assert event["data"]["tier"] in expected.lapses, f"unexpected: {event['text']}"
+            elif event["kind"] == "incident":
+                verdicts.append(event["check"])
+                right = verdicts_for(event, formations, expected.update_steps)
+                assert expected.checks is not None or event["check"] in right, event["text"]
+    if (checks := expected.checks) is not None:
+        right = [checks] * len(verdicts) if isinstance(checks, str) else list(checks)
+        assert verdicts == right, f"the restart check said {verdicts}, not {right}"
+    if not expected.tracebacks:
+        logs = [log for log in run_dir.glob("**/stderr.log") if log.stat().st_mtime >= since_s]
+        for text in (shown, *(log.read_text(errors="replace") for log in logs if log.is_file())):
+            assert not (found := our_tracebacks(text)), f"a traceback of ftrain's:\n{found[0]}"
+
+
+def verdicts_for(incident, formations, update_steps):
+    """`exact`, unless the records show a situation that docs/restart_check.md lists."""
+    if incident["restore"]["unchecked"] or not incident["progress_known"]:
+        return {"unchecked"}
+    before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
+    # The newest update's fingerprint may have been lost with the ranks.
+    comparable = before & after and incident["steps_recomputed"] > update_steps
+    if comparable and incident["check_reason"] not in _INTERRUPTED:
+        return {"exact"}
+    return {"exact", "unchecked"}
+
+
+def _ranks(formation):
+    places = formation["places"] if formation else ()
+    return {(one["node"], one["incarnation"], one["first_rank"], len(places)) for one in places}
+
+
+def our_tracebacks(text):
+    """Those of ftrain's own processes and threads, and of its bugs in a call from the script."""
+    found = []
+    for match in _TRACEBACK.finditer(text):
+        files = [f for f in re.findall(r'File "(.*?)"', match["frames"]) if not _is_pythons(f)]
+        ours = [bool(_OURS.search(file)) for file in files]
+        is_bug = ours and (all(ours) or (ours[-1] and _BUGS.fullmatch(match["error"])))
+        if is_bug and not match["chained"]:
+            found.append(match[0])
+    return found
+
+
+def _is_pythons(file):
+    in_library = file.startswith(("<frozen", sysconfig.get_path("stdlib")))
+    return (in_library and "site-packages" not in file) or "/warm_start/" in file or "<str" in file
