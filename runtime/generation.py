@@ -120,6 +120,7 @@ class Generation:
 
     def report_start(self, step: int, *, saved: bool) -> None:
         """Training starts at ``step``; ``saved``: a snapshot or checkpoint of it exists."""
+        self.backend.start_at(step)
         self.page[Word.STEP] = self.page[Word.BEGAN_STEP] = step
         if saved:
             self.page[Word.KEPT_STEP] = step

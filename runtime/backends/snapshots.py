@@ -56,6 +56,7 @@ class Backend(Protocol):
     scans_snapshots: bool  # each boundary that capture() keeps is checked for non-finite values
 
     def restore(self, state: TrainingState) -> dict[str, Any] | None: ...
+    def start_at(self, step: int) -> None: ...
     def capture(
         self,
         step: int,
@@ -260,6 +261,10 @@ class SnapshotBackend:
             return self._client.open(version)
         except StateError:
             return []  # another node may have it
+
+    def start_at(self, step: int) -> None:
+        """Training starts or resumes at boundary ``step``."""
+        self.pacer.start_at(step)
 
     def capture(
         self,

@@ -216,6 +216,7 @@ class StandaloneBackend:
         self._verify: Callable[[], None] = lambda: None
         self._save_asked = False
         self._saved_step = -1
+        self._previous = 0  # the newest boundary that could have a checkpoint
         self._refusal = ""  # why this rank's part of the newest attempt failed
         self.unsaved = ""
         self._stopped_step = -1  # where a version was to be written because of a stop
@@ -346,6 +347,10 @@ class StandaloneBackend:
                 return None, str(error)
         self._topology = state.adopted_topology or self._topology
         return small, ""
+
+    def start_at(self, step: int) -> None:
+        """Training starts or resumes at boundary ``step``."""
+        self._previous = step
 
     def capture(
         self,

@@ -34,6 +34,10 @@ class Pacer:
         """The parity interval in force, in steps."""
         return self.schedule.parity_every if self.schedule else 1
 
+    def start_at(self, step: int) -> None:
+        """Training starts or resumes at boundary ``step``."""
+        self._previous = step
+
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
         self.wait_for_parity()  # for a step that did not call the optimizer
@@ -47,7 +51,7 @@ class Pacer:
         return due or last or self.every_update
 
     def _is_due(self, step: int, copied_step_s: float) -> bool:
-        previous = step - 1 if self._previous is None else self._previous
+        previous = step - 1 if self._previous is None else min(self._previous, step - 1)
         self.schedule = schedule = self.timetable.at(step)
         if schedule is not None and schedule.every > 1:
             self.every = schedule.every

@@ -188,8 +188,15 @@ class Timetable:
         """
         if (schedule := self.at(step)) is None:
             return True
-        start, every = schedule.from_step, schedule.every
-        return (step - start) // every > (previous - start) // every
+        return crossed(schedule.every, previous - schedule.from_step, step - schedule.from_step)
+
+
+def crossed(every: int, previous: int, step: int) -> bool:
+    """Whether a multiple of ``every`` (0: never) lies after ``previous`` and up to ``step``.
+
+    Under gradient accumulation, updates may never fall on a multiple itself.
+    """
+    return every > 0 and step // every > previous // every
 
 
 def serves_checkpoint(target: int, previous: int, step: int) -> bool:
