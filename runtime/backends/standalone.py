@@ -53,6 +53,7 @@ from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.imported import IMPORTED
 from ftrain.runtime.restore.restorer import file_readers, restore
 from ftrain.runtime.state.sharding import GroupView
+from ftrain.snapshot.protocol.schedule import crossed
 
 if TYPE_CHECKING:
     from ftrain.runtime.state.training_state import TrainingState
@@ -365,8 +366,8 @@ class StandaloneBackend:
         """Write the version at boundary ``step`` if one is due; whether it is written."""
         if not self._config.enabled or step == 0:
             return True
-        every = self._config.durable_every_steps
-        if self._due(step) or last or (every and step % every == 0):
+        previous, self._previous = min(self._previous, step - 1), step
+        if self._due(step) or last or crossed(self._config.durable_every_steps, previous, step):
             self._refusal = ""
             with self._writing():
                 self._write(step, tensors, small, collectives)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.lag import ParityLag
-from ftrain.snapshot.protocol.schedule import Schedule, Timetable, serves_checkpoint
+from ftrain.snapshot.protocol.schedule import Schedule, Timetable, crossed, serves_checkpoint
 
 
 class Pacer:
@@ -61,9 +61,9 @@ class Pacer:
             )
         else:
             self.every = self._fixed_interval(copied_step_s)
-            due = not step % self.every
+            due = crossed(self.every, previous, step)
         durable = self._checkpoints.every_steps if self._checkpoints.enabled else 0
-        return due or (durable > 0 and not step % durable)
+        return due or crossed(durable, previous, step)
 
     def _fixed_interval(self, copied_step_s: float) -> int:
         every = self._config.fixed_steps
