@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-from contextlib import contextmanager
 from pathlib import Path
 
 from launching import launched, rows
@@ -11,7 +10,6 @@ from launching import launched, rows
 SOURCE = Path(__file__).with_name("in_place_job.py").read_text()
 SURVIVORS = Path(__file__).with_name("survivors_job.py").read_text()
 IN_PLACE = ("recovery.in_place=true", "detection.node_failures_max=0", "launch.drain=true")
-PATIENT = ("detection.hang_s=120", "detection.node_lease_s=60")  # for a busy machine
 
 
 def recorded(folder, what, ranks):
@@ -38,11 +36,10 @@ def plain_pytorch(folder, ranks, source=SOURCE, **options):
     return results(folder, ranks)
 
 
-@contextmanager
-def disturbed(folder, *tokens, source=SOURCE, **options):
+def disturbed(folder, *tokens, source=SOURCE, checks=None, **options):
     (folder / "options.json").write_text(json.dumps(options))
-    with launched(folder, source, *PATIENT, *tokens) as launch:
-        yield launch
+    update_steps = options.get("accumulate", 1)
+    return launched(folder, source, *tokens, checks=checks, update_steps=update_steps)
 
 
 def surviving(folder, *tokens, **options):
@@ -67,4 +64,4 @@ def assert_undisturbed(launch, ranks, **options):
 
 
 def incidents(launch):
-    return [row for row in rows(launch.run_dir / "events.jsonl") if row["kind"] == "incident"]
+    return launch.events("incident")

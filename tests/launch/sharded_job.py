@@ -5,14 +5,11 @@ Every rank writes its losses, bit by bit; each rank's own samples come from the 
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from ftrain.comms.events import read_events
+from launching import Launch
 
 SOURCE = """
 import os, sys, time
@@ -61,30 +58,22 @@ class ShardedRun:
         pause_s: float = 0.0,
         timeout_s: float = 120,
         plain: bool = False,
+        **harness: Any,
     ) -> None:
-        """``plain``: the cheapest run with the same losses, on one node and without saving."""
+        """``plain``: the cheapest run with the same losses, on one node and without saving.
+
+        ``harness``: further arguments of ``Launch``, such as ``checks``.
+        """
         folder.mkdir()
         (folder / "train.py").write_text(SOURCE)
         self.folder, self.nodes, self.steps = folder, nodes, steps
-        command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--run-dir", "run"]
         place = [f"--local-nodes={nodes}", "--nproc-per-node=1"]
         if plain:
             place = [f"--nproc-per-node={nodes}", "snapshot=off", "checkpoint=off"]
-        script = ["train.py", str(steps), str(width), str(pause_s)]
-        done = subprocess.run(
-            [*command, *place, *options, *script],
-            cwd=folder,
-            capture_output=True,
-            text=True,
-            timeout=timeout_s,
-            env={**os.environ, "OMP_NUM_THREADS": "1"},
-        )
-        self.code, self.shown = done.returncode, done.stdout + done.stderr
-
-    def events(self, kind: str) -> list[dict[str, Any]]:
-        """The events of one kind."""
-        events = read_events(self.folder / "run" / "events.jsonl")
-        return [event for event in events if event["kind"] == kind]
+        harness |= {"arguments": (steps, width, pause_s), "env": {"OMP_NUM_THREADS": "1"}}
+        with Launch(folder, *place, *options, **harness) as launch:
+            self.code = launch.wait(timeout_s)
+        self.shown, self.events = launch.shown, launch.events
 
     def losses(self) -> dict[int, list[str]]:
         """The last word of each rank about each step."""
@@ -109,6 +98,5 @@ def read_losses(folders: Sequence[Path], ranks: int, steps: int) -> dict[int, li
 
 
 def recomputed(incidents: Sequence[dict[str, Any]]) -> list[int]:
-    """Steps that each incident cost, without those for its check, which must not differ."""
-    assert {one["check"] for one in incidents} <= {"exact", "close", "unchecked"}
+    """Steps that each incident cost, without those for its check."""
     return [one["steps_recomputed"] - one["restore"]["check_steps"] for one in incidents]
