@@ -80,7 +80,7 @@ class Gossip:
         self._neighbours = Neighbours()
         self._standings = self._make_standings()
         self._hail = Whereabouts(identity.node, identity.incarnation, address)
-        self._addresses: dict[tuple[int, int], str] = {}  # (node, incarnation): as it says itself
+        self._given: frozenset[Peer] = frozenset()  # the peers as the agent last named them
         self._announced: set[VersionId] = set()
         self._heard: dict[VersionId, dict[int, Coverage]] = {}  # of this node and its neighbours
         self._newest: Committed | None = None
@@ -91,7 +91,9 @@ class Gossip:
     def set_group(self, group: SetGroup) -> None:
         """Another membership, or a peer's new address."""
         me = self._identity.node
-        self._peers = {peer.node: self._located(peer) for peer in group.peers}
+        # The address from a peer's greeting holds only until the agent has news of that peer.
+        self._peers = {p.node: self._peers[p.node] if p in self._given else p for p in group.peers}
+        self._given = frozenset(group.peers)
         nodes = [me, *self._peers]
         near = self._neighbours = Neighbours.of(me, nodes, group.holders, group.fan_out)
         self._standings = self._make_standings()
@@ -198,8 +200,7 @@ class Gossip:
         elif isinstance(message, Standing):
             self._send_all(self._standings.hear(message))
         elif isinstance(message, Whereabouts):
-            self._addresses[peer.node, peer.incarnation] = message.address
-            moved = self._peers[peer.node] = self._located(known)
+            moved = self._peers[peer.node] = replace(known, address=message.address)
             if moved != known and peer.node in self._links:
                 self._links[peer.node].close()
                 self._links[peer.node] = self._link(moved)
@@ -236,11 +237,6 @@ class Gossip:
     def _make_standings(self) -> Standings:
         who = self._identity
         return Standings(self._store.custody, self._neighbours, who.node, who.incarnation)
-
-    def _located(self, peer: Peer) -> Peer:
-        """The peer at the address that it gave itself, which is newer than its agent's word."""
-        address = self._addresses.get((peer.node, peer.incarnation), peer.address)
-        return replace(peer, address=address)
 
     def _link(self, peer: Peer) -> PeerLink:
         return PeerLink(peer, self._identity, self._secret, self._hail, self._on_trouble)
