@@ -153,8 +153,8 @@ class DurableStore:
             _require_of_run(self.directory / str(latest[0]) / FENCE_NAME, latest[1])
         if not self._has_begun(fence):
             raise RunDirectoryError(
-                f"{self.directory / str(fence) / FENCE_NAME} was deleted, so no checkpoint "
-                "there is valid: end this launch and run it again"
+                f"{self.directory / str(fence) / FENCE_NAME} is missing, so no checkpoint there "
+                "is valid. Check that the directory has room and that nothing deletes from it"
             )
 
     def write_image(

@@ -58,6 +58,7 @@ class Publisher:
         self._withdrawn = withdrawn
         self._pins = pins
         self._latest: tuple[int, str, VersionId | None] | None = None
+        self._unrecorded: dict[int, VersionId | None] = {}  # parents, by fence
         self.seed: int | None = None  # for the generations' records; None: the stored one
 
     def begin(self, fence: int, parent: VersionId | None, *, defer: bool = False) -> None:
@@ -68,8 +69,20 @@ class Publisher:
         """
         if self._latest is None or fence >= self._latest[0]:  # an overtaken thread may be late
             self._latest = (fence, self._run_id, parent)
+        self._unrecorded[fence] = parent
         if not defer:
+            self._record_before(fence)
             self._store.begin_fence(fence, self._run_id, parent, self.seed)
+            self._unrecorded.pop(fence, None)
+
+    def _record_before(self, fence: int) -> None:
+        """Each record builds on the one before: a gap would hide the older checkpoints."""
+        earlier = sorted(item for item in self._unrecorded.copy().items() if item[0] < fence)
+        newest = max(self._store.fences(), default=0) if earlier else 0
+        for number, parent in earlier:
+            if number > newest:
+                self._store.begin_fence(number, self._run_id, parent, self.seed)
+            self._unrecorded.pop(number, None)
 
     def publish(
         self,
@@ -87,6 +100,7 @@ class Publisher:
         ``DurableStore.publish``, and then nothing is deleted.
         """
         store, run_id = self._store, self._run_id
+        self._record_before(fence)
         store.require_begun(fence, self._latest, self.seed)
         if contents is None:
             try:

@@ -19,6 +19,7 @@ from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec
+from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.protocol.messages import Skip, VersionId
 from ftrain.launch.common.events import (
     PublishedEvent,
@@ -74,6 +75,13 @@ class CheckpointAccess:
             withdrawn=lambda: bad.withdrawn,
             pins=self._pinned_steps,
         )
+
+    def take_over(self, hard: MembershipHard) -> None:
+        """Learn the fences of this launch, which an earlier coordinator may not have written."""
+        if hard.formation is not None:
+            self.seed = self.publisher.seed = hard.formation.seed
+        for fence, parent in hard.parents:
+            self.publisher.begin(fence, parent, defer=True)
 
     def versions(self) -> tuple[list[DurableVersion], tuple[str, ...]]:
         """The usable checkpoints, newest first, and a message for each unusable one."""

@@ -64,6 +64,8 @@ class MembershipHard:
     durable: VersionId | None = None  # newest published
     incomplete: VersionId | None = None  # a restored checkpoint that lacks pipeline stages
     formation: Formation | None = None  # of `epoch`, once it is made
+    # The newest formations' epochs, and what each restored: a full disk may lack their fences.
+    parents: tuple[tuple[int, VersionId | None], ...] = ()
     seats: tuple[int, ...] = ()  # node numbers of the last formation that was made, in rank order
     size: SizeState = field(default_factory=SizeState)
     formations: int = 0  # made so far

@@ -17,6 +17,8 @@ from ftrain.comms.protocol.messages import (
     VersionId,
 )
 
+_PARENTS_MAX = 64
+
 
 class Committed:
     """The newest version that any node knows to be committed, but for those that ranks withdrew."""
@@ -53,6 +55,7 @@ def formed(hard: MembershipHard, formation: Formation, reached: int, step: int) 
         durable=_durable_now(hard.durable, restore),
         incomplete=restore.version if restore.stages and restore.path else hard.incomplete,
         formation=formation,
+        parents=(*hard.parents, (formation.epoch, restore.parent))[-_PARENTS_MAX:],
         seats=tuple(place.node for place in formation.places),
         formations=hard.formations + 1,
         rollbacks=hard.rollbacks + (formation.in_place and not formation.regroup),
