@@ -285,6 +285,7 @@ class Coordinator:
         """Serve until the supervisor ends this process."""
         identity = Identity(self._job.run_id, "coordinator", 0, os.getpid())
         secret = bytes.fromhex(self._job.secret)
+        self._checkpoints.take_over(self._machine.hard)
         asyncio.get_running_loop().set_exception_handler(self._unexpected)
         self._events.on_write = EventNotifications(Run.of(self._job)).hear
         server = await serve(listener, identity, secret, self._handle)
