@@ -4,12 +4,11 @@ import functools
 import os
 import re
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
 from etcd_server import etcd
-from launching import rows, wait_for
+from launching import rows, run_launch, wait_for
 from test_node_namespaces import NODES, Host, ip
 
 from ftrain.comms.events import read_events
@@ -55,10 +54,8 @@ def undisturbed(kind, steps):
     """Each rank's weights after each step, from a launch on one host."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "train.py").write_text(SOURCE)
-        launch = [sys.executable, "-m", "ftrain.launch.cli", "launch", f"--nproc-per-node={NODES}"]
-        script = ["snapshot=off", "checkpoint=off", "train.py", folder, kind, str(steps)]
-        done = subprocess.run([*launch, *script], cwd=folder, capture_output=True, timeout=150)
-        assert done.returncode == 0, done.stderr
+        tokens = f"--nproc-per-node={NODES}", "snapshot=off", "checkpoint=off"
+        run_launch(Path(folder), *tokens, arguments=(folder, kind, steps))
         logs = [rows(Path(folder, f"rank{rank}.jsonl")) for rank in range(NODES)]
         return [[row["weights"] for row in log] for log in logs]
 
@@ -66,7 +63,8 @@ def undisturbed(kind, steps):
 class NamespaceJob:
     """Every launch has a run directory of its own; only the checkpoints are shared."""
 
-    def __init__(self, hosts, place, *options, kind="fsdp", steps=60, step_s=1.0):
+    def __init__(self, hosts, place, *options, kind="fsdp", steps=60, step_s=1.0, **harness):
+        self.harness = harness  # further arguments of Launch
         self.hosts, self.place, self.kind, self.steps = hosts, place, kind, steps
         self.options = [f"--nnodes={NODES}", f"checkpoint.dir={place}/durable", *options]
         self.bridge = f"ftrain-test-{os.getpid()}"
@@ -80,8 +78,8 @@ class NamespaceJob:
 
     def __exit__(self, kind, error, trace):
         if error is not None:
-            for path in sorted(self.place.glob("host*/shown")):
-                error.add_note(f"{path}:\n{path.read_text()[-5000:]}")
+            for launch in (launch for host in self.hosts for launch in host.launches):
+                error.add_note(f"{launch.folder}:\n{launch.shown[-5000:]}")
         if self._etcd is not None:
             self._etcd.go_dark()
             self._etcd.launch.wait()
@@ -104,10 +102,10 @@ class NamespaceJob:
         folder.mkdir()
         (folder / "train.py").write_text(SOURCE)
         script = ["train.py", str(self.place), self.kind, str(self.steps)]
-        host.launch_in(folder, "--run-dir=run", *self.options, *options, *script)
+        host.launch_in(folder, *self.options, *options, *script, **self.harness)
 
     def shown(self, host):
-        return (self.folders[host] / "shown").read_text()
+        return host.shown
 
     def wait_joined(self, host):
         """Until its snapshot manager runs; returns its node rank."""

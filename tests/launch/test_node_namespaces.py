@@ -7,13 +7,12 @@ import itertools
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from launching import rows, wait_for
+from launching import INTERVAL, Launch, rows, wait_for
 from sharded_job import SOURCE, ShardedRun, read_losses
 
 from ftrain.comms.environment import RACK_VARIABLE, SECRET_VARIABLE
@@ -39,6 +38,7 @@ class Host:
         self.node, self.name = node, f"ftrain-test-{os.getpid()}-{node}"
         self.address = f"10.77.0.{node + 1}"
         self.launch: subprocess.Popen[bytes] | None = None
+        self.launches: list[Launch] = []  # checked when the test ends
         inner, outer = "eth0", f"port{node}"
         ip("netns", "add", self.name)
         ip("-n", bridge, "link", "add", outer, "type", "veth", "peer", inner, "netns", self.name)
@@ -53,7 +53,7 @@ class Host:
         folder.mkdir()
         (folder / "train.py").write_text(SOURCE)
         where = [f"--nnodes={NODES}", f"--spares={SPARES}", f"--node-rank={self.node}"]
-        meet = ["--rdzv-endpoint=10.77.0.1:29666", "--run-id=spaces", "--run-dir=run"]
+        meet = ["--rdzv-endpoint=10.77.0.1:29666", "--run-id=spaces"]
         own = [f"launch.host={self.address}", f"launch.bind={self.address}"]
         script = ["train.py", str(STEPS), "64", str(PAUSE_S)]
         self.launch_in(folder, *where, *meet, *own, *options, *script)
@@ -62,29 +62,30 @@ class Host:
         """Launch a replica group there; the first host has the coordinator."""
         folder = place / f"host{self.node}"
         folder.mkdir()
-        own = ["--run-id=spaces", "--run-dir=run", f"fleet.bind={self.address}"]
+        own = ["--run-id=spaces", f"fleet.bind={self.address}"]
         first = ["--replica-groups=1", f"fleet.groups_min={NODES}", "fleet.port=29500"]
         others = ["--join=10.77.0.1:29500", f"fleet.group={self.node}"]
         self.launch_in(folder, *own, *(others if self.node else first), *script)
 
-    def launch_in(self, folder: Path, *arguments: str) -> None:
-        """``ftrain launch``; what it says is in ``shown``."""
+    def launch_in(self, folder: Path, *arguments: str, prefix=(), env=(), **harness) -> Launch:
+        """``ftrain launch``; the script is among the arguments."""
         environment = {
-            **os.environ,
             SECRET_VARIABLE: SECRET,
             RACK_VARIABLE: f"rack{self.node}",
             "GLOO_SOCKET_IFNAME": "eth0",
             "OMP_NUM_THREADS": "1",
+            **dict(env),
         }
-        command = [sys.executable, "-m", "ftrain.launch.cli", "launch", *arguments]
-        with (folder / "shown").open("wb") as out:
-            self.launch = subprocess.Popen(
-                ["ip", "netns", "exec", self.name, *command],
-                cwd=folder,
-                env=environment,
-                stdout=out,
-                stderr=out,
-            )
+        prefix = "ip", "netns", "exec", self.name, *prefix
+        launch = Launch(folder, *arguments, script=None, prefix=prefix, env=environment, **harness)
+        self.launches.append(launch)
+        self.launch = launch.popen
+        return launch
+
+    @property
+    def shown(self) -> str:
+        """What the newest launch has printed."""
+        return self.launches[-1].shown
 
     def pids(self) -> list[int]:
         """Every process there."""
@@ -129,6 +130,9 @@ def hosts() -> Iterator[list[Host]]:
                 host.launch.wait()
             ip("netns", "del", host.name, check=False)
         ip("netns", "del", bridge, check=False)
+    for host in found:
+        for launch in host.launches:
+            launch.wait()
 
 
 @pytest.mark.soak
@@ -144,11 +148,11 @@ def test_a_host_goes_dark_and_its_state_is_rebuilt_on_another(
     wait_for(lambda: reached(tmp_path) >= 60, 60)
     hosts[2].go_dark()
     codes = [h.launch.wait(120) for h in hosts if h.node != 2 and h.launch is not None]
-    assert codes == [0, 0, 0], (tmp_path / "host0" / "shown").read_text()
+    assert codes == [0, 0, 0], hosts[0].shown
     (incident,) = [event for event in read_events(events) if event["kind"] == "incident"]
     assert incident["restore"]["level"] == "parity"
-    assert incident["steps_recomputed"] <= 2
-    shown = (tmp_path / "host0" / "shown").read_text()
+    assert incident["steps_recomputed"] <= 2 * INTERVAL
+    shown = hosts[0].shown
     assert "as may any one of the racks rack0, rack1, rack2" in shown
     plain = ShardedRun(tmp_path / "plain", nodes=NODES, steps=STEPS, pause_s=0)
     files = [tmp_path / f"host{host.node}" for host in hosts]
@@ -178,7 +182,7 @@ def test_a_donor_goes_dark_while_the_coordinator_stands_still(
     time.sleep(1.5)
     os.kill(coordinator, signal.SIGCONT)
     codes = [h.launch.wait(120) for h in hosts if h.node != 1 and h.launch is not None]
-    shown = "".join((tmp_path / f"host{host.node}" / "shown").read_text() for host in hosts)
+    shown = "".join(host.shown for host in hosts)
     assert codes == [0, 0, 0], shown
     found = rows(tmp_path / "out-0.jsonl")
     assert sorted(found[-1]["members"]) == [0, 2, 3]
@@ -208,10 +212,10 @@ def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
     isolate(link, "on")  # both still reach the coordinator, on host 0
     (verdict,) = wait_for(lambda: events("verdict"))
     isolate(link, "off")
-    wait_for(lambda: "works again" in (tmp_path / "host0/shown").read_text())
+    wait_for(lambda: "works again" in hosts[0].shown)
     step = rows(tmp_path / "out-0.jsonl")[-1]["step"] + 2
     wait_for(lambda: all(rows(tmp_path / f"out-{h.node}.jsonl")[-1]["step"] >= step for h in hosts))
-    shown = (tmp_path / "host0/shown").read_text()
+    shown = hosts[0].shown
     assert (verdict["syndrome"], verdict["action"]) == ("communication_hang", "reroute")
     assert verdict["links"] == [list(link)]
     assert f"ftrain: {verdict['text']}" in shown

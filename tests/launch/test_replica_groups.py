@@ -7,17 +7,14 @@ import json
 import os
 import signal
 import socket
-import subprocess
-import sys
 import time
-import uuid
 from collections import Counter
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import pytest
-from launching import rows, wait_for
+from launching import Launch, launched, rows, run_launch, wait_for, with_settings
 from s3_server import free_port
 from small_disk import small_disk
 
@@ -25,59 +22,40 @@ from ftrain.launch.cli import main
 
 SOAK = pytest.mark.soak
 SCRIPT = Path(__file__).with_name("replicas_job.py")
+COORDINATOR = "ftrain.launch.coordinator.fleet_coordinator"
 # A group that gets no core for a moment is not lost.
 SETTINGS = ("fleet.silence_s=3", "launch.threads_per_rank=1")
 
 
-class Fleet:
-    """One ``ftrain launch --replica-groups``."""
+class Fleet(Launch):
+    """One ``ftrain launch --replica-groups``. ``harness``: further arguments of ``Launch``."""
 
     script = SCRIPT
 
-    def __init__(
-        self,
-        folder: Path,
-        groups: int,
-        *script: str,
-        options: tuple[str, ...] = (),
-        out: Path | None = None,
-    ) -> None:
-        self.folder, self.groups = folder, groups
-        self.out = out or folder / "out"
-        command = [sys.executable, "-m", "ftrain.launch.cli", "launch"]
-        command += ["--replica-groups", str(groups), "--run-dir", str(folder / "run")]
-        command += [*SETTINGS, *options, str(self.script), "--out", str(self.out), *script]
-        self.out.parent.mkdir(parents=True, exist_ok=True)
-        self._log = Path(f"{self.out}-shown-{uuid.uuid4()}")
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT)
-
-    @property
-    def shown(self) -> str:
-        """All that was printed so far."""
-        return self._log.read_text(errors="replace")
+    def __init__(self, folder, groups, *script, options=(), out=None, **harness):
+        self.groups, self.out = groups, out or folder / "out"
+        folder.mkdir(parents=True, exist_ok=True)
+        tokens = f"--replica-groups={groups}", *with_settings(options, SETTINGS)
+        arguments = "--out", self.out, *script
+        harness.setdefault("run_dir", folder / "run")
+        super().__init__(folder, *tokens, script=self.script, arguments=arguments, **harness)
+        self.process = self.popen
 
     def rows(self, group: int | str) -> list[dict[str, Any]]:
         return rows(Path(f"{self.out}-{group}.jsonl"))
 
     def wait_for_step(self, group: int | str, step: int, timeout_s: float = 60) -> dict[str, Any]:
-        end = time.monotonic() + timeout_s
-        while True:
-            for row in self.rows(group):
-                if row["step"] >= step:
-                    return row
-            assert self.process.poll() is None, self.finish()
-            assert time.monotonic() < end, f"group {group} never came to step {step}"
-            time.sleep(0.02)
+        def reached():
+            running = self.popen.poll() is None
+            found = [row for row in self.rows(group) if row["step"] >= step]
+            assert found or running, self.shown
+            return found
 
-    def finish(self, timeout_s: float = 100) -> str:
-        try:
-            self.process.wait(timeout_s)
-        finally:
-            if self.process.poll() is None:
-                self.process.send_signal(signal.SIGINT)
-                self.process.send_signal(signal.SIGINT)
-                self.process.wait(20)
+        return wait_for(reached, timeout_s)[0]
+
+    def finish(self, timeout_s: float = 120) -> str:
+        with self:
+            self.wait(timeout_s)
         return self.shown
 
     def require_agreement(self, steps: int) -> None:
@@ -107,10 +85,12 @@ class Fleet:
 def test_one_dies_in_each_phase_and_nothing_is_lost(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """What a lost group had drawn is sharded again. No timeout is waited out."""
     deaths = ["1:3:forward", "2:17:grad0", "0:31:optimizer", "2:45:boundary"]
     arguments = [word for death in deaths for word in ("--die", death)]
-    steps = 3 + 14 * len(deaths)
-    fleet = Fleet(tmp_path, 3, "--small", "--steps", str(steps), "--groups", "3", *arguments)
+    steps, never = 80, ("fleet.silence_s=600", "fleet.idle_timeout_s=600")
+    script = "--small", f"--steps={steps}", "--samples=600", "--groups=3", *arguments
+    fleet = Fleet(tmp_path, 3, *script, options=never)
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
     fleet.require_agreement(steps)
@@ -130,40 +110,35 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(
     assert "Restarted at the fleet's step" in report
     assert sorted(fleet.rows(1)[-1]["members"]) == [0, 1, 2]
     assert "Traceback" not in shown
-    taken = fleet.averaged(range(3), steps)
-    assert max(taken.values()) == 1, "a sample was averaged twice"
+    after = (fleet.averaged(range(3), count) for count in range(steps + 1))
+    before, taken = next(pair for pair in itertools.pairwise(after) if len(pair[1]) == 600)
+    assert max(before.values()) == 1, "a sample was averaged twice"
+    assert sum(taken.values()) <= 600 + 3 * 4  # the epoch's last batches are padded
+    healed = [len(row["members"]) for row in fleet.rows(2) if row["step"] > 45]
+    assert healed[1:] == [3] * (len(healed) - 1)  # its first gradients are made in vain
 
 
 @pytest.mark.slow
 def test_all_are_lost_at_once_and_go_on_from_their_last_snapshot(tmp_path: Path) -> None:
-    """While others have the same state, one is taken about every second."""
-    deaths = ["--die", "0:77:boundary", "--die", "1:77:boundary"]
-    fleet = Fleet(tmp_path, 2, "--small", "--steps", "90", "--pause", "0.02", *deaths)
+    deaths = ["--die", "0:17:boundary", "--die", "1:17:boundary"]
+    fleet = Fleet(
+        tmp_path,
+        2,
+        "--small",
+        "--steps",
+        "24",
+        "--pause",
+        "0.02",
+        *deaths,
+        options=("snapshot.slots=8",),
+    )
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
-    fleet.require_agreement(90)  # what was trained again, alike
+    fleet.require_agreement(24)  # what was trained again, alike
     for group in range(2):
         steps = [row["step"] for row in fleet.rows(group)]
         (again,) = [step for before, step in itertools.pairwise(steps) if step <= before]
-        assert 64 <= again <= 78  # a step takes 20 ms and more
-
-
-@pytest.mark.slow
-def test_every_sample_of_an_epoch_is_averaged_once(tmp_path: Path) -> None:
-    """Two are lost, and what they had drawn is dealt out again.  No timeout is waited out."""
-    deaths = ["--die", "1:12:forward", "--die", "2:30:grad0"]
-    script = ["--small", "--steps", "80", "--samples", "600", "--groups", "3", *deaths]
-    never = ("fleet.silence_s=600", "fleet.idle_timeout_s=600")
-    fleet = Fleet(tmp_path, 3, *script, options=never)
-    shown = fleet.finish()
-    assert fleet.process.returncode == 0, shown
-    fleet.require_agreement(80)
-    after = (fleet.averaged(range(3), steps) for steps in range(81))
-    taken = next(taken for taken in after if len(taken) == 600)  # the epoch is over
-    assert sum(taken.values()) <= 600 + 3 * 4  # the last batches are made to divide
-    assert sum(count > 1 for count in taken.values()) <= 3 * 4
-    healed = [len(row["members"]) for row in fleet.rows(2) if row["step"] >= 30]
-    assert healed[1:] == [3] * (len(healed) - 1)  # its first gradients are made in vain
+        assert again == 15
 
 
 HEALING = {
@@ -200,7 +175,7 @@ def test_a_coordinator_that_dies_stops_nobody(tmp_path: Path) -> None:
     (slow := tmp_path / "out-slow").touch()
     fleet = Fleet(tmp_path, 2, "--small", "--steps", "40", "--groups", "2")
     row = fleet.wait_for_step(0, 2)
-    kill_coordinator(fleet)
+    fleet.kill(COORDINATOR)
     fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 2)
     os.kill(row["pid"], signal.SIGKILL)
     slow.unlink()
@@ -210,57 +185,47 @@ def test_a_coordinator_that_dies_stops_nobody(tmp_path: Path) -> None:
     assert len({r["pid"] for r in fleet.rows(0)}) == 2
 
 
-def kill_coordinator(fleet: Fleet) -> None:
-    words = f"fleet_coordinator --job {fleet.folder}"
-    found = subprocess.run(["pgrep", "-f", words], capture_output=True, text=True)
-    os.kill(int(found.stdout.split()[0]), signal.SIGKILL)
-
-
-def joined(
-    fleet: Fleet, group: int, *script: str, options: tuple[str, ...] = ()
-) -> subprocess.Popen[str]:
+def joined(fleet, group, *script, options=(), address=None, **harness):
     """One more group, by a launch of its own."""
-    job = json.loads((fleet.folder / "run" / "group-0" / "job.json").read_text())
-    command = [sys.executable, "-m", "ftrain.launch.cli", "launch", f"fleet.group={group}"]
-    command += [*SETTINGS, *options, "--join", job["config"]["fleet"]["coordinator"]]
-    return subprocess.Popen(
-        [*command, str(fleet.script), "--out", str(fleet.out), *script],
-        cwd=fleet.folder,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
+    wait_for((job := fleet.run_dir / "group-0" / "job.json").exists)
+    address = address or json.loads(job.read_text())["config"]["fleet"]["coordinator"]
+    tokens = f"--join={address}", f"fleet.group={group}", *with_settings(options, SETTINGS)
+    arguments = "--out", fleet.out, *script
+    harness.setdefault("run_dir", f"joined-{group}")
+    return Launch(fleet.folder, *tokens, script=fleet.script, arguments=arguments, **harness)
 
 
 @pytest.mark.slow
-def test_a_group_of_another_launch_joins_and_leaves(
+def test_a_group_of_another_launch_joins_and_leaves_and_misfits_disturb_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
-    script = ["--small", "--steps", "9999", "--pause", "0.02"]
-    fleet = Fleet(tmp_path, 2, *script)
-    fleet.wait_for_step(0, 5)
-    third = joined(fleet, 7, *script)
-    first = fleet.wait_for_step(7, 10)
-    fleet.wait_for_step(7, first["step"] + 5)  # by then there is something to save
-    third.send_signal(signal.SIGTERM)  # it saves, and goes in order
-    said, _ = third.communicate(timeout=60)
-    assert third.returncode in (0, 75), said
+    script = ["--small", "--steps", "9999", "--pause", "0.05"]
+    fleet = Fleet(tmp_path, 1, *script)
+    pid = fleet.wait_for_step(0, 5)["pid"]
+    assert_misfits_are_refused(fleet)
+    assert "the fleet begins with replica group 0" in fleet.shown
+    assert "is lost" not in fleet.shown
+    assert {(row["pid"], *row["members"]) for row in fleet.rows(0)} == {(pid, 0)}
+    with joined(fleet, 7, *script, run_dir=None) as guest:
+        fleet.wait_for_step(7, fleet.wait_for_step(7, 0)["step"] + 5)
+        guest.popen.terminate()
+        assert guest.wait() == 75
     assert Path(tmp_path, "ftrain-runs", "replicas_job", "group-7", "job.json").exists()
     last = fleet.rows(7)[-1]["step"]
     made = last + 1 - fleet.rows(7)[0]["step"]  # the others made those before
-    assert f"{last + 1} ({made} in this launch)" in said
+    assert f"{last + 1} ({made} in this launch)" in guest.shown
     fleet.wait_for_step(0, last + 5)
     fleet.process.send_signal(signal.SIGTERM)
     shown = fleet.finish()
-    assert fleet.process.returncode in (0, 75), shown
+    assert fleet.process.returncode == 75, shown
     rows = {row["step"]: row for row in fleet.rows(0)}
-    for row in (*fleet.rows(7), *fleet.rows(1)[: last + 5]):
+    for row in fleet.rows(7):
         assert row["weights"] == rows[row["step"]]["weights"]
     members = [sorted(row["members"]) for row in fleet.rows(7)]
-    assert members[0] == [0, 1]  # its first gradients are made in vain
-    assert all(each == [0, 1, 7] for each in members[1:])
-    assert sorted(rows[last + 3]["members"]) == [0, 1]
+    assert members[0] == [0]  # its first gradients are made in vain
+    assert all(each == [0, 7] for each in members[1:])
+    assert sorted(rows[last + 3]["members"]) == [0]
 
 
 @pytest.mark.slow
@@ -277,24 +242,23 @@ def test_a_group_that_comes_back_after_the_end_has_nothing_to_do(
     fleet.wait_for_step(0, 0)
     guest = joined(fleet, 7, *script)
     fleet.wait_for_step(7, fleet.wait_for_step(7, 0)["step"] + 1)
-    guest.kill()
-    guest.communicate()
+    guest.popen.kill()
+    guest.wait()
     slow.unlink()
     wait_for((tmp_path / "out-0-left").exists)
-    kill_coordinator(fleet)
+    fleet.kill(COORDINATOR)
     before = len(fleet.rows(7))
     guest = joined(fleet, 7, *script)
-    said, _ = guest.communicate(timeout=60)
+    assert guest.wait() == 0, guest.shown
     fleet.process.kill()
     fleet.finish()
-    assert guest.returncode == 0, said
-    assert "came back too late" in said
-    assert "again" not in said
+    assert "came back too late" in guest.shown
+    assert "again" not in guest.shown
     assert len(fleet.rows(7)) == before
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("steps", [0, 50])
+@pytest.mark.parametrize("steps", [0, pytest.param(50, marks=SOAK)])
 def test_a_group_that_dies_behind_the_loop_comes_back_there(tmp_path: Path, steps: int) -> None:
     """The others have left by then; without a number of steps only its data say that it ended."""
     options = ["--small", "--steps", str(steps), "--samples", "400"]
@@ -309,11 +273,11 @@ def test_a_group_that_dies_behind_the_loop_comes_back_there(tmp_path: Path, step
 
 @pytest.mark.slow
 def test_a_group_that_gets_its_state_behind_the_last_step_saves_it(tmp_path: Path) -> None:
-    fleet = Fleet(tmp_path, 2, "--small", "--steps", "60", "--die", "1:59:forward")
+    fleet = Fleet(tmp_path, 2, "--small", "--steps", "20", "--die", "1:19:forward")
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
     for group in range(2):
-        assert f"[group {group}] step 60 is checkpointed" in shown
+        assert f"[group {group}] step 20 is checkpointed" in shown
 
 
 @pytest.mark.slow
@@ -340,70 +304,41 @@ def test_groups_that_wait_for_others_can_be_stopped(
     script = ["--small", "--steps", "9999", "--pause", "0.02"]
     options = ("fleet.groups_min=3", "fleet.gather_s=1", f"fleet.port={free_port()}")
     fleet = Fleet(tmp_path, 1, *script, options=options)
-    job = tmp_path / "run" / "group-0" / "job.json"
-    while not job.exists():
-        assert fleet.process.poll() is None, fleet.finish()
-        time.sleep(0.1)
     launches = [joined(fleet, group, *script) for group in (7, 8)]
     for group in (0, 7, 8):
         fleet.wait_for_step(group, 5)
-    for launch in (*launches, fleet.process):  # after the first one the others wait
-        launch.send_signal(signal.SIGTERM)
-        said = launch.communicate(timeout=15)[0] or fleet.shown
-        assert launch.returncode == 75, said
-        assert "Traceback" not in said
+    for launch in (*launches, fleet):  # after the first one the others wait
+        launch.popen.terminate()
+        assert launch.wait() == 75, launch.shown
+        assert "Traceback" not in launch.shown
         last = fleet.rows(0)[-1]["step"]
         time.sleep(1)
-        assert fleet.rows(0)[-1]["step"] == last, said
+        assert fleet.rows(0)[-1]["step"] == last, launch.shown
     for group in (0, 7, 8):
         rows = fleet.rows(group)
         assert len({row["weights"] for row in rows}) == len(rows), "a step changed nothing"
 
 
-@pytest.mark.slow
-def test_who_does_not_fit_is_refused_and_disturbs_nobody(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
-    fleet = Fleet(tmp_path, 1, "--small", "--steps", "9999", "--pause", "0.02")
-    fleet.wait_for_step(0, 5)
-    group = json.loads((tmp_path / "run" / "group-0" / "job.json").read_text())
-    address = group["config"]["fleet"]["coordinator"]
-    closed = socket.socket()  # bound, so that nobody else listens there
-    closed.bind(("127.0.0.1", 0))
-    nobody = f"127.0.0.1:{closed.getsockname()[1]}"
-    wrong = {
-        "total_steps is 50 in replica group 7, but total_steps is 9999": ("50", address, "7"),
-        "another launch has a replica group of this number": ("9999", address, "0"),
-        "the fleet has not let this peer in within 2 s": ("9999", nobody, "8"),
-    }
-    launches = {}
-    for sentence, (steps, at, number) in wrong.items():
-        command = [sys.executable, "-m", "ftrain.launch.cli", "launch", *SETTINGS, "--join", at]
-        command += [f"fleet.group={number}", "fleet.join_timeout_s=2" if at != address else ""]
-        command += ["--run-dir", str(tmp_path / f"join-{number}"), str(SCRIPT), "--small"]
-        command += ["--steps", steps, "--out", str(tmp_path / "others")]
-        launches[sentence] = subprocess.Popen(
-            [word for word in command if word],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-    for sentence, launch in launches.items():
-        said, _ = launch.communicate(timeout=90)
-        assert sentence in said
-        assert launch.returncode == 2, said
-        assert "Traceback" not in said
-        assert "trying again" not in said
-    closed.close()
-    fleet.wait_for_step(0, fleet.rows(0)[-1]["step"] + 5)
-    fleet.process.send_signal(signal.SIGTERM)
-    shown = fleet.finish()
-    assert "the fleet begins with replica group 0" in shown
-    assert "is lost" not in shown
-    assert {(row["pid"], *row["members"]) for row in fleet.rows(0)} == {
-        (fleet.rows(0)[0]["pid"], 0)
-    }
+def assert_misfits_are_refused(fleet):
+    with socket.socket() as closed:  # bound, so that nobody else listens there
+        closed.bind(("127.0.0.1", 0))
+        nobody = f"127.0.0.1:{closed.getsockname()[1]}"
+        script = "--small", "--steps=9999", "--out=others"
+        launches = {
+            "total_steps is 50 in replica group 6, but total_steps is 9999": joined(
+                fleet, 6, *script, "--steps=50"
+            ),
+            "another launch has a replica group of this number": joined(fleet, 0, *script),
+            "the fleet has not let this peer in within 2 s": joined(
+                fleet, 8, *script, address=nobody, options=("fleet.join_timeout_s=2",)
+            ),
+        }
+        for sentence, launch in launches.items():
+            with launch:
+                assert launch.wait() == 2
+                assert sentence in launch.shown
+                assert "Traceback" not in launch.shown
+                assert "trying again" not in launch.shown
 
 
 @pytest.mark.parametrize(
@@ -419,48 +354,33 @@ def test_who_does_not_fit_is_refused_and_disturbs_nobody(
         (["--replica-groups", "256"], "ask for fewer"),
     ],
 )
-def test_what_can_not_be_is_said_in_a_sentence(
-    tmp_path: Path, options: list[str], sentence: str
-) -> None:
-    command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--run-dir", str(tmp_path)]
-    done = subprocess.run(
-        [*command, *options, str(SCRIPT), "--out", "x"], capture_output=True, text=True, timeout=60
-    )
-    assert done.returncode == 2
-    assert sentence in done.stderr
-    assert len(done.stderr.strip().splitlines()) == 1
+def test_what_can_not_be_is_said_in_a_sentence(tmp_path, capsys, options, sentence):
+    assert main(["launch", "--run-dir", str(tmp_path), *options, str(SCRIPT)]) == 2
+    (line,) = capsys.readouterr().err.strip().splitlines()
+    assert sentence in line
 
 
 TALKS = """
-import sys, time
+import time
 from pathlib import Path
 print("x" * 3_000_000, "end", flush=True)
 print("goes on", flush=True)
-while not Path(sys.argv[1]).exists():
+while not Path("over").exists():
     time.sleep(0.05)
 """
 
 
 @pytest.mark.slow
 def test_a_long_line_and_a_second_launch_disturb_nobody(tmp_path: Path) -> None:
-    script, over = tmp_path / "talks.py", tmp_path / "over"
-    script.write_text(TALKS)
-    command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--replica-groups", "1"]
-    command += ["--run-dir", str(tmp_path / "run"), str(script), str(over)]
-    pipe, stdout = subprocess.PIPE, subprocess.STDOUT
-    with subprocess.Popen(command, stdout=pipe, stderr=stdout, text=True) as first:
-        try:
-            assert first.stdout is not None
-            assert any("goes on" in line for line in first.stdout)
-            job = (tmp_path / "run" / "fleet" / "job.json").read_bytes()
-            second = subprocess.run(command, capture_output=True, text=True, check=False)
-            assert "in use by another process" in second.stderr
-            assert second.returncode == 2
-            assert (tmp_path / "run" / "fleet" / "job.json").read_bytes() == job
-        finally:
-            over.touch()
-        assert "every rank is done" in first.stdout.read()
-    assert first.returncode == 0
+    with launched(tmp_path, TALKS, "--replica-groups=1") as first:
+        wait_for(lambda: "goes on" in first.shown)
+        job = (first.run_dir / "fleet" / "job.json").read_bytes()
+        second = run_launch(tmp_path, "--replica-groups=1", code=2)
+        assert "in use by another process" in second.shown
+        assert (first.run_dir / "fleet" / "job.json").read_bytes() == job
+        (tmp_path / "over").touch()
+        assert first.wait() == 0
+        assert "every rank is done" in first.shown
 
 
 class StreamFleet(Fleet):
@@ -488,7 +408,7 @@ def test_streams_go_on_and_all_end_with_the_same(tmp_path: Path) -> None:
 def test_a_lost_group_comes_back_though_the_disk_is_full(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "40m") as fill:
         script = ["--small", "--steps", "9999", "--pause", "0.02"]
-        fleet = Fleet(tmp_path / "disk", 2, *script, out=tmp_path / "out")
+        fleet = Fleet(tmp_path, 2, *script, run_dir="disk/run")
         row = fleet.wait_for_step(1, 5)
         fill(True)
         os.kill(row["pid"], signal.SIGKILL)

@@ -6,13 +6,11 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
-from launching import rows
+from launching import rows, wait_for
 from s3_server import free_port
 from test_replica_groups import SCRIPT, Fleet, joined
 
@@ -51,7 +49,7 @@ def stopped(fleet: Fleet, apart_s: float) -> list[int]:
 @pytest.mark.parametrize(
     ("job", "script", "options"),
     [
-        pytest.param("replicas", PLAIN, (), id="plain"),
+        pytest.param("replicas", PLAIN, (), id="plain", marks=SOAK),
         pytest.param("replicas", PLAIN, NO_SNAPSHOTS, id="no snapshots"),
         pytest.param("batch", (*BATCHES, "constant", "--accumulate", "5"), (), id="constant"),
         pytest.param("batch", (*BATCHES, "drop", "--accumulate", "1"), (), id="drop", marks=SOAK),
@@ -67,6 +65,7 @@ def stopped(fleet: Fleet, apart_s: float) -> list[int]:
 def test_a_stop_ends_all_groups_at_one_boundary(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
     job: str,
     script: tuple[str, ...],
     options: tuple[str, ...],
@@ -77,8 +76,8 @@ def test_a_stop_ends_all_groups_at_one_boundary(
     monkeypatch.setattr(Fleet, "script", patient)
     fleet = Fleet(tmp_path, 2, *script, options=options)
     fleet.wait_for_step("0-0" if job == "grouped" else 0, 20)
-    command = [sys.executable, "-m", "ftrain.launch.cli", "status", str(tmp_path / "run"), "--json"]
-    status = json.loads(subprocess.check_output(command, timeout=60))
+    assert main(["status", str(fleet.run_dir), "--json"]) == 0
+    status = json.loads(capsys.readouterr().out)
     assert [one["running"] for one in status.values()] == [True, True]
     first, second = stopped(fleet, apart_s)
     assert first == second, fleet.shown
@@ -103,25 +102,19 @@ def test_who_is_left_without_anybody_saves_the_model(
 ) -> None:
     """The host of the coordinator, and of the group that would have, is lost at the very end."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches, and a long one")
-    script, death = ("--small", "--steps", "60", "--pause", "0.02"), "0:59:boundary"
+    script, death = ("--small", "--steps", "20", "--pause", "0.02"), "0:19:boundary"
     options = ("fleet.groups_min=2", f"fleet.port={free_port()}")
     (slow := tmp_path / "out-slow").touch()
     fleet = Fleet(tmp_path, 1, *script, "--die", death, options=options)
-    while not (tmp_path / "run" / "group-0" / "job.json").exists():
-        assert fleet.process.poll() is None, fleet.finish()
-        time.sleep(0.05)
     guest = joined(fleet, 7, *script)
     fleet.wait_for_step(0, 0)
     (tmp_path / "out-0-away").touch()
     slow.unlink()
-    while not (tmp_path / f"out-died-{death}").exists():
-        assert guest.poll() is None, guest.communicate()
-        time.sleep(0.001)
+    wait_for((tmp_path / f"out-died-{death}").exists)
     fleet.process.kill()  # and the coordinator with it
     fleet.finish()
-    said, _ = guest.communicate(timeout=60)
-    assert guest.returncode == 0, said
-    assert (tmp_path / "out-7-saves").exists(), said
+    assert guest.wait() == 0, guest.shown
+    assert (tmp_path / "out-7-saves").exists(), guest.shown
 
 
 @pytest.mark.slow
@@ -170,12 +163,12 @@ def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
     guest = joined(fleet, 7, *PLAIN, "--pause", "60", options=("launch.stop_grace_s=4",))
     fleet.wait_for_step(7, 5)
     time.sleep(1.5)  # its agent has told of the step that it was given
-    guest.send_signal(signal.SIGTERM)
-    said, _ = guest.communicate(timeout=50)
+    guest.popen.terminate()
+    assert guest.wait() == 75, guest.shown
     fleet.process.send_signal(signal.SIGTERM)
     fleet.finish()
-    assert (guest.returncode, fleet.process.returncode) == (75, 75), said
-    assert "with nothing to save" in said
+    assert fleet.process.returncode == 75, fleet.shown
+    assert "with nothing to save" in guest.shown
 
 
 @pytest.mark.slow

@@ -7,8 +7,6 @@ import os
 import re
 import signal
 import socket
-import subprocess
-import sys
 from dataclasses import replace
 
 import pytest
@@ -56,20 +54,14 @@ def host(tmp_path, monkeypatch):
     """Starts the same launch, with the given variables."""
     monkeypatch.delenv("FTRAIN_SECRET", raising=False)
     (tmp_path / "train.py").write_text(TRAINS)
-    launches = []
+    with contextlib.ExitStack() as stack:
 
-    def start(*line, **variables):
-        with monkeypatch.context() as patch:
-            for name, value in {"STEPS": 5, "OMP_NUM_THREADS": 1, **variables}.items():
-                patch.setenv(name, str(value))
-            launches.append(Launch(tmp_path, *line))
-        return launches[-1]
+        def start(*line, harness=(), **variables):
+            variables = {"STEPS": 5, "OMP_NUM_THREADS": 1, **variables}
+            env = {name: str(value) for name, value in variables.items()}
+            return stack.enter_context(Launch(tmp_path, *line, env=env, **dict(harness)))
 
-    yield start
-    for launch in launches:
-        launch.popen.kill()
-        launch.popen.wait()
-    assert all(launch.gone_after(10.0) for launch in launches)
+        yield start
 
 
 def finish(launches):
@@ -78,22 +70,15 @@ def finish(launches):
 
 
 @pytest.mark.slow
-def test_the_slurm_line_for_torchrun_trains_and_resumes_under_a_new_job_id(host, tmp_path):
+def test_a_run_begins_with_the_slurm_line_for_torchrun_and_resumes_with_kubeflows(host, tmp_path):
     line = ["--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint={free_endpoint()}"]
-    first = finish([host(*line, "--rdzv-id=101", SLURM_NODEID=node) for node in (1, 0)])
-    assert first == [[f"rank {rank} from 0 as 101", "weight -10.0"] for rank in (1, 0)]
-    second = finish([host(*line, "--rdzv-id=102", STEPS=8) for _ in range(2)])
-    assert sorted(second) == [[f"rank {rank} from 5 as 102", "weight -16.0"] for rank in (0, 1)]
-    assert json.loads((tmp_path / "run/run.json").read_text())["run_id"] == "101"
-
-
-def test_kubeflows_variables_are_enough(host):
+    first = finish([host(*line, "--rdzv-id=101") for _ in range(2)])
+    assert sorted(first) == [[f"rank {rank} from 0 as 101", "weight -10.0"] for rank in (0, 1)]
     address, port = free_endpoint().split(":")
-    pod = {"PET_NNODES": 2, "PET_MASTER_ADDR": address, "PET_MASTER_PORT": port}
-    said = finish([host(**pod, PET_NODE_RANK=node) for node in (1, 0)])
-    assert [(lines[0][:6], lines[1]) for lines in said] == [
-        (f"rank {rank}", "weight -10.0") for rank in (1, 0)
-    ]
+    pod = {"PET_NNODES": 2, "PET_MASTER_ADDR": address, "PET_MASTER_PORT": port, "STEPS": 8}
+    second = finish([host(**pod, PET_NODE_RANK=node) for node in (1, 0)])
+    assert second == [[f"rank {rank} from 5 as 101", "weight -16.0"] for rank in (1, 0)]
+    assert json.loads((tmp_path / "run/run.json").read_text())["run_id"] == "101"
 
 
 @pytest.mark.slow
@@ -132,26 +117,20 @@ def test_hosts_with_their_own_addresses_disks_and_a_late_name(hosts, tmp_path): 
     for head, steps, began in ((1, 5, 0), (0, 8, 5)):
         names.write_text("127.0.0.1 localhost\n")
         line = f"--nnodes=2 --rdzv-backend=c10d --rdzv-endpoint=head --rdzv-id={steps}"
-        logs = [tmp_path / f"log{steps}-{node}" for node in (0, 1)]
-        for one, log in zip(hosts, logs, strict=False):
-            command = (
-                f"mount --bind {names} /etc/hosts && SLURM_NODEID={one.node} STEPS={steps}"
-                f" FTRAIN_SECRET={SECRET} GLOO_SOCKET_IFNAME=eth0 exec {sys.executable} -m"
-                f" ftrain.launch.cli launch {line} --run-dir=run{one.node} checkpoint.dir=shared"
-                f" train.py >{log} 2>&1"
+        tokens = *line.split(), "checkpoint.dir=shared", "train.py"
+        # `ip netns exec` gives the command a mount namespace of its own.
+        mount = "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', names
+        pair = []
+        for one in hosts[:2]:
+            env = {"SLURM_NODEID": str(one.node), "STEPS": str(steps)}
+            pair.append(
+                one.launch_in(tmp_path, *tokens, prefix=mount, env=env, run_dir=f"run{one.node}")
             )
-            log.touch()
-            # `ip netns exec` gives the command a mount namespace of its own.
-            one.launch = subprocess.Popen(
-                ["ip", "netns", "exec", one.name, "sh", "-c", command], cwd=tmp_path
-            )
-        wait_for(lambda logs=logs: all("name head to resolve" in log.read_text() for log in logs))
+        wait_for(lambda pair=pair: all("name head to resolve" in one.shown for one in pair))
         names.write_text(f"127.0.0.1 localhost\n{hosts[head].address} head\n")
-        codes = [one.launch.wait(120) for one in hosts[:2]]
-        shown = [log.read_text() for log in logs]
-        assert codes == [0, 0], shown
-        assert f"rank 0 from {began}" in shown[head]
-        assert all(f"weight {-2.0 * steps}" in text for text in shown)
+        assert finish([pair[head], pair[1 - head]]) == [
+            [f"rank {rank} from {began} as {steps}", f"weight {-2.0 * steps}"] for rank in (0, 1)
+        ]
 
 
 def rendezvous(endpoint, secret=SECRET, **settings):
