@@ -704,7 +704,7 @@ class StepLifecycle:
         self.graphed = self.graphed or in_cuda_graph()
         (snapshot_wait,) = self._observers.snapshot_wait
         with snapshot_wait():
-            self.generation.backend.barrier()
+            self.generation.backend.barrier(self.run.step)
         if self.stage is Stage.IN_STEP:
             for call in self._on.before_optimizer:
                 call()

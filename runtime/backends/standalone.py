@@ -383,7 +383,7 @@ class StandaloneBackend:
         """All ranks call ``verify`` before they write a checkpoint; it raises NumericsError."""
         self._verify = verify
 
-    def barrier(self) -> None:
+    def barrier(self, step: int | None = None) -> None:
         """Nothing is captured behind the step."""
 
     def drain(self) -> None:

@@ -27,7 +27,7 @@ class Pacer:
         self.client, self._warn = client, warn
         self._lag = ParityLag(self._config)
         self._previous: int | None = None  # the newest boundary that could have a snapshot
-        self._unchecked_step: int | None = None  # whose parity lag is still to be checked
+        self._lag_unchecked = False  # in the current update
 
     @property
     def parity_every(self) -> int:
@@ -40,10 +40,10 @@ class Pacer:
 
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
-        self.wait_for_parity()  # for a step that did not call the optimizer
+        self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
         while self.client.schedules:
             self.timetable.add(self.client.schedules.popleft())
-        self._unchecked_step = None if last or copied_step_s else step
+        self._lag_unchecked = not (last or copied_step_s)
         due = self._is_due(step, copied_step_s)
         if self._previous is not None and step > self._previous:
             self.next_is_due = self.every_update or self.every <= step - self._previous
@@ -73,13 +73,13 @@ class Pacer:
             return every << max(0, spared.bit_length() - 1)
         return every * self._lag.lean_intervals if self.client.lean else every
 
-    def wait_for_parity(self) -> None:
-        """Once per step, wait if completing the step would leave parity too far behind.
+    def wait_for_parity(self, step: int) -> None:
+        """Once per update, wait if completing ``step`` would leave parity too far behind.
 
         Under the budget there is no such bound, and only lean mode waits, for a free slot.
         """
-        step, self._unchecked_step = self._unchecked_step, None
-        if step is None:
+        unchecked, self._lag_unchecked = self._lag_unchecked, False
+        if not unchecked:
             return
         needs_slot = self.client.lean and self._is_due(step + 1, 0.0)
         required = self._lag.required_step(step, needs_slot=needs_slot)

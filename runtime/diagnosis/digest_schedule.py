@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+from ftrain.snapshot.protocol.schedule import crossed
+
 _EVERY_STEPS = 100
 _BUDGET_SHARE = 0.1  # of snapshot.overhead_max
 _CHEAP_S = 0.01  # a digest that takes less never lengthens the interval
@@ -23,15 +25,17 @@ class DigestSchedule:
         self._cost_s = math.inf  # the lowest, since the first digests also warm up
         self._newest: tuple[int, float] | None = None  # step and time
 
-    def is_due(self, step: int, now_s: float) -> bool:
-        """Whether the boundary after ``step`` steps gets a digest."""
-        if step % self._every_steps:
+    def is_due(self, step: int, now_s: float, update_steps: int = 1) -> bool:
+        """Whether boundary ``step``, which ends an update of ``update_steps``, gets a digest."""
+        previous = step - update_steps
+        if not crossed(self._every_steps, previous, step):
             return False
         if self._newest is None or self._cost_s < _CHEAP_S or step <= self._newest[0]:
             return True
         step_s = (now_s - self._newest[1]) / (step - self._newest[0])
-        multiple = step // self._every_steps
-        longest_steps = self._every_steps * (multiple & -multiple)  # that ends at this step
+        longest_steps = self._every_steps  # that ends within this update
+        while longest_steps < step and crossed(2 * longest_steps, previous, step):
+            longest_steps *= 2
         return longest_steps * step_s * self._share >= self._cost_s
 
     def taken(self, step: int, now_s: float, cost_s: float) -> None:

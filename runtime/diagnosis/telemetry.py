@@ -26,6 +26,7 @@ from ftrain.runtime.diagnosis.replicas import StartedDigest, role_of, start_repl
 from ftrain.runtime.diagnosis.step_timer import StepTimer
 from ftrain.runtime.process_group import backends, is_observable
 from ftrain.runtime.torch_interfaces import DIAGNOSIS, missing
+from ftrain.snapshot.protocol.schedule import crossed
 
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
 _WITHOUT_EVIDENCE = (
@@ -56,6 +57,7 @@ class RankTelemetry:
         self._repairs = config.numerics.enabled and not config.fleet.coordinator
         self._checkpoint_every = config.checkpoint.durable_every_steps
         self._comparisons = 0
+        self._update_steps = 0  # since the newest boundary that could have a digest
         self._uncompared: int | None = None  # the boundary that the rank is at, if it has no digest
         self._tables = RankTables(page)
         self._recorder = CollectiveRecorder(self._tables, self._rank, self._warn_of_backend)
@@ -126,9 +128,10 @@ class RankTelemetry:
             self._add_digests()
 
     def _is_due(self, step: int) -> bool:
-        checkpointed = self._checkpoint_every > 0 and step % self._checkpoint_every == 0
+        steps, self._update_steps = self._update_steps, 0
+        checkpointed = crossed(self._checkpoint_every, step - steps, step)
         wanted = checkpointed or self._comparisons < FIRST_COMPARISONS
-        return self._schedule.is_due(step, time.monotonic()) or (self._repairs and wanted)
+        return self._schedule.is_due(step, time.monotonic(), steps) or (self._repairs and wanted)
 
     def _start_digest(self, step: int) -> None:
         self._comparisons, self._uncompared = self._comparisons + 1, None
@@ -152,6 +155,7 @@ class RankTelemetry:
     def end_step(self, completed: int, replicas_equal: bool) -> None:
         """Record the step that made ``completed`` steps, once its snapshot has begun."""
         self._recorder.end_step()
+        self._update_steps += 1
         self._uncompared = completed if replicas_equal and self._schedule.enabled else None
         if self._uncompared is not None and self._is_due(completed):
             self._start_digest(completed)
