@@ -111,6 +111,7 @@ class StepLifecycle:
         self.optimizer_steps: int = 0  # in this generation
         self._steps_done = 0  # likewise
         self._update_counted = False  # of the current step
+        self._in_optimizer = False
         self._clock = StepClock()
         self._pending: Boundary | None = None
         self._updated_to = -1  # the newest boundary after an update
@@ -330,6 +331,11 @@ class StepLifecycle:
         """Whether an optimizer has stepped in a step that is still open."""
         return self.stepped and self.stage is Stage.IN_STEP
 
+    @property
+    def in_step_body(self) -> bool:
+        """Whether a step is open, and none of its optimizers is writing."""
+        return self.stage is Stage.IN_STEP and not self._in_optimizer
+
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
         self.start()
         self.rollback.before_step()
@@ -353,7 +359,7 @@ class StepLifecycle:
             self._leave_ended_run(error)
             return False
         self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
-        self._update_counted = False
+        self._update_counted = self._in_optimizer = False
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
             call(now_ns)
@@ -696,6 +702,7 @@ class StepLifecycle:
         return args, {**kwargs, "closure": closure_then_wait}
 
     def _before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        self._in_optimizer = True
         self._tell_strategy(optimizer)
         if self._keeps_weights:  # they stay those that were saved
             optimizer.zero_grad(set_to_none=True)
@@ -716,7 +723,7 @@ class StepLifecycle:
             )
 
     def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        self.stepped = True
+        self.stepped, self._in_optimizer = True, False
         self.optimizer_steps += 1
         self._count_update()
         self.skips.close_step()

@@ -221,6 +221,7 @@ class Rollback:
             "it is not in a loop over session.steps()": not in_loop,
             "it is in a replica group": lifecycle.strategy.connected,
             "its optimizer runs in a CUDA graph": lifecycle.graphed,
+            "it has an optimizer that is not registered": bool(run.unsaved_optimizer),
             "it uses join()": not lifecycle.in_lockstep or run.ddp.joining,
             "it is a pipeline stage": StageState.of(run.training) is not None,
             "a framework's engine holds its state": type(run.training) is not TrainingState,

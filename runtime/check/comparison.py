@@ -16,6 +16,7 @@ from ftrain.runtime.check.differences import (
     tensor_difference,
 )
 from ftrain.runtime.check.digests import WORD_BYTES, SnapshotSampler
+from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 
 _UPDATES_MAX = 8  # that it waits for a state whose fingerprint is known
 _TEXT_MAX = 300  # characters of a name from the script
@@ -41,6 +42,7 @@ class Comparison:
         step: the restored boundary.
         unsaved: returns the names of values that are known to be in no snapshot.
         ignored_objects: registered parts of the data, which prefetching changes at any time.
+        lost_optimizer: describes one that had trained the restored weights, and was not saved.
     """
 
     def __init__(
@@ -52,7 +54,9 @@ class Comparison:
         tolerance: Tolerance,
         unsaved: Callable[[], Collection[str]],
         ignored_objects: Collection[str],
+        lost_optimizer: str = "",
     ) -> None:
+        self._lost = lost_optimizer and f"no snapshot holds {_shown(lost_optimizer)}"
         self._log, self._epoch, self._rank, self._start = log, epoch, rank, step
         self._tolerance, self._unsaved, self._ignored = tolerance, unsaved, ignored_objects
         self._states = log.states(step)
@@ -162,6 +166,10 @@ class Comparison:
     def _equal(
         self, step: int, outcome: CheckOutcome, *, of_state: bool, sampled: bool = False
     ) -> RestartCheck:
+        if self._lost:  # the repeated steps may not have used it
+            return RestartCheck(
+                self._epoch, CheckOutcome.UNCHECKED, self._lost, same_data=self._same_data
+            )
         subject = f"the state after step {step}" if of_state else f"the loss from step {step} on"
         subject = f"a sample of {subject}" if sampled else subject
         how = "is the same" if outcome is CheckOutcome.EXACT else "differs by rounding"
@@ -171,7 +179,9 @@ class Comparison:
 
     def _differs(self, step: int, difference: Difference, *, of_state: bool) -> RestartCheck:
         remedy = difference.remedy
-        if difference is not BATCH and (names := self._unsaved()):
+        if difference is not BATCH and self._lost:
+            remedy = f"{STAGES_ADVICE}, because {self._lost}"
+        elif difference is not BATCH and (names := self._unsaved()):
             remedy = f"use ftrain.keep() for {_shown(', '.join(names))}, which no snapshot holds"
         reason = f"{_shown(difference.subject)} of step {step} on rank {self._rank}"
         return RestartCheck(

@@ -85,6 +85,7 @@ class RestartCheckObserver(StepObserver):
             DETERMINISTIC if exact else NONDETERMINISTIC,
             lambda: self._lifecycle.unsaved_names,
             [name for name, one in run.training.objects.items() if run.data.is_part(one)],
+            run.unsaved_optimizer,
         )
 
     def step_began(self, now_ns: int) -> None:

@@ -12,6 +12,11 @@ from ftrain.runtime.state.sharding import local_part
 from ftrain.runtime.torch_interfaces import OPTIMIZER_SIZE, missing
 
 _SHAPE = (2, 3)  # of a parameter to try with, like nothing that is no moment
+HARMLESS_HOOKS: set[int] = set()  # ids of ftrain's global step hooks, which ignore a trial step
+STAGES_ADVICE = (
+    "create and register every optimizer before training starts, and choose among them by the "
+    'step number (see "Training in stages" in docs/state.md)'
+)
 
 
 def is_zero(optimizer: torch.optim.Optimizer) -> bool:
@@ -51,7 +56,8 @@ def _state_after_a_step(
     """What an optimizer of this kind keeps for a small parameter: moments and plain numbers."""
     if missing(OPTIMIZER_SIZE):
         return {}
-    if optimizers._global_optimizer_pre_hooks or optimizers._global_optimizer_post_hooks:
+    hooks = {*optimizers._global_optimizer_pre_hooks, *optimizers._global_optimizer_post_hooks}
+    if hooks - HARMLESS_HOOKS:
         return {}  # the script's; they would take this step for one of training
     parameter = torch.zeros(_SHAPE, dtype=dtype, requires_grad=True)
     parameter.grad = torch.zeros_like(parameter)

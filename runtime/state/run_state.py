@@ -20,6 +20,7 @@ from ftrain.runtime.restore.imported import IMPORTED, telling
 from ftrain.runtime.state.comm_hooks import HookStates
 from ftrain.runtime.state.ddp import Layouts
 from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user_state import ValueCheck
@@ -55,6 +56,7 @@ class RunState:
         self.step = 0
         self.updates: int | None = 0  # steps with an optimizer update; None: not known
         self.user: dict[str, Any] = {}  # session.state
+        self.unsaved_optimizer = ""  # describes the first that has trained without being registered
         # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
         self.random: dict[str, Any] | None = None
         self.epoch_random: dict[str, Any] | None = None  # when epochs() yielded the current epoch
@@ -106,6 +108,8 @@ class RunState:
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
         if shapes := SHAPES.state():
             small["compiled_shapes"] = shapes
+        if self.unsaved_optimizer:
+            small["unsaved_optimizer"] = self.unsaved_optimizer
         encoded: SmallState
         if self._has_large_tree:
             encoded = LateTree.take(small)
@@ -144,6 +148,12 @@ class RunState:
         self._load_position(small)
         if rank == 0 and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)
+        self.unsaved_optimizer = small.get("unsaved_optimizer", "")
+        if rank == 0 and self.unsaved_optimizer:
+            note(
+                f"step {self.step} is restored without {self.unsaved_optimizer}, which was not "
+                f"registered, so this run differs from an uninterrupted one: {STAGES_ADVICE}"
+            )
         has_scale = "scaler" in small["state"]["objects"]
         if rank == 0 and "scaler" in self.training.objects and not has_scale:
             note("the saved run has no loss scale, so the GradScaler starts at its initial one")

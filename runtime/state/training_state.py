@@ -106,6 +106,7 @@ class TrainingState:
         self._keeps_tensors: Callable[[Any], bool] = lambda value: False
         self._unsaved: tuple[str, ...] = ()  # prefixes of tensors that the loaded state lacks
         self._attached: dict[str, tuple[Sequence[StateTensor], str]] = {}
+        self._also_trained: set[int] = set()  # see add_trained()
         self.rank = rank
         self.world_size = world_size
         self.adopted_topology = ""  # set if a restore has switched to the layout of an older run
@@ -141,6 +142,20 @@ class TrainingState:
                 )
             found += usable
         return found
+
+    def saves(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Whether its state is that of a registered optimizer, or of one inside of it."""
+        return any(kept_by(optimizer) is kept_by(one) for one in self._with_inner().values())
+
+    def optimizer_parameters(self) -> list[torch.Tensor]:
+        """The parameters that the registered optimizers train."""
+        trained = self._trained()
+        return [parameter for parameter in self._parameters if id(parameter) in trained]
+
+    def add_trained(self, parameters: set[int]) -> None:
+        """An optimizer that is hooked but not registered trains the parameters with these ids."""
+        if not parameters <= self._also_trained:
+            self._also_trained, self._layout = self._also_trained | parameters, None
 
     def topology(self, saved_names: Mapping[str, str] | None = None) -> str:
         """Names, global shapes and types of the parameters, as 32 hex characters: equal for any
@@ -351,7 +366,7 @@ class TrainingState:
         owned = _owned(self._optimizers.values())
         if not self._names.keys() >= set(owned):  # optimizer.add_param_group
             self._take_parameters()
-        in_groups = self._trained()
+        in_groups = self._trained() | self._also_trained
         live = self.named_parameters()
         for parameter in self._parameters:
             changes = Changes.ANYTIME if parameter.requires_grad else Changes.NEVER
@@ -610,6 +625,7 @@ class TrainingState:
 
     def _forget(self, known: set[int]) -> None:
         """Of what was replaced nothing stays: another parameter may get its address."""
+        self._also_trained &= known
         for gone in self._names.keys() - known:
             del self._names[gone], self._holdings[gone]
 
