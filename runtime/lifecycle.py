@@ -47,6 +47,7 @@ from ftrain.runtime.rollback import Rollback
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
+from ftrain.runtime.state.unregistered import UnregisteredOptimizers
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
 _ORIGIN_TIMEOUT_S = 3.0
@@ -94,6 +95,7 @@ class StepLifecycle:
         self.rollback: Rollback = Rollback(self)
         self._open(self.rollback.first_environment(environment), first=True)
         self._hooks = self._install_hooks(scaler)
+        self._others = UnregisteredOptimizers(self, self._on_optimizer_step, self._after_optimizer)
         self._get_ready()
         if self.rollback.warming_up:
             self.discard_steps()
