@@ -1,0 +1,64 @@
+"""Intervals in steps hold when the optimizer's updates miss their multiples."""
+
+from collections import deque
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+import ftrain
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
+from ftrain.runtime.budget.pacer import Pacer
+from ftrain.runtime.diagnosis.digest_schedule import DigestSchedule
+
+UPDATES = [4, 8, 9, *range(13, 46, 4)]  # the epoch's last update is short
+
+
+def pacer_with(every, checkpoint_every=0, lean=False):
+    config = FtrainConfig(
+        snapshot=SnapshotConfig(every_steps=every),
+        checkpoint=CheckpointConfig(durable_every_steps=checkpoint_every),
+    )
+    client = Mock(schedules=deque(), lean=lean, wait_for_parity=Mock(return_value=None))
+    return Pacer(config, client, print)
+
+
+@pytest.mark.parametrize("start", [0, 9, 13, 17])
+@pytest.mark.parametrize("settings", [(10,), (1000, 10), (5, 0, True)])
+def test_snapshots_fall_on_the_same_updates_wherever_a_rank_resumes(start, settings):
+    pacer = pacer_with(*settings)
+    pacer.start_at(start)
+    later = [step for step in UPDATES if step > start]
+    taken = [step for step in later if pacer.at_boundary(step, last=False, copied_step_s=0.0)]
+    assert taken == [step for step in (13, 21, 33, 41) if step > start]
+
+
+def test_a_lean_rank_waits_for_its_slot_before_the_update_that_needs_it():
+    pacer = pacer_with(5, lean=True)
+    for step in (13, 17):
+        pacer.at_boundary(step, last=False, copied_step_s=0.0)
+    pacer.wait_for_parity(20)
+    assert [call.args[0] for call in pacer.client.wait_for_parity.call_args_list] == [20]
+
+
+@pytest.mark.parametrize(("cost_s", "interval"), [(0.001, 100), (0.1, 400)])
+def test_replicas_are_compared(cost_s, interval):
+    schedule = DigestSchedule(None, 0.03)
+    schedule.taken(1, 0.1, cost_s)
+    compared = [step for step in range(5, 1700, 4) if schedule.is_due(step, step / 10, 4)]
+    assert compared == list(range(interval + 1, 1700, interval))
+
+
+def test_checkpoints_without_the_launcher(tmp_path):
+    checkpoint = {"every_steps": 10, "keep_last": 9}
+    config = {"launch": {"run_dir": str(tmp_path)}, "checkpoint": checkpoint}
+    for total in (9, 45):
+        model = torch.nn.Linear(1, 1)
+        objects = {"model": model, "optimizer": torch.optim.SGD(model.parameters())}
+        with ftrain.Session(**objects, total_steps=total, config=config) as session:
+            for step, _ in session.steps():
+                if step + 1 in UPDATES:
+                    objects["optimizer"].step()
+    saved = DurableStore(tmp_path / "checkpoints").versions()
+    assert sorted(one.step for one in saved) == [9, 13, 21, 33, 41, 45]
