@@ -123,6 +123,11 @@ class Word(IntEnum):
     MAIN_COLLECTIVES = 103  # enqueued so far in the default group
     MAIN_USES_GPU = 104
     IDLE_ALLOWED = 105  # the number of open ftrain.allow_idle() blocks
+    UPDATED_STEP = 120  # the boundary after this process's newest update; 0 = none
+    UPDATE_STEPS = 121  # the most steps that a recent update took
+    LAPSED = 122  # agent -> rank: 1 = write the last step's checkpoint file yourself
+    WRITE_STEP = 123  # agent -> rank: likewise for the first update from this boundary on; 0 = none
+    WRITTEN_STEP = 124  # the newest boundary that this rank has written itself
 
 
 _OUTLIVING = (

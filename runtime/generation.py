@@ -49,7 +49,8 @@ class Generation:
     def open(self, writing: Writing) -> None:
         """Connect the backend and open the records; each checkpoint is written in ``writing``."""
         environment = self.environment
-        self.backend = backend = open_backend(environment, note, lambda: self._timed(writing))
+        self._writing = functools.partial(self._timed, writing)
+        self.backend = backend = open_backend(environment, note, self._writing)
         self.records = StepRecords(
             backend.run_dir,
             environment.rank,
@@ -95,10 +96,22 @@ class Generation:
         """Offer a step boundary to the backend; returns whether the backend saves it."""
         global _unsaved
         content = boundary.step, boundary.tensors, boundary.small, boundary.collectives
+        if self.page[Word.LAPSED] or self.page[Word.WRITE_STEP]:
+            self._write_if_asked(boundary, last=last)
         if kept := self.backend.capture(*content, last=last, copied_step_s=step_s):
             self.page[Word.KEPT_STEP] = boundary.step
         _unsaved = self.backend.unsaved
         return kept
+
+    def _write_if_asked(self, boundary: Boundary, *, last: bool) -> None:
+        """Protection has lapsed, so the agent may want a checkpoint without a snapshot."""
+        page, backend, step = self.page, self.backend, boundary.step
+        asked = last or page[Word.UPDATED_STEP] < page[Word.WRITE_STEP] <= step
+        if asked and step > page[Word.WRITTEN_STEP] and isinstance(backend, SnapshotBackend):
+            with self._writing():
+                written = backend.write_file(step, boundary.tensors, boundary.small)
+            if written and not self.records.discarding:
+                page[Word.WRITTEN_STEP] = step
 
     def discard(self) -> None:
         """Complete no snapshot and write no record from now on; any thread may call it."""

@@ -227,6 +227,12 @@ class Gossip:
         everyone = len(heard) == len(self._peers) + 1
         return everyone and Coverage.merged(heard.values()).survives(losses)
 
+    def disconnect(self) -> None:
+        """Forget where the other managers are, until the next :meth:`set_group`."""
+        self._given = frozenset()
+        while self._links:
+            self._links.popitem()[1].close()
+
     def close(self) -> None:
         """End every connection."""
         if self._ticking is not None:

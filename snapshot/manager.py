@@ -60,6 +60,7 @@ from ftrain.snapshot.protocol.messages import (
     Ping,
     Pong,
     RankDied,
+    Reconnect,
     Repaired,
     SetGroup,
     Setup,
@@ -152,6 +153,7 @@ class Manager:
             FinishCaptures: self._finish_captures,
             AskInventory: self._take_inventory,
             CancelFlush: lambda _: self._flusher.cancel(),
+            Reconnect: lambda _: self._gossip.disconnect(),
             Ping: lambda _: self._link.post(Pong()),
             Flush: self._flush,
         }

@@ -26,7 +26,7 @@ class Expected:
     checks: str | list[str] | None = None
     update_steps: int = 1  # the Session's steps in one optimizer update
     # The tiers that the test breaks: snapshot, parity, checkpoint, upload; and "final" if the
-    # launch may end with a checkpoint that lacks completed updates.
+    # launch may finish or stop with a checkpoint that lacks completed updates.
     lapses: tuple[str, ...] = ()
     tracebacks: bool = False  # the test crashes ftrain's own code
 
@@ -48,9 +48,11 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
     for log in sorted(run_dir.glob("**/events.jsonl")):  # a fleet has one for each group
         events = [event for event in rows(log) if event.get("wall_s", 0) >= since_s]
         formations = {e["formation"]["epoch"]: e["formation"] for e in events if "formation" in e}
+        failed = any(e["kind"] == "end" and e["data"]["exit_code"] not in (0, 75) for e in events)
+        lapses = (*expected.lapses, "final") if failed else expected.lapses
         for event in events:
             if event["kind"] == "lapse":
-                assert event["data"]["tier"] in expected.lapses, f"unexpected: {event['text']}"
+                assert event["data"]["tier"] in lapses, f"unexpected: {event['text']}"
             elif event["kind"] == "incident":
                 verdicts.append(event["check"])
                 right = verdicts_for(event, formations, expected.update_steps)

@@ -230,6 +230,32 @@ class ProtectionCost:
     parity_steps: int = 0  # 0: no parity
 
 
+class Repair(StrEnum):
+    """What is done about a lapse of protection, cheapest first."""
+
+    NONE = "none"
+    RECONNECT = "reconnect"
+    RESTART_MANAGER = "restart_manager"
+    RANKS_WRITE = "ranks_write"
+
+
+@dataclass(frozen=True, slots=True)
+class RepairOrder:
+    """To each node of a generation, until its report shows ``repair``."""
+
+    epoch: int
+    repair: Repair
+
+
+@dataclass(frozen=True, slots=True)
+class Updates:
+    """The optimizer updates of a node's ranks in one generation, for the lapse rule."""
+
+    step: int = 0  # the boundary after the newest one that all have completed; 0: none
+    every_steps: int = 0  # the most steps that a recent one took
+    repair: Repair = Repair.NONE  # the newest that was ordered
+
+
 @dataclass(frozen=True, slots=True)
 class StandbyState:
     """A spare's ranks have run the set-up for a generation, or have failed to."""
@@ -290,6 +316,7 @@ class NodeReport:
     lost_ranks: tuple[int, ...] = ()  # PARKED: those without a process
     obstacle: str = ""  # why a rank of `epoch` can't take part in a recovery in place
     standby: StandbyState | None = None
+    updates: Updates = Updates()  # in `epoch`
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Goodput was below 90 % in the last hour
+      - alert: FtrainProtectionLapsed
+        expr: ftrain_lapse_at_risk_steps and ftrain_lapsed == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Training goes on, but its last {{ $value }} steps have no {{ $labels.tier }}
       - alert: FtrainSnapshotStale
         expr: ftrain_copy_age_seconds{level=~"memory|parity"} > 600 unless ftrain_copy_age_seconds < 3 * ftrain_copy_interval_seconds
         for: 1m

@@ -18,6 +18,7 @@ from ftrain.comms.protocol.messages import (
     NodeState,
     Notice,
     OpenStore,
+    RepairOrder,
 )
 from ftrain.launch.agent.oversized import post_what_fits
 from ftrain.launch.common.leader_address import coordinator_channel
@@ -53,6 +54,7 @@ class CoordinatorClient:
         self._on_store = on_store
         self.on_diagnosis: Callable[[ProbeOrder | StackRequest | RestartOrder], None] | None = None
         self.on_upload: Callable[[UploadOrder | UploadCancel], None] | None = None
+        self.on_repair: Callable[[RepairOrder], None] | None = None
         self._channel: Channel | None = None
         self._notices: list[Notice] = []
         self._total_steps: Notice | None = None  # a new leader's event log may not have it
@@ -119,6 +121,8 @@ class CoordinatorClient:
             self.on_diagnosis(message)
         elif isinstance(message, UploadOrder | UploadCancel) and self.on_upload:
             self.on_upload(message)
+        elif isinstance(message, RepairOrder) and self.on_repair:
+            self.on_repair(message)
 
     def _send_notices(self) -> None:
         while self._notices and self.connected:

@@ -106,6 +106,7 @@ class Agent:
         self._coordinator.on_upload = Uploader(job, self._reaper, self._coordinator).receive
         self._over: asyncio.Future[int] = self._loop.create_future()
         ranks, snapshots = self._ranks, self._snapshots
+        self._coordinator.on_repair = lambda order: snapshots.repair(order, ranks.group)
         self._effects: dict[type, Callable[[Any], None]] = {
             ForkRanks: ranks.fork,
             UpdatePeers: ranks.update_peers,

@@ -494,6 +494,7 @@ class RankRunner:
             self._machine.counted(self.group.counted_step)
             self._machine.traffic(*self.group.fleet_bytes(), waiting=self.group.awaits_fleet)
             self._machine.cost(self.group.protection_cost())
+            self._machine.updated(self.group.updates())
             if self.group.parking and self.group.left_loop:
                 self._machine.cannot_park(self.group.epoch)
             if not self.group.checked and (check := self.group.check()) is not None:

@@ -29,7 +29,9 @@ from ftrain.comms.protocol.messages import (
     Phases,
     ProtectionCost,
     RankFailure,
+    Repair,
     RestartCheck,
+    Updates,
 )
 from ftrain.comms.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
 from ftrain.launch.agent.output import OutputTail
@@ -150,6 +152,7 @@ class RankGroup:
     terminated: bool = False  # stopped by SIGTERM, because the script runs no Session loop
     parking: bool = False  # the ranks were told to park
     ooms: OomKills = field(default_factory=oom_kills)
+    repair: Repair = Repair.NONE  # of a lapse of protection
 
     @classmethod
     def plan(
@@ -250,6 +253,17 @@ class RankGroup:
             self._latest(Word.STEP_OVERHEAD_PPM) / 1e6,
             *max(schedules),
         )
+
+    def updates(self) -> Updates:
+        """What the lapse rule needs to know."""
+        step = min(rank.page[Word.UPDATED_STEP] for rank in self.ranks)
+        return Updates(step, self._latest(Word.UPDATE_STEPS), self.repair)
+
+    def set_repair(self, repair: Repair) -> None:
+        """During any repair, the ranks don't leave their last step to the snapshot manager."""
+        self.repair = repair
+        for rank in self.ranks:
+            rank.page[Word.LAPSED] = int(repair is not Repair.NONE)
 
     def check(self) -> RestartCheck | None:
         """The ranks' restart check, once each has its result or has ended without one."""

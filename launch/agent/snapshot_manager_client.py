@@ -30,6 +30,7 @@ from ftrain.snapshot.protocol.messages import (
     Ping,
     Pong,
     RankDied,
+    Reconnect,
     SetGroup,
     Setup,
     SetupRefused,
@@ -116,6 +117,17 @@ class SnapshotManagerClient:
         if self._group is not None and self._group.epoch == epoch:
             self._group = replace(self._group, dead=(*self._group.dead, rank))
         self.post(RankDied(epoch, rank))
+
+    def reconnect(self) -> None:
+        """Have the manager connect to the others anew, at the addresses that their agents give."""
+        if self._group is not None:
+            self.post(Reconnect())
+            self.post(self._group)
+
+    def restart(self) -> None:
+        """Replace the manager with one that takes over its memory."""
+        if self.pid:
+            self._process.kill()
 
     def close(self) -> None:
         """Let go of the manager, which ends by itself, and of its memory."""

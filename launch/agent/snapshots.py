@@ -24,9 +24,12 @@ from ftrain.comms.protocol.messages import (
     Held,
     HeldParity,
     Notice,
+    Repair,
+    RepairOrder,
     VersionId,
 )
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
+from ftrain.launch.agent.rank_writes import POLL_S, poll_ranks, ranks_write
 from ftrain.launch.agent.ranks import (
     RankGroup,
     lacking_file,
@@ -186,6 +189,8 @@ class NodeSnapshots:
             else:
                 self._machine.held(message.held, message.parity)
                 self._driver.pump()
+        elif isinstance(message, smp.Flushed | smp.FlushRefused) and self._flush is None:
+            pass  # the ranks have taken the order over
         elif isinstance(message, smp.Flushed):
             self._flush = None
             self._machine.flushed(message.version)
@@ -232,18 +237,50 @@ class NodeSnapshots:
             self._checking = effect
             check = partial(lacking_file, self._job, group, effect)
             self._files.call(check, partial(self._files_checked, effect))
+        elif group is not None and effect.task is None and ranks_write(group, effect.version):
+            self._timeouts.begin("flush", 0, partial(self._poll_ranks, group, effect.version))
         else:
             striped = not effect.full_copies
             self._flush = smp.Flush(effect.version, effect.fence, effect.task, striped)
             self.manager.post(self._flush)  # lost while there is none: see _manager_started
-            self._watch_flush()
+            self._watch_flush(group)
 
-    def _watch_flush(self) -> None:
+    def repair(self, order: RepairOrder, group: RankGroup | None) -> None:
+        """Carry out the coordinator's repair of a lapse, once."""
+        if self.manager is None or group is None or not self._ranks_running():
+            return
+        if group.epoch != order.epoch or group.repair is order.repair:
+            return
+        group.set_repair(order.repair)
+        if order.repair is Repair.RECONNECT:
+            self.manager.reconnect()
+        elif order.repair is Repair.RESTART_MANAGER:
+            self.manager.restart()
+
+    def _leave_to_ranks(self, group: RankGroup | None) -> bool:
+        """Take the open order away from the manager, if the ranks can answer it."""
+        flush = self._flush
+        if flush is None or flush.task or group is None or not ranks_write(group, flush.version):
+            return False
+        may_be_writing = self.committed is not None and self.committed >= flush.version
+        if self.manager is None or (may_be_writing and group.repair is not Repair.RANKS_WRITE):
+            return False
+        self._flush = None
+        self.manager.post(smp.CancelFlush())
+        self._poll_ranks(group, flush.version)
+        return True
+
+    def _poll_ranks(self, group: RankGroup, target: VersionId) -> None:
+        if not poll_ranks(group, target, self._machine, running=self._ranks_running()):
+            self._timeouts.begin("flush", POLL_S, partial(self._poll_ranks, group, target))
+        self._driver.pump()
+
+    def _watch_flush(self, group: RankGroup | None) -> None:
         """An order for a snapshot that another node never captured must not block the next one."""
-        if self._flush is not None and self.manager is not None:
+        if self._flush is not None and self.manager is not None and not self._leave_to_ranks(group):
             if self._machine.flush_superseded:
                 self.manager.post(smp.CancelFlush())
-            self._timeouts.begin("flush", _FLUSH_POLL_S, self._watch_flush)
+            self._timeouts.begin("flush", _FLUSH_POLL_S, partial(self._watch_flush, group))
 
     def _files_checked(self, effect: FlushVersion, lack: str) -> None:
         if effect is not self._checking:

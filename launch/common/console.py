@@ -24,10 +24,11 @@ from ftrain.launch.common.terminal import (
     interactive_terminal,
     try_terminal,
 )
+from ftrain.recovery.protocol.lapses import FINAL
 
 _ERASE = "\r\x1b[K"
 _WARNINGS = ("incident", "warning", "repair", "verdict", "quarantine", "numerics", "spike")
-_STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31"}
+_STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31", "lapse": "31"}
 
 
 class Console:
@@ -53,6 +54,7 @@ class Console:
         self._mid_line = False  # the ranks' output stands in the middle of a line
         self._lost = False
         self._over = False  # the summary was shown
+        self.unsaved = ""  # what the last checkpoint lacks, for the launch's last line
 
     def notice(self, notice: Notice) -> None:
         """Show one notice."""
@@ -62,6 +64,10 @@ class Console:
             self._over = True
             self.close()
             self.line(summary_text(notice.text, notice.data))
+        elif notice.kind == "lapse" and notice.data.get("tier") == FINAL:
+            self.unsaved = notice.text
+        elif notice.kind == "lapse" and notice.data.get("ended"):
+            self.line(notice.text, "lapse_ended")
         elif notice.kind != "end":
             self.line(notice.text, notice.kind)
 
@@ -184,6 +190,8 @@ def progress_text(text: str, data: Mapping[str, object]) -> str:
         parity = data.get("protected_step")
         protected = isinstance(parity, int) and parity >= 0
         parts.append(f"snapshot {snapshot}" + (f" (parity {parity})" if protected else ""))
+    if lapsed := data.get("lapsed"):
+        parts.append(f"LAPSED: {lapsed}")
     incidents = data.get("incidents")
     if isinstance(incidents, int) and incidents > 0:
         parts.append(f"{incidents} incident{'s' if incidents > 1 else ''}")

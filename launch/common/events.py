@@ -20,6 +20,7 @@ from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.membership.protocol.replay import Decision
 from ftrain.comms.protocol.messages import Formation, Notice, RankFailure, RestorePlan, VersionId
 from ftrain.recovery.protocol.audit import Verdict
+from ftrain.recovery.protocol.lapses import Lapse
 
 EVENTS_FILE = "events.jsonl"
 
@@ -468,6 +469,12 @@ class ProtectedEvent(TextEvent, frozen=True, kw_only=True, tag="protected"):
     data: ProtectedData
 
 
+class LapseEvent(TextEvent, frozen=True, kw_only=True, tag="lapse"):
+    """A tier has fallen behind training, is being repaired, or has caught up."""
+
+    data: Lapse
+
+
 # ---- messages
 
 
@@ -510,7 +517,9 @@ class FleetEvent(TextEvent, frozen=True, kw_only=True, tag="fleet"):
     why: str | None = None
 
 
-ProblemEvent = WarningEvent | ErrorEvent | FailedStartEvent | UnrecoveredEvent | DatasetEvent
+ProblemEvent = (
+    WarningEvent | ErrorEvent | FailedStartEvent | UnrecoveredEvent | DatasetEvent | LapseEvent
+)
 
 EVENT_TYPES: dict[str, type[Event]] = {
     str(record.__struct_config__.tag): record

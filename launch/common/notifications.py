@@ -19,7 +19,9 @@ from msgspec import Struct, field
 
 from ftrain.comms.environment import notify_descriptor
 from ftrain.comms.job import JobSpec
+from ftrain.comms.protocol.messages import Repair
 from ftrain.launch.common.formatting import age_text
+from ftrain.recovery.protocol.lapses import FINAL
 
 MESSAGE_BYTES_MAX = 64 * 1024
 _TEXT_CHARACTERS_MAX = 2000  # Slack shows 3,000
@@ -110,9 +112,17 @@ class EventNotifications:
             self._loop.call_soon_threadsafe(self._follow_wait, fields.get("data", fields))
         elif kind == "fleet" and set(fields.get("lost") or ()).difference(self._own_groups):
             self._send(notification(self._run, "group_lost", fields["text"]))
+        elif kind == "lapse":
+            self._send_lapse(fields["text"], dict(fields["data"]))
         elif kind in _EVENT_KINDS:
             data = {name: fields[name] for name in _EVENT_FIELDS if name in fields}
             self._send(notification(self._run, kind, fields.get("text", ""), **data))
+
+    def _send_lapse(self, text: str, data: dict[str, Any]) -> None:
+        """Repairs are not sent, and an unsaved end is part of the last notification."""
+        kind = "lapse_ended" if data.pop("ended") else "lapse"
+        if data.pop("repair") == Repair.NONE and data["tier"] != FINAL:
+            self._send(notification(self._run, kind, text, **data))
 
     def _follow_wait(self, wait: Mapping[str, Any]) -> None:
         name = wait["name"]

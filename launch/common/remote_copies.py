@@ -13,6 +13,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -108,14 +109,19 @@ class RemoteCopies:
         """Copy every ``checkpoint.remote_every_steps`` or ``remote_every_s``, until cancelled."""
         try:
             while True:
-                if self._config.remote_every_steps:
-                    await self._due.wait()
-                    self._due.clear()
-                else:
-                    await asyncio.sleep(self._config.remote_every_s)
+                every_s = None if self._config.remote_every_steps else self._config.remote_every_s
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(every_s):
+                        await self._due.wait()
+                self._due.clear()
                 await self.copy_newest()
         finally:
             await self._client.close()
+
+    def retry(self) -> None:
+        """Copy the newest checkpoint now, unless one is being copied."""
+        if not self.active:
+            self._due.set()
 
     def published(self, step: int) -> None:
         """There is a new durable version: perhaps it is the turn of this one."""

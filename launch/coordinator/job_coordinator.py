@@ -100,6 +100,7 @@ from ftrain.launch.coordinator.first_cause import FirstCause
 from ftrain.launch.coordinator.grace import GraceCheck
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
+from ftrain.launch.coordinator.lapses import JobLapses
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.progress import LastStep, Progress
@@ -211,6 +212,7 @@ class Coordinator:
         self._tasks: set[asyncio.Task[None]] = set()
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._effects, self._waits = self._effect_handlers(), self._make_waits(may_act)
+        self._lapses = self._make_lapses()
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], object]]:
         return {
@@ -266,6 +268,18 @@ class Coordinator:
         queue, announce = self._driver.queue, self._notifier.announce
         return JobWaits(self._job, self._machine, TICK_S, queue, may_act, announce)
 
+    def _make_lapses(self) -> JobLapses:
+        return JobLapses(
+            self._job.config,
+            self._machine,
+            self._events.summary,
+            self._checkpoint_store.directory,
+            self._uploads,
+            announce=self._notifier.announce,
+            send=self._guard.send,
+            save=partial(self._input, partial(self._machine.request_flush, kept=True)),
+        )
+
     def _make_rewinds(self) -> RewindCheckpoints:
         enabled, state = bool(self._job.config.numerics.rewinds_max), self._machine.hard.replay
         store, bad = self._checkpoint_store, self._policy.bad_versions
@@ -300,6 +314,7 @@ class Coordinator:
             self._spawn(coroutine)
         self._spawn(self._retry_persist())
         self._spawn(self._waits.run())
+        self._spawn(self._lapses.run())
         self._spawn(report_stalls(self._job, self._files, self._notifier.announce))
         if self._term is not None:
             self._notifier.announce(self._term.notice)
@@ -684,6 +699,7 @@ class Coordinator:
     def _on_report(self, report: NodeReport) -> None:
         self._incidents.hear(report)
         self._costs.hear(report)
+        self._lapses.hear(report)
         self._first_cause.hear(report)
         if report.step_max or report.counted_step >= 0:
             self._account.counted_step = report.counted_step
@@ -793,6 +809,7 @@ class Coordinator:
             if self._machine.phase is not Phase.RUNNING or not reports:
                 continue
             notice = self._progress.notice(reports, time.monotonic())
+            notice.data["lapsed"] = ", ".join(self._lapses.tiers)
             self._notifier.show(notice)
             bytes_max = self._job.config.events.bytes_max
             if not self._files.delay_s:
@@ -828,6 +845,7 @@ class Coordinator:
         self._costs.flush()
         if effect.exit_code in (0, 75):
             self._costs.finish(self._machine.member_reports())
+        self._lapses.finish()
         rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
         failed = effect.exit_code not in (0, 75)
         saved = effect.exit_code == 75 and hard.durable is not None

@@ -40,13 +40,16 @@ from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES
 from ftrain.launch.reporting.risk import ProtectionStatus
 from ftrain.launch.reporting.status import (
+    NodeStatus,
     RankStatus,
     SavedStatus,
     coordinator_up,
+    open_lapses,
     protection_status,
     read_nodes,
 )
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
+from ftrain.recovery.protocol.lapses import Tier
 
 LOGGED_NAMES_MAX = 64
 CULPRITS_MAX = 64  # series of slow ranks, of links, and of quarantined nodes
@@ -141,11 +144,13 @@ class JobSource:
             yield from self._memory_copies(job, list(ranks.values()), now_s)
             yield from self._logged.samples(self._path / "steps" / f"rank{min(ranks)}.jsonl")
         if coordinates_here(job):
-            yield from self._job_samples(job, now_s)
+            yield from self._job_samples(job, nodes, now_s)
         known = self._summary if coordinates_here(job) else RunSummary()
         yield from _protection_samples(protection_status(nodes, known))
 
-    def _job_samples(self, job: JobSpec, now_s: float) -> Iterator[Sample]:
+    def _job_samples(
+        self, job: JobSpec, nodes: Sequence[NodeStatus], now_s: float
+    ) -> Iterator[Sample]:
         for fields in self._events.read():
             self._add(parse_event(fields))
         yield "coordinator_up", {}, coordinator_up(self._path / "state")
@@ -153,6 +158,11 @@ class JobSource:
         if launch is not None and launch.account.began_s >= self._since_s:
             yield from _launch_samples(launch, now_s)
             yield from _diagnosis_samples(launch.account.diagnosis, now_s)
+            at_risk = {one.tier: one.at_risk_steps for one in open_lapses(nodes, self._summary)}
+            for tier in (one.value for one in Tier):
+                yield "lapsed", {"tier": tier}, tier in at_risk
+                yield "lapse_at_risk_steps", {"tier": tier}, at_risk.get(tier, 0)
+                yield "lapses_total", {"tier": tier}, launch.lapse_counts[tier]
         for name in ("checkpoint_written_bytes", "uploaded_bytes", "upload_failures"):
             yield f"{name}_total", {}, self._totals[name]
         saved = SavedStatus.of(self._summary, now_s)

@@ -20,6 +20,7 @@ import msgspec
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.process import start_ticks, stat_fields
+from ftrain.comms.protocol.messages import Repair
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.launch.common.checkpoint_location import versions_folder
 from ftrain.launch.common.events import (
@@ -39,11 +40,13 @@ from ftrain.launch.reporting.diagnosis import (
     one_line,
     verdict_text,
 )
+from ftrain.launch.reporting.lapses import lapse_text
 from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.schedule import schedule_of
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.injection.coordinator_hold import PID_FILE
 from ftrain.recovery.node_file import NodeFile, NodeRank, read_node_files
+from ftrain.recovery.protocol.lapses import FINAL, Lapse
 
 _COLUMNS = ("node", "rank", "pid", "doing", "for", "step", "loss", "step time", "snapshot")
 _VERDICTS_SHOWN = 3
@@ -198,6 +201,7 @@ class RunStatus:
     diagnosis: DiagnosisStatus = field(default_factory=DiagnosisStatus)
     protection: ProtectionStatus = field(default_factory=ProtectionStatus)  # while it runs
     waits: tuple[WaitData, ...] = ()  # also before the agents start and after they exit
+    lapses: tuple[Lapse, ...] = ()  # the open ones; of a run that is over, its unsaved end
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
@@ -226,7 +230,19 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         diagnosis=DiagnosisStatus.of(found, time.time(), running=running),
         protection=protection_status(nodes, summary) if running else ProtectionStatus(),
         waits=waits,
+        lapses=open_lapses(nodes, summary),
     )
+
+
+def open_lapses(nodes: Sequence[NodeStatus], summary: RunSummary) -> tuple[Lapse, ...]:
+    """Those of the newest launch, with the work that is at risk by now."""
+    lapses = summary.latest.lapses if summary.latest else {}
+    if FINAL in lapses or not any(node.agent_pid for node in nodes):
+        return (lapses[FINAL],) if FINAL in lapses else ()
+    ranks = [rank for node in nodes for rank in node.ranks if rank.pid and rank.step_s]
+    if (rank := max(ranks, key=lambda rank: rank.step, default=None)) is None:
+        return tuple(replace(one, repair=Repair.NONE) for one in lapses.values())
+    return tuple(Lapse.at(t, rank.step, one.saved_step, rank.step_s) for t, one in lapses.items())
 
 
 def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> ProtectionStatus:
@@ -489,7 +505,8 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         return f"{status.run_id or 'the launch'}: no ranks run on this host{waits}"
     state = "running" if status.past is None else "not running"
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
-    findings = "".join(f"\n{line}" for line in status.diagnosis.lines())
+    lines = (*status.diagnosis.lines(), *map(lapse_text, status.lapses))
+    findings = "".join(f"\n{line}" for line in lines)
     if status.past is not None:
         return head + _past_text(status.past, single_job=single_job) + findings
     if line := saved_text(status.saved):

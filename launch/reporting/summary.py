@@ -30,11 +30,13 @@ from ftrain.launch.common.events import (
     FailedStartEvent,
     FormationEvent,
     IncidentEvent,
+    LapseEvent,
     LaunchEvent,
     MemoryData,
     MemoryEvent,
     OverheadEvent,
     ParityCoverageEvent,
+    ParityEvent,
     PhaseEvent,
     ProblemEvent,
     PublishedEvent,
@@ -50,6 +52,7 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.formatting import checks_text, size_text
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary
+from ftrain.recovery.protocol.lapses import Lapse
 
 _RESTART_PHASES = ("stopping", "gathering", "forming", "starting")
 
@@ -207,6 +210,9 @@ class LaunchSummary:
     phase: str = ""  # of the coordinator
     restarting_since_s: float = 0.0  # Unix time at which the open incident began; 0: none is open
     ended_s: float = 0.0  # Unix time; 0: no end is recorded
+    parity_s: float = 0.0  # that the newest round took
+    lapses: dict[str, Lapse] = field(default_factory=dict)  # the open ones, by tier
+    lapse_counts: Counter[str] = field(default_factory=Counter)  # by tier
 
     def time_split(self, now_s: float | None = None) -> TimeSplit:
         """The split up to the end; without an end, up to ``now_s`` or else the last event."""
@@ -256,6 +262,13 @@ class LaunchSummary:
                 self.sizes.append(event)
             case ParityCoverageEvent():
                 self.parity_reported = True
+            case ParityEvent():
+                self.parity_s = event.data.seconds
+            case LapseEvent(data=lapse) if lapse.ended:
+                self.lapses.pop(lapse.tier, None)
+            case LapseEvent(data=lapse):
+                self.lapse_counts[lapse.tier] += lapse.tier not in self.lapses
+                self.lapses[lapse.tier] = lapse
             case ScheduleEvent():
                 self.schedule = event
             case OverheadEvent():

@@ -159,6 +159,8 @@ class JobSupervisor:
 
     def _report_end(self, code: int) -> None:
         alone, lines = self._giving_up, self._console.newest
+        if unsaved := self._console.unsaved:
+            lines = {kind: f"{line}; {unsaved}" for kind, line in lines.items()}
         reported = self.saw_end or (self._draining and not alone)
         report_job_end(self._job, code, lines, leads=self.led_last, reported=reported, alone=alone)
 

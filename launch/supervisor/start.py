@@ -366,6 +366,8 @@ async def _run(
     if code == 0 and supervisor.led_last:  # no rank will start again
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear()
+    if console.unsaved:
+        console.line(f"ftrain: {console.unsaved}", "lapse")
     return code
 
 

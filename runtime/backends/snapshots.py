@@ -9,16 +9,20 @@ from typing import Any, Protocol
 
 from ftrain.checkpoint.capture.engine import CaptureEngine, CaptureStatistics
 from ftrain.checkpoint.capture.finite import FiniteCheck
-from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.capture.late_tree import SmallState, packed
+from ftrain.checkpoint.capture.live_parts import live_parts
 from ftrain.checkpoint.device import PageLock, gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.manifest import stated_version
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
-from ftrain.checkpoint.tensors import StateTensor
+from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.environment import RankContext, RankEnvironment
 from ftrain.comms.errors import (
     CorruptionError,
+    FtrainError,
     MemoryShortError,
     NoSnapshotsError,
     PeerLostError,
@@ -121,6 +125,8 @@ class SnapshotBackend:
         self.snapshots = 0  # that were due
         self.stalls: list[Stall] | None = None  # gets each wait for a snapshot
         self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
+        self._finite: FiniteCheck | None = None
+        self._written_step, self._write_failed = -1, False  # by write_file()
         try:
             self._client = SnapshotClient(
                 context.smp_socket,
@@ -290,7 +296,7 @@ class SnapshotBackend:
                 self._engine.expect(tensors)
             return False
         self._newest = tensors
-        wait_s = _LAST_S_MAX if last else None
+        wait_s = _LAST_S_MAX if last and step != self._written_step else None
         version = VersionId(self.epoch, step)
         self.snapshots += 1
         try:
@@ -307,6 +313,29 @@ class SnapshotBackend:
             if self._context.config.checkpoint.enabled:  # they would stop with the snapshots
                 raise NoSnapshotsError(str(error)) from None
             raise
+        return True
+
+    def write_file(self, step: int, tensors: tuple[StateTensor, ...], small: SmallState) -> bool:
+        """Write this rank's file of a checkpoint from the live state; returns whether it is there.
+
+        It needs no snapshot manager, no copy of the state and no other rank.
+        """
+        config, finite = self._context.config.checkpoint, self._finite
+        if not config.enabled or (finite and (finite.alarm or finite.first_bad(tensors))):
+            return False
+        pace = Pace(config.bytes_per_s_max / len(self._group.local_ranks))
+        store = DurableStore(config.dir or f"{self.run_dir}/checkpoints", pace)
+        identity = self._identity(VersionId(self.epoch, step), self._rank)
+        try:
+            plan = plan_image(tensors, self._group.share, 0, self._config.chunk_bytes)
+            parts = live_parts(plan, tensors)
+            store.write_tensors(self.epoch, identity, plan, parts, bytes(packed(small)))
+        except (FtrainError, OSError, RuntimeError, MemoryError) as error:
+            if not self._write_failed:
+                self._note(f"step {step} was not saved: {error}")
+            self._write_failed = True
+            return False
+        self._written_step, self._write_failed = step, False
         return True
 
     def gpu_progress(self) -> int:
@@ -328,6 +357,7 @@ class SnapshotBackend:
 
     def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
         """Scan each snapshot with ``check`` while it is copied."""
+        self._finite = check
         self._engine.require_finite(check)
 
     def watch_snapshots(self, on_complete: Callable[[int, ImageWriter], None]) -> None:

@@ -23,6 +23,7 @@ from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.monitor.step_counter import stop_counting
 from ftrain.runtime.monitor.step_trace import StepTrace
 from ftrain.runtime.monitor.uneven import JoinWatch
+from ftrain.runtime.monitor.updates import UpdateObserver
 from ftrain.runtime.numerics.audit import AuditObserver
 from ftrain.runtime.numerics.faults import NumericalFaultObserver
 from ftrain.runtime.numerics.non_finite import NonFiniteObserver
@@ -56,6 +57,7 @@ def standard_observers(lifecycle: StepLifecycle) -> list[StepObserver]:
         *([ResizeObserver(lifecycle)] if context and _is_elastic(context.config) else []),
         _DiagnosisObserver(lifecycle),
         _ProgressObserver(lifecycle),
+        UpdateObserver(lifecycle),
         *([NonFiniteObserver(lifecycle), SpikeObserver(lifecycle)] if numerics.enabled else []),
         *([RestartCheckObserver(lifecycle, context)] if context is not None and checked else []),
         *([_VerifyObserver(lifecycle, plan)] if plan is not None else []),

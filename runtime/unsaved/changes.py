@@ -47,7 +47,7 @@ class ChangeWatch:
         self._outlines = {True: self._outline(value, thorough=True).parts}
         outline = self._outline(value, thorough=False)
         self._outlines[False] = outline.parts
-        self.sample = _sample(outline.tensors)
+        self.sample = sample_tensors(outline.tensors)
         """Of the newest value; it may be on a GPU."""
         self.first_digest = sample_digest(self.sample)
         self._pending: tuple[list[torch.Tensor], StreamEvents] | None = None
@@ -60,7 +60,7 @@ class ChangeWatch:
         partial = thorough and outline.left <= 0
         if partial and self._outline(value, thorough=True).parts != self._outlines[True]:
             return True
-        self.sample = _sample(outline.tensors)
+        self.sample = sample_tensors(outline.tensors)
         if not (gpus := {one.device for one in self.sample if one.is_cuda}):
             return sample_digest(self.sample) != self.first_digest
         if self._pending is not None:
@@ -148,7 +148,7 @@ class _Same:
         return isinstance(other, _Same) and self._value is other._value
 
 
-def _sample(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+def sample_tensors(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     """The bytes of a few elements of each, joined by device and type."""
     groups: dict[object, list[torch.Tensor]] = defaultdict(list)
     with torch.no_grad(), torch._C.DisableTorchFunction():

@@ -112,6 +112,11 @@ class AskInventory:
 
 
 @dataclass(frozen=True, slots=True)
+class Reconnect:
+    """Drop the connections to other managers, and their addresses; a :class:`SetGroup` follows."""
+
+
+@dataclass(frozen=True, slots=True)
 class CancelFlush:
     """Refuse the :class:`Flush` that waits for a commit, if there is one: a newer order follows."""
 
@@ -650,6 +655,7 @@ MESSAGES: tuple[type, ...] = (
     FinishCaptures,
     AskInventory,
     CancelFlush,
+    Reconnect,
     Ping,
     Flush,
     SetupRefused,

@@ -266,5 +266,6 @@ def due(
     if not every:
         return VersionId(at.epoch, at.step + margin)
     known = committed.step if committed is not None and committed.epoch == at.epoch else 1
+    known = max(known, at.step) if margin else known  # a retry: snapshots may be far behind
     saved = durable.step + 1 if durable is not None else 1
     return VersionId(at.epoch, -(-(max(known, saved) + margin) // every) * every)

@@ -53,6 +53,7 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
     RestartCheck,
     StandbyState,
+    Updates,
     VersionId,
     WriteTask,
 )
@@ -175,6 +176,7 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "lost_ranks": (),
         "obstacle": "",
         "protection": ProtectionCost(),
+        "updates": Updates(),
     }
 )
 _AT_WORK = (Phase.STARTING, Phase.RUNNING)
@@ -604,6 +606,11 @@ class NodeMember:
         """What protection has cost the ranks."""
         if self._phase not in _AT_REST:
             self._tell(protection=protection)
+
+    def updated(self, updates: Updates) -> None:
+        """The ranks' newest update."""
+        if self._phase not in _AT_REST:
+            self._tell(updates=updates)
 
     def warming(self, warming: bool) -> None:
         """Whether the fork server is still busy with its imports."""

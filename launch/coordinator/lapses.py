@@ -1,0 +1,246 @@
+"""Feeds the lapse rule with the nodes' reports, announces lapses, and orders their repair."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict
+from pathlib import Path
+
+from ftrain.checkpoint.storage.directory import explained, make_folders, try_operations
+from ftrain.comms.background import off_loop
+from ftrain.comms.errors import FtrainError
+from ftrain.comms.membership.protocol.membership import Membership
+from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.comms.protocol.messages import NodeReport, Notice, Repair, RepairOrder, VersionId
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.remote_copies import RemoteCopies
+from ftrain.launch.reporting.lapses import lapse_text
+from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.lapses import FINAL, Copies, Lapse, Tier, TierWatch, next_repair
+
+_LOOK_S = 0.25
+_LEAD_UPDATES = 4  # a checkpoint is ordered for a step ahead of the ranks
+# Slow rates per node, for copies whose duration is not measured, or not yet.
+_MEMORY_BYTES_PER_S, _TRANSFER_BYTES_PER_S = 1e9, 5e7
+_ALLOCATION_S = 20.0  # likewise, until the snapshots' memory is allocated and its size is known
+
+
+class JobLapses:
+    """Watches all tiers.  ``announce`` has to fold each notice into ``summary``.
+
+    Args:
+        directory: of the checkpoints.
+        send: a message to a node's agent.
+        save: requests a checkpoint.
+    """
+
+    def __init__(
+        self,
+        config: FtrainConfig,
+        machine: Membership,
+        summary: RunSummary,
+        directory: Path,
+        uploads: RemoteCopies | None,
+        *,
+        announce: Callable[[Notice], None],
+        send: Callable[[int, object], None],
+        save: Callable[[], None],
+    ) -> None:
+        assert summary.latest is not None
+        self._config, self._machine, self._directory = config, machine, directory
+        self._summary, self._launch, self._uploads = summary, summary.latest, uploads
+        self._announce, self._send, self._save = announce, send, save
+        self._watches = {tier: TierWatch(tier, self._launch.lapses.get(tier)) for tier in Tier}
+        self._order = RepairOrder(0, Repair.NONE)
+        self._probe: asyncio.Task[str] | None = None
+        self._obstacle = False  # the user has been told that the directory can't be written to
+        self._written = 0  # changes while checkpoint files are written
+        self._updated = VersionId(0, 0)  # the newest update of any rank
+
+    @property
+    def tiers(self) -> list[Tier]:
+        """Those that are behind now."""
+        return [tier for tier, watch in self._watches.items() if watch.lapsed]
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            self.look(time.monotonic())
+
+    def hear(self, report: NodeReport) -> None:
+        """Take any report."""
+        if report.updates.step:
+            self._updated = max(self._updated, VersionId(report.epoch, report.updates.step))
+
+    def look(self, now_s: float) -> None:
+        """Apply the rule, if the job is training."""
+        reports = self._machine.member_reports()
+        step = min((report.updates.step for report in reports), default=0)
+        if self._machine.phase is not Phase.RUNNING or not step:
+            return
+        copies, step_s = self._copies(reports), max(report.step_s for report in reports)
+        for tier, watch in self._watches.items():
+            if lapse := watch.look(step, step_s, copies[tier], now_s):
+                self._report(lapse)
+        upload = self._watches[Tier.UPLOAD]
+        if upload.needs_repair and self._uploads is not None:
+            upload.await_copy(copies[Tier.UPLOAD])
+            self._uploads.retry()
+        if self._config.snapshot.enabled and self._machine.hard.snapshots:
+            self._repair(reports, copies)
+
+    def finish(self) -> None:
+        """The launch ends: say whether its last checkpoint lacks completed updates."""
+        durable, step = self._machine.hard.durable, self._updated.step
+        saved = durable.step if durable is not None else 0
+        if step <= saved:
+            for watch in self._watches.values():
+                if watch.lapsed and watch.tier is not Tier.UPLOAD:
+                    self._report(watch.state(ended=True))
+        elif self._config.checkpoint.enabled:
+            self._report(Lapse.at(FINAL, step, saved, self._launch.account.step_s))
+
+    def _report(self, lapse: Lapse) -> None:
+        self._announce(Notice("lapse", lapse_text(lapse), asdict(lapse)))
+
+    # ------------------------------------------------------------------ what the rule sees
+
+    def _copies(self, reports: Sequence[NodeReport]) -> dict[Tier, Copies]:
+        config, hard, takes_s = self._config.checkpoint, self._machine.hard, self._durations()
+        update = max(report.updates.every_steps for report in reports)
+        snapshot = max(report.protection.snapshot_steps for report in reports)
+        parity = max(report.protection.parity_steps for report in reports)
+        began = min(report.phases.began_step for report in reports)
+        committed = (r.committed for r in reports)
+        protected = (r.protected if r.protected_in == hard.epoch else None for r in reports)
+        answer = max(snapshot, _LEAD_UPDATES * update)
+        every = max(config.every_steps, answer)
+        every_s = 0.0 if config.every_steps else config.every_s
+        first, copied = self._launch.account.first_step, self._summary.copied
+        saved = hard.durable.step if hard.durable is not None else 0
+        if copied is not None and copied.wall_s < self._launch.account.began_s:
+            copied = None
+        return {
+            Tier.SNAPSHOT: Copies(
+                newest=_oldest(v if v and v.epoch == hard.epoch else None for v in committed),
+                start=began,
+                every_steps=snapshot and max(snapshot, update),
+                takes_s=takes_s[Tier.SNAPSHOT],
+                answer_steps=snapshot + 2 * update,
+            ),
+            Tier.PARITY: Copies(
+                newest=_oldest(protected),
+                start=began,
+                every_steps=parity and max(parity, update),
+                takes_s=takes_s[Tier.PARITY],
+                answer_steps=parity + 2 * update,
+            ),
+            Tier.CHECKPOINT: Copies(
+                newest=max(saved, min(first, began)),
+                start=first,
+                every_steps=every if config.enabled else 0,
+                every_s=every_s,
+                takes_s=takes_s[Tier.CHECKPOINT],
+                answer_steps=2 * answer,
+            ),
+            Tier.UPLOAD: Copies(
+                newest=copied.step if copied is not None else None,
+                start=min(first, began),
+                every_steps=max(every, config.remote_every_steps) if self._uploads else 0,
+                every_s=max(every_s, 0 if config.remote_every_steps else config.remote_every_s),
+                takes_s=takes_s[Tier.CHECKPOINT] + takes_s[Tier.UPLOAD],
+            ),
+        }
+
+    def _durations(self) -> dict[Tier, float]:
+        """How long one copy takes in each tier."""
+        config, summary = self._config, self._summary
+        nbytes = max((one.bytes / one.slots for one in self._launch.memory.values()), default=0)
+        allocating = not nbytes and config.snapshot.enabled and self._machine.hard.snapshots
+        snapshot_s = _ALLOCATION_S if allocating else nbytes / _MEMORY_BYTES_PER_S
+
+        def transfer_s(measured_s: float, bytes_per_s_max: float) -> float:
+            unlimited_s = measured_s or nbytes / _TRANSFER_BYTES_PER_S
+            return snapshot_s + max(unlimited_s, nbytes / (bytes_per_s_max or math.inf))
+
+        written_s = summary.written.data.seconds if summary.written else 0.0
+        copied_s = summary.copied.took_s if summary.copied else 0.0
+        return {
+            Tier.SNAPSHOT: snapshot_s,
+            Tier.PARITY: transfer_s(self._launch.parity_s, config.snapshot.parity_bytes_per_s_max),
+            Tier.CHECKPOINT: transfer_s(written_s, config.checkpoint.bytes_per_s_max),
+            Tier.UPLOAD: transfer_s(copied_s, config.checkpoint.remote_bytes_per_s_max),
+        }
+
+    # ------------------------------------------------------------------ repairs
+
+    def _repair(self, reports: Sequence[NodeReport], copies: dict[Tier, Copies]) -> None:
+        """The other tiers are made from snapshots, so those are repaired first."""
+        epoch, written = self._machine.hard.epoch, sum(r.flush_progress for r in reports)
+        watches = (self._watches[tier] for tier in (Tier.SNAPSHOT, Tier.CHECKPOINT, Tier.PARITY))
+        lapsed = [watch for watch in watches if watch.lapsed]
+        # New ranks may be the cure, and a restart would interrupt a write that is only slow.
+        restarted, writing = self._order.epoch != epoch, written != self._written
+        self._written = written
+        for watch in lapsed if restarted or writing else ():
+            watch.await_copy(copies[watch.tier])
+        if not lapsed:
+            self._order, self._obstacle, self._probe = RepairOrder(epoch, Repair.NONE), False, None
+        elif restarted:  # or the coordinator is new, and continues with the nodes' repair
+            self._order = RepairOrder(epoch, reports[0].updates.repair)
+        elif lapsed[0].tier is Tier.PARITY and self._order.repair is Repair.RANKS_WRITE:
+            self._order = RepairOrder(epoch, Repair.RECONNECT)
+        elif lapsed[0].needs_repair and (problem := self._probed()) is not None:
+            self._escalate(lapsed, problem)
+            for watch in lapsed:
+                watch.await_copy(copies[watch.tier])
+        for report in reports:
+            if report.updates.repair is not self._order.repair:
+                self._send(report.node, self._order)
+
+    def _escalate(self, lapsed: Sequence[TierWatch], problem: str) -> None:
+        writable = self._config.checkpoint.enabled and not problem
+        if problem and not self._obstacle:
+            self._announce(Notice("warning", f"ftrain can't repair checkpoints: {problem}", {}))
+        cleared, self._obstacle = self._obstacle and not problem, bool(problem)
+        saves = self._watches[Tier.CHECKPOINT].lapsed
+        for watch in () if cleared else lapsed:
+            if repair := next_repair(watch.tier, self._order.repair, writable=writable):
+                self._order = RepairOrder(self._order.epoch, repair)
+                self._report(watch.state(repair))
+                saves = saves or repair is Repair.RANKS_WRITE
+                break
+        if saves and writable:
+            self._save()
+
+    def _probed(self) -> str | None:
+        """Why the checkpoint directory can't be written to; None until it has answered.
+
+        While it is stalled, a snapshot manager could not exit, and a rank would hang in its write.
+        """
+        if not self._config.checkpoint.enabled:
+            return ""
+        self._probe = probe = self._probe or asyncio.create_task(off_loop(self._try_writing))
+        if not probe.done():
+            return None
+        self._probe = None
+        return probe.result()
+
+    def _try_writing(self) -> str:
+        try:
+            with explained(self._directory, 1):
+                make_folders(self._directory)
+                try_operations(self._directory)
+        except FtrainError as error:
+            return str(error)
+        return ""
+
+
+def _oldest(versions: Iterable[VersionId | None]) -> int | None:
+    """The step that every node has; None if one has none."""
+    step = min(-1 if version is None else version.step for version in versions)
+    return step if step >= 0 else None

@@ -1,0 +1,9 @@
+"""A rank writes a checkpoint straight from its GPU when snapshots have lapsed."""
+
+from lapse_runs import break_snapshots, endless, stop_and_resume
+
+
+def test_a_stop_during_a_lapse_saves_the_newest_update(tmp_path):
+    with endless(tmp_path, "cuda") as launch:
+        break_snapshots(launch)
+        stop_and_resume(launch, "cuda", ranks=1)
