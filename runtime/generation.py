@@ -45,6 +45,7 @@ class Generation:
         self.page = telemetry_page(environment, total_steps)
         self.on_heartbeat: Callable[[], None] | None = None  # called in the heartbeat's thread
         self._heartbeat: Heartbeat | None = None
+        self._doubtful: Boundary | None = None  # its snapshot was taken during a lapse
 
     def open(self, writing: Writing) -> None:
         """Connect the backend and open the records; each checkpoint is written in ``writing``."""
@@ -93,15 +94,21 @@ class Generation:
             self._heartbeat = Heartbeat(self.page, poll, self.on_heartbeat)
 
     def snapshot(self, boundary: Boundary, *, last: bool, step_s: float = 0.0) -> bool:
-        """Offer a step boundary to the backend; returns whether the backend saves it."""
+        """Offer a step boundary to the backend; returns whether the backend saves it.
+
+        During a lapse a snapshot does not count as saved, so a stop offers the boundary again.
+        """
         global _unsaved
         content = boundary.step, boundary.tensors, boundary.small, boundary.collectives
         if self.page[Word.LAPSED] or self.page[Word.WRITE_STEP]:
             self._write_if_asked(boundary, last=last)
+        if boundary is self._doubtful:
+            return True
         if kept := self.backend.capture(*content, last=last, copied_step_s=step_s):
             self.page[Word.KEPT_STEP] = boundary.step
         _unsaved = self.backend.unsaved
-        return kept
+        self._doubtful = boundary if kept and self.page[Word.LAPSED] and not last else None
+        return kept and self._doubtful is None
 
     def _write_if_asked(self, boundary: Boundary, *, last: bool) -> None:
         """Protection has lapsed, so the agent may want a checkpoint without a snapshot."""

@@ -132,7 +132,7 @@ def test_a_tier_that_stops_is_reported_repaired_and_seen_to_resume(tier):
     for job in map(Job, SEEDS):
         job.train(30)
         job.broken = {tier}
-        for _ in range(4):  # no coordinator lives for three intervals
+        for _ in range(4):
             job.train(150)
             job.new_coordinator()
         job.train(200)
