@@ -1,0 +1,64 @@
+"""The harness fails a launch for each thing that it promises to check."""
+
+import json
+import traceback
+
+import pytest
+from launch_checks import Expected, check_launch
+from launching import PATIENT, with_settings
+
+from ftrain.comms.addresses import parse_address
+from ftrain.launch.reporting.schedule import duration_text
+
+PLACE = {"node": 0, "incarnation": 1, "first_rank": 0}
+FORMATIONS = [{"kind": "formation", "formation": {"epoch": n, "places": [PLACE]}} for n in (1, 2)]
+
+
+def incident(check, steps_recomputed):
+    known = {"kind": "incident", "text": check, "epoch": 1, "new_epoch": 2, "progress_known": True}
+    found = {"check": check, "check_reason": "", "steps_recomputed": steps_recomputed}
+    return known | found | {"restore": {"unchecked": ""}}
+
+
+def lapse(tier):
+    return {"kind": "lapse", "text": tier, "data": {"tier": tier}}
+
+
+def passes(folder, events, shown="", **expected):
+    (folder / "events.jsonl").write_text("\n".join(map(json.dumps, [*FORMATIONS, *events])))
+    try:
+        check_launch(folder, shown, Expected(**expected))
+    except AssertionError:
+        return False
+    return True
+
+
+def test_verdicts(tmp_path):
+    assert passes(tmp_path, [incident("exact", 2), incident("unchecked", 0)])
+    assert not passes(tmp_path, [incident("unchecked", 2)])
+    assert not passes(tmp_path, [incident("close", 0)])
+    assert not passes(tmp_path, [incident("unchecked", 0)], checks="exact")
+    assert not passes(tmp_path, [], checks=["exact"])
+
+
+def test_lapses(tmp_path):
+    assert passes(tmp_path, [lapse("parity")], lapses=("parity",))
+    assert not passes(tmp_path, [lapse("snapshot")], lapses=("parity",))
+    assert not passes(tmp_path, [lapse("final"), {"kind": "end", "data": {"exit_code": 75}}])
+
+
+@pytest.mark.parametrize("prefix", ["", "[rank1]: "])
+@pytest.mark.parametrize(
+    ("call", "is_bug"), [(duration_text, True), (parse_address, False), (int, False)]
+)
+def test_tracebacks(tmp_path, prefix, call, is_bug):
+    try:
+        call("neither a number nor an address")
+    except Exception:  # only its text matters
+        shown = "".join(prefix + line for line in traceback.format_exc().splitlines(keepends=True))
+    assert passes(tmp_path, [], shown) != is_bug
+
+
+def test_a_tests_own_settings_replace_the_harnesss():
+    for token in ("snapshot=off", "snapshot.overhead_max=0.1"):
+        assert with_settings([token]) == [*PATIENT, token]
