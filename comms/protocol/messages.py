@@ -202,6 +202,7 @@ class RankFailure:
     origin: bool = False  # a NumericsError: the bad values arose on this rank, and not on a peer
     update: FailedUpdate | None = None  # if the batch of `step` may be the cause
     restarts_max: int | None = None  # an error in imports or arguments: how many restarts may help
+    node: int = field(default=-1, compare=False)  # where it failed; set in an incident's record
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,6 +75,7 @@ class IncidentRecord:
     step_s: float = 0.0  # median step time before it
     check: RestartCheck | None = None  # None: it is not known yet
     rebuild: str = "average"  # recovery.rebuild
+    world_size: int = 0
 
     @property
     def line(self) -> str:
@@ -100,7 +101,9 @@ class IncidentRecord:
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
         how = "Rolled back in place" if self.in_place else "Restarted"
         path = f" Not in place, because {self.fallback.rstrip('.')}." if self.fallback else ""
-        if self.new_ranks:
+        if 0 < self.world_size == len(self.new_ranks):  # on spares that had run their set-up
+            how, path = "Restarted", " No rank was left to keep in place."
+        elif self.new_ranks:
             ranks = name_some([str(rank) for rank in self.new_ranks], ", ")
             how = "Recovered in place"
             path = f" Only rank{'s' * (len(self.new_ranks) > 1)} {ranks} started anew."
@@ -181,6 +184,7 @@ def make_record(
         new_ranks=incident.formation.new_ranks,
         fallback=incident.formation.fallback,
         rebuild=rebuild,
+        world_size=incident.formation.world_size,
     )
 
 

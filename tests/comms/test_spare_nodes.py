@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from coordinated_job import DONE, IDLE, LEASE, RUNNING, STARTING, STOPPED, Job
 
@@ -16,6 +18,7 @@ from ftrain.comms.protocol.messages import (
     StopRequest,
     VersionId,
 )
+from ftrain.launch.reporting.incidents import make_record
 
 
 def running(spares: int = 1, **options: object) -> tuple[Job, int]:
@@ -59,6 +62,34 @@ def test_a_spare_takes_the_seat_of_a_lost_member_at_once() -> None:
     assert isinstance(incident, Incident)
     assert incident.cause == "node 1 was lost: SIGKILL"
     assert [node for node, _ in incident.phases] == [0, 2]
+
+
+def test_a_failed_restart_does_not_move_the_first_failure_to_the_spare() -> None:
+    job, _ = running()
+    job.say(0, failures=(RankFailure(0, "signal", "SIGKILL", 5),))
+    lose(job, 0)
+    epoch = job.form()
+    job.say(epoch=epoch, state=STARTING)
+    job.start()
+    job.say(1, failures=(RankFailure(1, "signal", "SIGKILL", 6),))
+    job.say(2)
+    assert job.machine.members == (2, 1)
+    assert job.disk.incident.cause.startswith("rank 0 (node 0), rank 1 (node 1) died")
+
+
+def test_a_recovery_that_kept_no_rank_is_not_called_in_place() -> None:
+    job, _ = running()
+    lose(job, 1)
+    job.run()
+
+    def line(*new_ranks):
+        formation = replace(job.disk.formation, in_place=True, new_ranks=new_ranks)
+        incident = replace(job.effects[-1], formation=formation)
+        return make_record(incident, heard_ns=1, closed_ns=2, one_host=True).line
+
+    assert "Recovered in place" in line(1)
+    assert "Restarted" in line(0, 1)
+    assert "Only" not in line(0, 1)
 
 
 def test_a_node_that_comes_back_waits_as_a_spare_and_takes_the_next_seat() -> None:

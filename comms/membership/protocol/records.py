@@ -36,12 +36,14 @@ class OpenIncident:
 
     def joined(self, trouble: Trouble, places: tuple[NodePlace, ...]) -> OpenIncident:
         """With what became known since: the first word is seldom the most telling one."""
-        known = Trouble(self.failures, self.nodes).joined(trouble)
+        known = Trouble(self.failures, self.nodes).joined(trouble).located(places)
         return replace(self, cause=known.words(places), failures=known.failures, nodes=known.nodes)
 
     def rewound(self, reached: int, restored: int) -> OpenIncident:
         """With the steps counted that a formation goes back over."""
-        return replace(self, recomputed=self.recomputed + max(0, reached - restored))
+        # A new coordinator may have opened it before any node had reported its step.
+        step = self.step if self.step or self.failures else reached
+        return replace(self, step=step, recomputed=self.recomputed + max(0, reached - restored))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

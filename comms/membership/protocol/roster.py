@@ -70,6 +70,12 @@ class Trouble:
         nodes = dict(self.nodes) | dict(later.nodes)
         return Trouble(tuple(failures), tuple(sorted(nodes.items())))
 
+    def located(self, places: tuple[NodePlace, ...]) -> Trouble:
+        """With the node in each failure that lacks it: a spare may take the rank afterwards."""
+        where = ranks_to_nodes(places) if self.failures else {}
+        found = (replace(f, node=where.get(f.rank, -1)) if f.node < 0 else f for f in self.failures)
+        return replace(self, failures=tuple(found))
+
     def nature(self) -> str:
         """What happened, apart from the rank that it happened to: equal when a bug comes back."""
         telling = self.telling()
@@ -78,8 +84,8 @@ class Trouble:
 
     def words(self, places: tuple[NodePlace, ...]) -> str:
         """One line: what happened to whom. ``places`` says where the ranks live."""
-        telling, where = self.telling(), ranks_to_nodes(places)
-        ranks: dict[str, dict[int, None]] = {}  # who it happened to, in order, each once
+        telling = self.telling().located(places)
+        ranks: dict[str, dict[tuple[int, int], None]] = {}  # rank and node, in order, each once
         for f in telling.failures:
             if f.job_wide:  # its cause names the ranks
                 ranks.setdefault(f.cause, {})
@@ -89,12 +95,11 @@ class Trouble:
                 if f.kind == FailureKind.MEMORY
                 else f"{_verb(f)} {f.cause}"
             )
-            ranks.setdefault(what, {})[f.rank] = None
+            ranks.setdefault(what, {})[f.rank, f.node] = None
         said = []
         for what, who in ranks.items():
             victims = [
-                f"rank {rank} (node {where[rank]})" if rank in where else f"rank {rank}"
-                for rank in who
+                f"rank {rank} (node {node})" if node >= 0 else f"rank {rank}" for rank, node in who
             ]
             said.append(f"{name_some(victims, ', ')} {what}" if who else what)
         said += [f"node {node} {cause}" for node, cause in telling.nodes]
