@@ -15,9 +15,12 @@ class LossWatch:
     for that, and its versions are not suspected: each carries :attr:`odd`.
     """
 
-    def __init__(self, steps: int) -> None:
-        """``steps``: how many boundaries are "soon" and "shortly"; 0: nothing is suspected."""
-        self._steps = steps
+    def __init__(self, steps: int, *, skips: bool = False) -> None:
+        """``steps``: how many boundaries are "soon" and "shortly"; 0: nothing is suspected.
+
+        ``skips``: the job expects bad batches, so one finite loss clears the restored version.
+        """
+        self._steps, self._skips = steps, skips
         self._restored = -1  # boundary that was restored and can be suspected; -1: none
         self._step = 0  # boundary of the newest logged loss
         self._odd_step = -1  # ... of the newest one that was not finite; -1: none
@@ -30,8 +33,9 @@ class LossWatch:
             return cls(0)
         if context.formation.restore.replay_until >= 0:  # the replay expects a bad step
             return cls(0)
-        detection = context.config.detection
-        return cls(detection.suspect_steps if detection.enabled else 0)
+        detection, numerics = context.config.detection, context.config.numerics
+        skips = numerics.enabled and numerics.skips_max > 0 and not context.config.fleet.coordinator
+        return cls(detection.suspect_steps if detection.enabled else 0, skips=skips)
 
     def restored(self, step: int, *, odd: bool) -> None:
         """The version of boundary ``step`` was put back; ``odd``: as it was when captured."""
@@ -58,6 +62,8 @@ class LossWatch:
         """
         self._step = step
         if math.isfinite(loss):
+            if self._skips:
+                self._restored = -1
             return
         self._odd_step = step
         since = step - self._restored

@@ -50,3 +50,12 @@ def test_after_odd_losses_nothing_is_suspected() -> None:
     watch.see(22, 1.0)
     assert watch.odd(23)
     assert not watch.odd(24)
+
+
+def test_a_job_that_skips_bad_batches_suspects_only_its_first_loss() -> None:
+    watch = LossWatch(10, skips=True)
+    watch.restored(20, odd=False)
+    with pytest.raises(SuspectError):
+        watch.see(21, math.nan)
+    watch.see(21, 1.0)
+    assert not watch.suspects(24)
