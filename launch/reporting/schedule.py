@@ -124,8 +124,8 @@ class ScheduleRules:
         if config.durable_every_steps:
             every = count_text(config.durable_every_steps, "step")
         return (
-            f"{head}, so they are taken only for checkpoints, which go on: a failure costs up to "
-            f"{every} of training. Raise it to risk less"
+            f"{head}, so they are taken only for checkpoints: while those succeed, a failure "
+            f"costs up to {every} of training. Raise it to risk less"
         )
 
 

@@ -48,7 +48,7 @@ TICK_S = 0.05
 _RETRY_S = 0.05  # after a peer that is not there, or not that far
 _TRIES = 100
 _LEAN_RETRIES = 20  # of one version's round, before older parity gives way to new snapshots
-_ROUNDS_PER_PROCESS = 1_000_000  # more than a manager gets to
+_ROUNDS_PER_PROCESS = 1 << 32  # more than a manager gets to
 
 
 class _Overtaken(Exception):

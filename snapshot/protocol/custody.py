@@ -398,10 +398,14 @@ class Custody:
 
 def _summary(kept: Sequence[str]) -> str:
     """One denial out of the reasons for which each slot is kept."""
-    for reason, text in (
-        (_BEHIND, f"{_BEHIND}: no buffer is free until all ranks finish the last snapshot"),
-        ("reader", "reader: no buffer is free while a snapshot is read or written to disk"),
-    ):
-        if reason in kept:
-            return f"{text} (raise snapshot.slots if this lasts)"
+    if _BEHIND in kept:
+        return (
+            f"{_BEHIND}: no buffer is free until all nodes confirm the last snapshot (if this "
+            "lasts, a rank takes none or the nodes' snapshot managers can't reach each other)"
+        )
+    if "reader" in kept:
+        return (
+            "reader: no buffer is free while a snapshot is read or written to disk (raise "
+            "snapshot.slots if this lasts)"
+        )
     return "no snapshot buffer is free: raise snapshot.slots"

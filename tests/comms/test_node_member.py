@@ -187,8 +187,11 @@ def test_finish_kills_first(node: Node) -> None:
     node.gives()
 
 
-def test_a_new_address_of_a_peer_is_passed_on(node: Node) -> None:
+@pytest.mark.parametrize("done", [False, True])
+def test_a_new_address_of_a_peer_is_passed_on(node: Node, done: bool) -> None:
     node.running()
+    if done:
+        node.member.ranks_done(1)
     places = (replace(formation(1).places[0], smp_address="h:2"),)
     moved = replace(formation(1), places=places)
     for _ in range(2):

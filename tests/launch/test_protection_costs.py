@@ -50,7 +50,7 @@ def test_the_first_line_says_what_was_chosen(schedule, line):
 @pytest.mark.parametrize(
     ("checkpoint", "cost"),
     [
-        (CheckpointConfig(), "which go on: a failure costs up to 5.0 min of training"),
+        (CheckpointConfig(), "a failure costs up to 5.0 min of training"),
         (CheckpointConfig(durable_every_steps=50), "a failure costs up to 50 steps of training"),
         (CheckpointConfig(enabled=False), "checkpoints are off: a failure costs all training"),
     ],

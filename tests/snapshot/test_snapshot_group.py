@@ -249,6 +249,25 @@ def test_restarted_manager_learns_again_what_the_group_knows(pair: list[Manager]
         until(lambda: any(not h.whole and h.version == v(3) for h in pair[1].inventory()))
 
 
+def test_a_node_returns_with_a_manager_that_was_replaced_while_it_was_idle(pair) -> None:
+    def commit(epoch):
+        form(pair, epoch)
+        for rank, manager in enumerate(pair):
+            with Rank(manager, rank, epoch=epoch, world_size=2) as one:
+                assert one.capture(1)
+        for manager in pair:
+            manager.newest_committed(v(1, epoch))
+
+    commit(1)
+    form(pair[:1], 2)
+    pair[1].kill()
+    pair[1].start()
+    pair[1].group(first_rank=1, peers=pair[:1])  # its agent repeats the last group that it was in
+    with Rank(pair[1], 1, world_size=2):
+        time.sleep(0.2)  # node 0 ignores its greeting, which nothing shows
+    commit(3)
+
+
 def test_a_new_manager_forms_its_group_over_damaged_memory(pair: list[Manager]) -> None:
     form(pair)
     with Rank(pair[0], 0, world_size=2) as one, Rank(pair[1], 1, world_size=2) as two:

@@ -452,7 +452,8 @@ class NodeMember:
         self._effects.append(FinishCaptures(self._epoch, dead))
 
     def _update_peers(self, formation: Formation) -> None:
-        if self._phase in (Phase.FORKING, *_AT_WORK) and formation != self._formation:
+        # Also after the ranks have ended: their last snapshot may not be committed yet.
+        if self._phase in (Phase.FORKING, *_AT_WORK, Phase.DONE) and formation != self._formation:
             self._formation = formation
             self._effects.append(UpdatePeers(formation))
 
