@@ -77,6 +77,20 @@ def remove_checkpoints(directory: Path, manifests: Iterable[Path]) -> None:
             remove_empty(folder)
 
 
+def remove_unpublished(directory: Path, through: VersionKey) -> None:
+    """Delete the files without a manifest, up to ``through``; raises RunDirectoryError.
+
+    None of them may be published meanwhile.
+    """
+    with explained(directory, 0):
+        _sync_records(directory)
+        for fence, folder in numbered(directory, ""):
+            for step, files in numbered(folder, ""):
+                if (fence, step) <= through and not manifest_path(files).exists():
+                    remove_matching(files, SEGMENT_NAMES.fullmatch)
+                    remove_empty(files)
+
+
 def _sync_records(directory: Path) -> None:
     """Sync the names of all records and manifests, before anything is removed because of them:
     whoever made one may have died before it was safe."""

@@ -57,7 +57,7 @@ class CoordinatorClient:
         self.on_repair: Callable[[RepairOrder], None] | None = None
         self._channel: Channel | None = None
         self._notices: list[Notice] = []
-        self._total_steps: Notice | None = None  # a new leader's event log may not have it
+        self._repeated: dict[str, Notice] = {}  # by kind: what a new coordinator must hear again
         self._stepped: tuple[NodeReport, float] | None = None  # first report of the newest step
         self._omitted = ""  # the newest warning about a message that was too large
 
@@ -82,8 +82,10 @@ class CoordinatorClient:
     def notify(self, kind: str, text: str, **data: object) -> None:
         """A notice for whoever watches the job; kept until there is a coordinator."""
         self._notices = [*self._notices, Notice(kind, text, data)][-_NOTICES_MAX:]
-        if kind == "total_steps" and self._job.election is not None:
-            self._total_steps = self._notices[-1]
+        if kind == "total_steps":
+            self._repeated[kind] = self._notices[-1]
+        elif kind == "save":
+            self._repeated[kind] = Notice(kind, text, {**data, "repeated": True})
         self._send_notices()
 
     async def run(self) -> None:
@@ -93,8 +95,8 @@ class CoordinatorClient:
             try:
                 async with coordinator_channel(self._job, self._identity) as channel:
                     self._channel, pause_s = channel, _RECONNECT_S_MIN
-                    if self._total_steps is not None:
-                        self.send(self._total_steps)
+                    for notice in self._repeated.values():
+                        self.send(notice)
                     if self._stepped is not None:
                         report, at_s = self._stepped
                         age_s = time.monotonic() - at_s

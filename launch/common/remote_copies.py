@@ -105,13 +105,16 @@ class RemoteCopies:
         self._unswept = False  # older copies could not be removed, last time
         self._failing = ""  # kind of the newest failure; "": the newest copy went well
 
-    async def run(self) -> None:
-        """Copy every ``checkpoint.remote_every_steps`` or ``remote_every_s``, until cancelled."""
+    async def run(self, elapsed_s: float = 0.0) -> None:
+        """Copy every ``checkpoint.remote_every_steps`` or ``remote_every_s``, until cancelled.
+
+        ``elapsed_s`` of the first interval are over already.
+        """
         try:
             while True:
-                every_s = None if self._config.remote_every_steps else self._config.remote_every_s
+                left_s, elapsed_s = self._config.remote_every_s - elapsed_s, 0.0
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(every_s):
+                    async with asyncio.timeout(None if self._config.remote_every_steps else left_s):
                         await self._due.wait()
                 self._due.clear()
                 await self.copy_newest()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.listing import SEGMENT_NAMES, list_manifests
 from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
+from ftrain.checkpoint.storage.sweep import remove_unpublished
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.events import EventLog
@@ -138,6 +140,19 @@ class CheckpointAccess:
     def sweep(self) -> None:
         """Apply the retention policy."""
         self.publisher.sweep()
+
+    def discard(self, through: VersionKey) -> None:
+        """Delete what failed attempts have written.  No publication may run meanwhile."""
+        with suppress(FtrainError):  # the failed attempt has reported the directory
+            newest = self._store.fence_files()[-1:]
+            if all(record.run_id == self._job.run_id for record in newest):  # else another writes
+                remove_unpublished(self._store.directory, through)
+
+    def written_s(self) -> float:
+        """The Unix time of the newest checkpoint; 0 if there is none."""
+        with suppress(FtrainError):
+            return max((one.manifest.written_s for one in self._store.versions()), default=0.0)
+        return 0.0
 
     def remove_withdrawn(self) -> None:
         """Delete withdrawn checkpoints and nothing else.

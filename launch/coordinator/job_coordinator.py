@@ -35,6 +35,7 @@ from ftrain.comms.errors import FtrainError, IncompleteError, RemoteProtocolErro
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.membership.protocol.effects import (
     Announce,
+    Discard,
     EndJob,
     Form,
     Incident,
@@ -198,7 +199,7 @@ class Coordinator:
         self._agents = AgentChannels()
         self._inbox: list[NodeReport | NodeGone | StopRequest] = []
         self._lost_stages: dict[int, tuple[LostStage, ...]] = {}  # of each handover, by fence
-        self._save_requested = False
+        self._save_requested, self._publishing = False, asyncio.Lock()
         self._next_batch: asyncio.TimerHandle | None = None
         self._first_cause = FirstCause(self._machine, self._notifier)
         self._failed_starts = FailedStarts(config.launch.max_restarts)
@@ -219,6 +220,7 @@ class Coordinator:
             Form: self._start_rendezvous,
             PlanHandover: lambda effect: self._spawn(self._plan_handover(effect)),
             Publish: lambda effect: self._spawn(self._publish(effect)),
+            Discard: lambda effect: self._spawn(self._discard(effect)),
             Incident: self._close_incident,
             Announce: lambda effect: self._notifier.announce(effect.notice),
             EndJob: lambda effect: self._spawn(self._end(effect)),
@@ -321,7 +323,8 @@ class Coordinator:
             self._spawn(self._term.watch_reach(self._machine, self._agents))
         self._spawn(self._discover_checkpoints())
         if self._uploads is not None:
-            self._spawn(self._uploads.run())
+            copied = self._events.summary.copied
+            self._spawn(self._uploads.run(self._elapsed_s(copied.wall_s if copied else 0.0)))
         try:
             await self._failed
         finally:
@@ -412,17 +415,23 @@ class Coordinator:
                 self._notifier.show(Notice("warning", text, {}))
 
     def _follow_phase(self) -> None:
-        before, self._phase = self._phase, self._machine.phase
+        self._phase = self._machine.phase
         self._first_cause.follow()
         self._waits.update()
-        if self._phase is not Phase.RUNNING or before is Phase.RECOVERING:
+        if self._account.running_s == 0:
+            self._log_first_step()
+        if self._phase is not Phase.RUNNING:
             return
         self._progress.begin()
         if self._rewinds.needs_checkpoint and self._takes_snapshots:
             self._save_requested = True
             self._schedule_batch()
-        if self._account.running_s == 0 and self._machine.hard.formation is not None:
-            reports = self._machine.member_reports()
+
+    def _log_first_step(self) -> None:
+        """The ranks may have begun, and even failed, while there was no coordinator."""
+        reports = self._machine.member_reports()
+        stepped = sum(report.phases.stepped_ns > 0 for report in reports)
+        if self._phase is Phase.RUNNING or stepped == len(self._machine.members):
             first_step = min((report.phases.began_step for report in reports), default=0)
             self._log(RunningEvent(launch=self._launch, first_step=first_step))
 
@@ -579,7 +588,8 @@ class Coordinator:
         lost = self._lost_stages.get(effect.fence, ())
         publish = partial(self._checkpoints.publisher.publish, lost_stages=lost)
         try:  # the sweep ends before the machine is answered, so nothing is written meanwhile
-            await self._as_leader(publish, effect.fence, effect.version, world_size)
+            async with self._publishing:
+                await self._as_leader(publish, effect.fence, effect.version, world_size)
         except FtrainError as error:
             self._input(
                 self._machine.publish_failed, str(error), isinstance(error, IncompleteError)
@@ -588,6 +598,10 @@ class Coordinator:
         self._input(self._machine.published, effect.fence, effect.version)
         if every := self._job.config.checkpoint.durable_every_steps:
             self._input(self._machine.request_flush, every)  # at once: it may be due already
+
+    async def _discard(self, effect: Discard) -> None:
+        async with self._publishing:
+            await self._as_leader(self._checkpoints.discard, (effect.fence, effect.step))
 
     def _on_published(self, key: VersionKey) -> None:
         """Called in the thread that published or discovered a checkpoint."""
@@ -740,6 +754,10 @@ class Coordinator:
             self._rewinds.update_steps = event.data.update_steps
             if is_known(event.data, self._account.diagnosis.spikes):
                 return
+        if isinstance(event, SaveEvent) and notice.data.get("repeated"):
+            durable = self._machine.hard.durable
+            if durable is not None and durable.step >= event.data.step - 1:  # counted from 1
+                return
         self._notifier.announce(notice, node)
         match event:
             case TotalStepsEvent(data=data):
@@ -820,9 +838,18 @@ class Coordinator:
         every_s, every = config.checkpoint.durable_every_s, config.checkpoint.durable_every_steps
         if not (config.checkpoint.enabled and config.snapshot.enabled):
             return
-        while True:
-            await asyncio.sleep(TICK_S if every else every_s)
+        while every:
+            await asyncio.sleep(TICK_S)
             self._input(self._machine.request_flush, every)
+        await asyncio.sleep(every_s - self._elapsed_s(await off_loop(self._checkpoints.written_s)))
+        while True:
+            self._input(self._machine.checkpoint_due)
+            await asyncio.sleep(every_s)
+
+    def _elapsed_s(self, last_s: float) -> float:
+        """What earlier coordinators have used of an interval that began at Unix time ``last_s``,
+        or with the launch, whose identifier is its time."""
+        return max(0.0, time.time() - max(last_s, int(self._launch) / 1e9))
 
     async def _end(self, effect: EndJob) -> None:
         self._diagnosis.close()

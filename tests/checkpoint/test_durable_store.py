@@ -351,7 +351,7 @@ def test_what_was_withdrawn_is_kept_by_nobody(store: DurableStore) -> None:
 
 
 def test_an_epoch_whose_record_was_deleted_is_refused(store: DurableStore) -> None:
-    with pytest.raises(RunDirectoryError, match=r"2/fence\.json was deleted"):
+    with pytest.raises(RunDirectoryError, match=r"2/fence\.json is missing"):
         store.require_begun(2)
     store.require_begun(2, (2, "run", None))
     store.require_begun(2)

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from ftrain.comms.membership.protocol.effects import Announce, Form, PlanHandover
+from ftrain.comms.membership.protocol.effects import Announce, Discard, Form, PlanHandover
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.transitions import Phase
@@ -51,6 +51,7 @@ class Job:
         self.machine = Membership(hard=self.disk, launch=launch, **size, **self.options)
         self.directives: dict[int, Directive] = {}
         self.effects: list[Any] = []
+        self.notices: list[Any] = []
         self.take()
 
     def take(self) -> None:
@@ -61,7 +62,9 @@ class Job:
             self.disk = msgspec.json.decode(stored, type=MembershipHard)
             assert self.disk == ready.hard_state
         self.directives.update(ready.messages)  # type: ignore[arg-type]
-        self.effects += [e for e in ready.effects if not isinstance(e, Announce | PlanHandover)]
+        self.notices += [e.notice for e in ready.effects if isinstance(e, Announce)]
+        handled = Announce | Discard | PlanHandover
+        self.effects += [e for e in ready.effects if not isinstance(e, handled)]
         for request in (e for e in ready.effects if isinstance(e, PlanHandover)):
             self.machine.planned(request.epoch, plan_handover(request, (), BadVersions())[0])
             self.take()

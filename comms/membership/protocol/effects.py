@@ -152,6 +152,14 @@ class Handover:
 
 
 @dataclass(frozen=True, slots=True)
+class Discard:
+    """Delete the files of failed checkpoints up to this fence and step.  It has no answer."""
+
+    fence: int
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
 class Publish:
     """Publish the manifest of a version whose files all of ``nodes`` have written under ``fence``.
 

@@ -40,6 +40,7 @@ class FlushRound:
         self.every = every  # > 0: the target has to be a multiple of it
         self.full_copies = full_copies
         self.age_ticks = 0
+        self.ended_ticks = 0  # since the ranks ended
         self._reached = -1
         self._progress: dict[int, tuple[int, int]] = {}  # by node: incarnation, flush_progress
         self._tally = Tally(nodes)
@@ -54,6 +55,7 @@ class FlushRound:
             self._reached, self.age_ticks = reached, 0
         if over or not self.waits(reached):
             self.age_ticks += 1
+        self.ended_ticks += over
 
     def waits(self, reached: int) -> bool:
         """Whether it is for a boundary that ranks at ``reached`` may be long away from."""

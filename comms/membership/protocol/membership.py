@@ -49,6 +49,7 @@ from ftrain.comms.membership.protocol.directives import (
 from ftrain.comms.membership.protocol.drain import DRAIN_SIGNAL, Drains, is_dispensable
 from ftrain.comms.membership.protocol.effects import (
     Announce,
+    Discard,
     EndJob,
     Form,
     Handover,
@@ -118,6 +119,7 @@ from ftrain.comms.protocol.waits import Wait
 
 _SAVE_TRIES = 3
 _WRITE_PAUSE_TICKS = 10  # before the end of the run is tried to be written again
+_COMMIT_TICKS = 100  # that a snapshot has to be committed in once the ranks have ended
 _NEW_COORDINATOR = "the coordinator was replaced"
 _RUNS = (NodeState.RUNNING, NodeState.DONE)
 _Awaited = tuple[str, float, str]  # what, the ticks until the deadline, and its setting
@@ -134,7 +136,7 @@ class Membership:
 
     Receives :class:`NodeReport`, :class:`NodeGone` and :class:`StopRequest`; sends a
     :class:`Directive` to node numbers; its effects are :class:`Form`, :class:`PlanHandover`,
-    :class:`Publish`, :class:`Incident`, :class:`Announce`, :class:`EndJob`.
+    :class:`Publish`, :class:`Discard`, :class:`Incident`, :class:`Announce`, :class:`EndJob`.
     """
 
     _exit_with_older_checkpoint = EXIT_FAILED  # of a stop at which no snapshot is complete
@@ -361,8 +363,13 @@ class Membership:
             self._checkpoint.begin(VersionId(self._hard.epoch, self._reached), requested=kept)
             self._aim_ahead(0 if every else self._checkpoint.margin, every)
             self._advance()
-        elif kept and self._phase in (Phase.STARTING, Phase.RUNNING):
+        elif kept:
             self._checkpoint.request.waits = VersionId(self._hard.epoch, self._reached)
+
+    def checkpoint_due(self) -> None:
+        """The interval is over.  A recovery only delays the checkpoint; one under way counts."""
+        if not self._checkpoint.busy(self._reached, preempt=True):
+            self.request_flush(kept=True)
 
     def request_swap(self, node: int, epoch: int, cause: str, *, urgent: bool = False) -> str:
         """Replace a node of ``epoch`` that is slow or badly connected with a spare.
@@ -398,7 +405,7 @@ class Membership:
     def _can_save(self, *, kept: bool) -> bool:
         busy = self._checkpoint.busy(self._reached, preempt=kept)
         idle = self._phase is Phase.RUNNING and not (busy or self._wait_ticks)
-        return idle and self._hard.snapshots and self.counted_step < 0
+        return idle and self._hard.snapshots and self.counted_step < 0 and not self._all_done()
 
     def ready(self) -> Ready[MembershipHard]:
         """What has to be done now."""
@@ -1062,6 +1069,29 @@ class Membership:
         last = self._phase is Phase.SAVING
         if failure := self._checkpoint.advance(self._hard.epoch, self._writers, keep_round=last):
             self._retry_flush(failure)
+        elif why := self._overdue_commit():
+            self._checkpoint.error = why
+            self._retry_flush(why)
+
+    def _overdue_commit(self) -> str:
+        """Why the round is given up early: the ranks have ended, and nodes can't begin to write.
+
+        The run's last step gets the full timeout.  A stop has the handover, which needs no commit.
+        """
+        flush, hard = self._checkpoint.round, self._hard
+        if flush is None or flush.ended_ticks <= _COMMIT_TICKS or self._checkpoint.publishing:
+            return ""
+        target = flush.target
+        final = self._phase is Phase.RUNNING and target.step == self._kept
+        if final or target.epoch != hard.epoch or not (self._save_at_end and hard.snapshots):
+            return ""
+        late = {r.node for r in self.member_reports() if not r.committed or r.committed < target}
+        if not (late := late - flush.answered):
+            return ""
+        return (
+            f"step {target.step} was never committed on {name_nodes(late)}: check that the nodes' "
+            "snapshot managers can reach each other"
+        )
 
     def _retry_flush(self, why: str) -> None:
         before = self._checkpoint.round
@@ -1073,9 +1103,19 @@ class Membership:
         if self._phase is Phase.SAVING:
             self._handover_failed(before.target if before else None, why)
             return
-        training = self._phase is Phase.RUNNING and not self._all_done()
+        ended = any(report.state is NodeState.DONE for report in self.member_reports())
+        training = self._phase is Phase.RUNNING and not ended
         if again := self._checkpoint.retry(training=training):
             self._aim_ahead(*again)
+        if training and (before is None or before.write_failed):  # None: the manifest failed
+            self._discard(before.target if before else None)
+
+    def _discard(self, failed: VersionId | None) -> None:
+        """The files of a failed attempt may take the room that the next one needs."""
+        step = max((v.step for v in (failed, self._committed.newest) if v), default=0)
+        if (retry := self._checkpoint.round) is not None:
+            step = min(step, retry.target.step - 1)
+        self._emit(Discard(self._hard.epoch, step))
 
     # ------------------------------------------------------------------ the handover
 
