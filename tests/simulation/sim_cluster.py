@@ -26,6 +26,7 @@ from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settlin
 from ftrain.comms.driver import Driver
 from ftrain.comms.membership.protocol.effects import (
     Announce,
+    Discard,
     EndJob,
     Form,
     Incident,
@@ -92,6 +93,7 @@ class Cluster:
         self.copied: dict[VersionId, set[tuple[int, int]]] = {}  # small states: from, to node
         self.files: dict[tuple[int, VersionId], set[int]] = {}  # durable: ranks in it
         self.tensors: dict[tuple[int, VersionId], set[int]] = {}  # of a handover: whole files
+        self.discarded = (0, 0)  # unpublished files up to this fence and step
         self.survivors: set[int] = set()  # the nodes that the last handover was planned with
         self.fences: list[Fence] = []  # the records beside them
         self.disk: MembershipHard | None = None
@@ -275,6 +277,8 @@ class Cluster:
                 self.later(
                     self._coordinator_life, lambda: self._publish(membership, effect), pump, slow
                 )
+            case Discard(fence, step):
+                self.discarded = max(self.discarded, (fence, step))
             case Incident():
                 self.incidents.append(effect)
                 lost = self.checkers.steps_lost

@@ -6,18 +6,19 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.comms.protocol.messages import VersionId
 
 if TYPE_CHECKING:
     from sim_cluster import Cluster
 
 
 def goal_of(cluster: Cluster) -> Callable[[], bool]:
-    """Ten steps further, every member commits in the present epoch, and a version gets durable.
+    """Every member commits a snapshot ten steps further, and a new step is checkpointed.
 
     Or the job is over and every agent gone, those of spares too.
     """
     target = min(cluster.reached + 10, cluster.options.steps_total)
-    began = cluster.now
+    began, captured = cluster.now, set(cluster.sealed)
 
     def met() -> bool:
         membership = cluster.membership
@@ -27,17 +28,19 @@ def goal_of(cluster: Cluster) -> Callable[[], bool]:
             return not any(n.life.alive for n in cluster.nodes) and not cluster.nodes_down
         if membership.phase is not Phase.RUNNING or membership.hard.stop_cause:
             return False
-        if (cluster.now - began) % 40 == 0:
+        if (cluster.now - began) % 10 == 0:
             membership.request_flush()
         epoch = membership.hard.epoch
+        wanted = VersionId(epoch, target)
         newest = max((v for _, v in cluster.checkers.published), default=None)
         members = [n for n in cluster.nodes if n.number in cluster.seats]
         ranks = [r for r in cluster.alive_ranks() if not r.killed]
         return (
             all(r.boundary >= target and r.epoch == epoch for r in ranks)
-            and all(n.commit.newest and n.commit.newest.epoch == epoch for n in members)
+            and all(n.commit.newest and n.commit.newest >= wanted for n in members)
             and newest is not None
             and newest.epoch == epoch
+            and newest not in captured
         )
 
     return met
@@ -47,6 +50,7 @@ def why_not(cluster: Cluster) -> str:
     """Where everything stands."""
     m = cluster.membership
     lines = ["coordinator down" if m is None else f"{m.phase}: {m.reason}; {m.hard}"]
+    lines.append(f"newest checkpoint: {cluster.checkers.newest_saved}")
     for n in cluster.nodes:
         ranks = [(r.rank, r.epoch, r.boundary, r.alive, r.in_step) for r in n.ranks.values()]
         lines.append(

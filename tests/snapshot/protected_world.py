@@ -465,12 +465,14 @@ class World:
         self.settle()
 
     def settle(self) -> None:
-        """Without faults the newest version gets protected, and nothing else is kept."""
+        """Without faults snapshots go on, the newest gets protected, and nothing else is kept."""
         self.faulty, self.loss = False, 0.0
         for number in self.down:
             self.down[number] = self.now
         self.diligence = self.haste = self.promptness = 0.9
         for number in range(130):
+            if number == 20:
+                earlier = VersionId(self.epoch, max(self.cursor.values()))
             self.steps = number < 70
             self.tick()
             if number % 20 == 0:
@@ -478,6 +480,8 @@ class World:
         if self.committed is None or self.committed.epoch != self.epoch:
             raise Violation(f"nothing is committed: {[n.protected for n in self.nodes]}")
         newest = self.committed
+        if newest <= earlier:
+            raise Violation(f"snapshots have stopped at {newest}; ranks are at {self.cursor}")
         if any(node.protected != newest for node in self.nodes):
             raise Violation(f"{newest} is not protected: {[n.protected for n in self.nodes]}")
         if any(len(node.keeping.rounds) != 1 for node in self.nodes):

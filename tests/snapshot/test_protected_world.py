@@ -231,6 +231,20 @@ def test_rare_mistakes_are_caught(name: str) -> None:
     assert is_caught(name, 6000), f"a group that {name} went through 6000 schedules"
 
 
+class NeverUnpins(Custody):
+    """Each round keeps its slots for ever.  What was protected stays so, but nothing follows."""
+
+    def unpin(self, places):
+        pass
+
+
+def test_a_group_that_stops_taking_snapshots_is_caught() -> None:
+    world = World(Rules(custody=NeverUnpins), 1)
+    world.faulty, world.loss = False, 0.0
+    with pytest.raises(Violation, match="snapshots have stopped"):
+        world.run(300)
+
+
 # ---------------------------------------------------------------- lean mode
 
 
