@@ -20,7 +20,6 @@ import ftrain
 from ftrain.comms.environment import launch_context
 from ftrain.runtime.generation import Generation
 
-STEPS_PER_ATTEMPT = 4
 RESTORE = {
     "random": "ftrain.runtime.lifecycle.set_random_state",
     "data": "ftrain.runtime.data.position.LoaderPosition.load",
@@ -78,9 +77,10 @@ def wait_until_all_nodes_run():
         time.sleep(0.005)
 
 
-def run(attempts, *, noise=0.0, device="cpu", logs=True, steps=STEPS_PER_ATTEMPT, eager=()):
+def run(attempts, *, noise=0.0, device="cpu", logs=True, steps=3, offset=2, eager=()):
     """``noise``: the relative error of each gradient, as from nondeterministic kernels.
-    ``steps``: between two kills.  ``eager``: attempts whose first update gets a snapshot."""
+    ``steps``: between two kills, which come ``offset`` steps after its multiples.
+    ``eager``: attempts whose first update gets a snapshot."""
     attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
     flaw = attempts[attempt] if attempt < len(attempts) else ""
     dist.init_process_group("gloo")
@@ -125,7 +125,7 @@ def run(attempts, *, noise=0.0, device="cpu", logs=True, steps=STEPS_PER_ATTEMPT
         scaler.update()
         optimizer.zero_grad()
         is_last = attempt >= len(attempts) - 1
-        if step == steps * (attempt + 1) and not is_last:
+        if step == steps * (attempt + 1) + offset and not is_last:
             dist.barrier()  # every rank has its snapshot
             wait_until_all_nodes_run()
             if dist.get_rank() == attempt % dist.get_world_size():

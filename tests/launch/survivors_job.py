@@ -6,6 +6,7 @@ Without ``faults`` it is plain PyTorch, the reference.
 import gc
 import hashlib
 import json
+import math
 import os
 import re
 import signal
@@ -71,7 +72,20 @@ def wait_until_running():
         time.sleep(0.005)
 
 
+def wait_for_the_move(step):
+    """A drained node has to train on to a snapshot first."""
+    from ftrain.comms.environment import launch_context
+
+    if step % math.lcm(launch_context().config.snapshot.fixed_steps, OPTIONS.get("accumulate", 1)):
+        return
+    with session.phase("drain"), ftrain.allow_idle():
+        while not session._lifecycle.rollback.pending:
+            time.sleep(0.01)
+
+
 def disturb(step, name):
+    if Path(f"drained-{os.getpid()}").exists():
+        wait_for_the_move(step)
     fault = OPTIONS.get("faults", {}).get(str(step), {})
     if fault.get("rank") != RANK or fault.get("in", "ddp") != name or not once(step):
         return
@@ -82,9 +96,8 @@ def disturb(step, name):
         raise OSError("a passing error")
     if fault["kind"] == "drain":
         os.kill(os.getppid(), signal.SIGTERM)
-        with session.phase("drain"), ftrain.allow_idle():
-            while not session._lifecycle.rollback.pending:
-                time.sleep(0.01)
+        Path(f"drained-{os.getpid()}").touch()
+        wait_for_the_move(step)
     elif fault["kind"] == "node":
         os.kill(os.getppid(), signal.SIGKILL)
         time.sleep(300)

@@ -18,9 +18,9 @@ from ftrain.comms.events import read_events
 
 slow = pytest.mark.slow
 needs_deepspeed = pytest.mark.skipif(find_spec("deepspeed") is None, reason="no deepspeed")
-KINDS = ["ddp", pytest.param("fsdp2", marks=slow)]
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 BAD_BATCH_AT = 9
+NONE_SKIPPED = "snapshot.slots=8"  # however late the snapshot manager frees them
 
 
 @pytest.fixture(autouse=True)
@@ -60,25 +60,25 @@ def seen_after_the_loop(folder):
 
 
 def failures(launch):
-    incidents = [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
+    incidents = launch.events("incident")
     return [f for incident in incidents for f in incident["failures"] if f["kind"] == "non_finite"]
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp2", marks=slow)])
 def test_a_nan_gradient_is_traced_to_its_step_and_rank_and_leaves_no_trace(tmp_path, kind):
+    """Only a step that follows a snapshot is known to have begun with sound weights."""
     last = job.STEPS - 1
-    faults = schedule("nan_once,at_step:4,rank:1", f"nan_once,at_step:{last},rank:0")
-    with launched(tmp_path, source(kind), "--nproc-per-node", "2", faults) as launch:
+    faults = schedule("nan_once,at_step:3,rank:1", f"nan_once,at_step:{last},rank:0")
+    with launched(tmp_path, source(kind), "--nproc-per-node=2", NONE_SKIPPED, faults) as launch:
         assert launch.wait() == 0, launch.shown
         found = failures(launch)
-        assert {failure["step"] for failure in found} == {4, last}
-        for failure in found:
-            step, rank = failure["step"], failure["rank"]
-            assert failure["origin"] == ((step, rank) in {(4, 1), (last, 0)})
-            assert (
-                f"step {step} made the training state non-finite on rank {rank}" in failure["cause"]
-            )
-            assert f"batch {step} of epoch 0" in failure["cause"]
+        assert [(e["data"]["action"], e["data"]["step"]) for e in launch.events("numerics")] == [
+            (action, step) for step in (3, last) for action in ("replay", "transient")
+        ]
+        (origin,) = (failure for failure in found if failure["origin"])
+        assert "step 3 made the training state non-finite on rank 1" in origin["cause"]
+        assert "batch 3 of epoch 0" in origin["cause"]
+        assert f"step {last} or an earlier one made" in found[-1]["cause"]
         assert seen_after_the_loop(tmp_path) == [plain()] * 2
 
 
@@ -88,8 +88,7 @@ def test_between_snapshots_a_nan_is_found_at_once_and_its_step_is_replayed_or_sk
     options = "--nproc-per-node=2", "snapshot.every_steps=7", "numerics=skip", faults
     with launched(tmp_path, source("ddp"), *options) as launch:
         assert launch.wait() == 0, launch.shown
-        events = read_events(launch.run_dir / "events.jsonl")
-        decisions = [e["data"] for e in events if e["kind"] == "numerics"]
+        decisions = [e["data"] for e in launch.events("numerics")]
         assert [(one["action"], one["step"]) for one in decisions] == [
             *[("replay", 2), ("transient", 2)],
             *[("replay", BAD_BATCH_AT), ("skip", BAD_BATCH_AT)],
@@ -109,23 +108,22 @@ def plain_deepspeed(tmp_path_factory, warm_imports):
 
 @slow
 @needs_deepspeed
-@pytest.mark.parametrize("stage", [1, pytest.param(2, marks=pytest.mark.soak), 3])
+@pytest.mark.parametrize("stage", [*(pytest.param(n, marks=pytest.mark.soak) for n in (1, 2)), 3])
 def test_under_zero_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain_deepspeed, stage):
     """DeepSpeed drops a non-finite update by itself, so its batch is skipped by default."""
     faults = schedule(
-        "nan_once,at_step:2,rank:0",
-        "nan_on_node,at_step:5,node:1",
+        "nan_once,at_step:3,rank:0",
+        "nan_on_node,at_step:6,node:1",
         f"nan_batch,at_step:{BAD_BATCH_AT},rank:1",
     )
-    tokens = ["--local-nodes=2", "--spares=1", "detection.node_lease_s=60"]
-    tokens.append("numerics=default" if stage == 1 else "numerics=skip")
+    tokens = ["--local-nodes=2", "--spares=1", NONE_SKIPPED]
+    tokens.append("numerics=default" if stage == 3 else "numerics=skip")
     with launched(tmp_path, source(f"zero{stage}"), *tokens, faults) as launch:
         assert launch.wait(280) == 0, launch.shown
-        events = read_events(launch.run_dir / "events.jsonl")
-        decisions = [e["data"] for e in events if e["kind"] == "numerics"]
+        decisions = [e["data"] for e in launch.events("numerics")]
         assert [(one["action"], one["step"], one["rank"]) for one in decisions] == [
-            *[("replay", 2, 0), ("transient", 2, 0)],
-            *[("replay", 5, 1), ("spare", 5, 1), ("node", 5, 1)],
+            *[("replay", 3, 0), ("transient", 3, 0)],
+            *[("replay", 6, 1), ("spare", 6, 1), ("node", 6, 1)],
             *[("replay", BAD_BATCH_AT, 1), ("skip", BAD_BATCH_AT, 1)],
         ]
         assert seen_after_the_loop(tmp_path) == [plain_deepspeed[stage]] * 2
@@ -150,7 +148,7 @@ def test_a_script_that_gives_up_on_nan_weights_is_rolled_back_too(tmp_path, opti
 
 
 @slow
-@pytest.mark.parametrize("kind", [*KINDS, pytest.param("zero2", marks=needs_deepspeed)])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2", pytest.param("zero2", marks=needs_deepspeed)])
 def test_a_flipped_gradient_and_a_spike_change_the_update_as_documented(tmp_path, kind):
     faults = schedule("gradient_flip,at_step:3,rank:1", "spike,at_step:9,factor:1.5")
     with launched(

@@ -2,9 +2,10 @@
 
 import os
 import signal
+from contextlib import ExitStack
 
 import pytest
-from launching import Launch, launched, wait_for
+from launching import Launch, launched, run_launch, wait_for
 from s3_server import free_port
 from serving import gone
 from webhook import TOKEN, receiving
@@ -75,8 +76,7 @@ def test_a_launch_that_is_killed_is_reported(tmp_path, hook):
 
 
 def test_a_launch_that_is_refused_says_why(tmp_path, hook):
-    launch = Launch(tmp_path, script="missing.py")
-    assert launch.wait() == 2
+    run_launch(tmp_path, script="missing.py", code=2)
     assert hook.kinds == ["failed"]
     assert "missing.py" in hook.messages[0]["text"].partition("exit code 2: ")[2]
 
@@ -102,20 +102,17 @@ def test_three_hosts_report_once_also_when_the_coordinators_host_dies(tmp_path, 
     monkeypatch.setenv("FTRAIN_SECRET", SECRET)
     (tmp_path / "train.py").write_text(SCRIPT)
     line = ["--nnodes=3", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "snapshot=off"]
-    line += ["launch.rejoin_timeout_s=1", "detection.node_lease_s=60"]
-    launches = [Launch(tmp_path, *line, f"--node-rank={node}") for node in range(3)]
-    try:
+    line += ["launch.rejoin_timeout_s=1"]
+    with ExitStack() as stack:
+        launches = [
+            stack.enter_context(Launch(tmp_path, *line, f"--node-rank={node}")) for node in range(3)
+        ]
         wait_for(lambda: runs(tmp_path), 120)
         (tmp_path / "fail").touch()
         hook.wait_for("incident")
         os.kill(sender_of(launches[0]), signal.SIGKILL)
         launches[0].popen.kill()
         assert [one.wait() for one in launches[1:]] == [1, 1]
-    finally:
-        for one in launches:
-            one.popen.kill()
-            one.popen.wait()
-        assert all(one.gone_after(20) for one in launches)
     assert hook.kinds == ["incident", "failed"]
     assert "unreachable" in hook.messages[-1]["text"]
     for rank in range(3):

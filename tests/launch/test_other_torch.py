@@ -17,7 +17,7 @@ torch.nn.init.zeros_(model.module.weight)
 optimizer = torch.optim.SGD(model.parameters(), 1.0)
 for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=5).steps():
     model(torch.tensor([1.0 + 2 * dist.get_rank()])).sum().backward()
-    if step == 3 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    if step == 2 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         os.kill(os.getpid(), signal.SIGKILL)
     optimizer.step()
     optimizer.zero_grad()
@@ -31,7 +31,9 @@ REQUIRED = "import torch.distributed.algorithms.join as j; del j.Join._get_num_n
 
 
 def test_a_job_warns_and_recovers_without_the_optional_interfaces(tmp_path):
-    with launched(tmp_path, TRAINS.replace("REMOVE", OPTIONAL), "--nproc-per-node=2") as launch:
+    with launched(
+        tmp_path, TRAINS.replace("REMOVE", OPTIONAL), "--nproc-per-node=2", checks="exact"
+    ) as launch:
         assert launch.wait() == 0
     assert launch.shown.count("weight -10.0") == 2
     for feature in ("DDP's buckets", "counting collectives", "diagnosis", "a wait in backward"):

@@ -32,7 +32,7 @@ _bind_to_agent(dead, dead)
 @pytest.mark.parametrize(
     ("module", "options"),
     [
-        ("snapshot.manager", ""),
+        pytest.param("snapshot.manager", "", marks=pytest.mark.slow),
         ("launch.agent", ""),
         pytest.param("launch.worker.fork_server", "", marks=pytest.mark.slow),
         pytest.param(

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 import pytest
-from launching import launched, rows, wait_for
+from launching import launched, wait_for
 
 TWO = ("--nproc-per-node", "2")
 SETUP = """
@@ -44,7 +44,7 @@ for step in range(first, 50):
     options = (*TWO, "--max-restarts", "1", f"faults.schedule=[{faults}]")
     with launched(tmp_path, SETUP + body, *options) as launch:
         assert launch.wait() == 1
-        events = [e for e in rows(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
+        events = launch.events("incident")
         assert [event["step"] // 10 for event in events] == [1, 2, 3, 4]
         assert "2 failures in a row" in launch.shown
         assert not any(event["progress_known"] for event in events)
@@ -65,7 +65,8 @@ session = ftrain.Session(model=model, optimizer=optimizer, total_steps=5)
 time.sleep(2)
 for _ in session.steps():
     train()
-    assert not sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
+    hooks = sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
+    assert "StepCounter" not in str(hooks)
 """
     with launched(
         tmp_path, SETUP + body, "--max-restarts", "0", "detection.user_stall_s=1.5"

@@ -6,7 +6,6 @@ import signal
 from contextlib import suppress
 
 import pytest
-from budget_runs import events
 from launching import launched, wait_for
 
 from ftrain.comms.disk_faults import DiskFault, disk_fault
@@ -73,7 +72,7 @@ def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
             (tmp_path / "go-on").touch()
             assert launch.wait() == 1
     assert "step 3 is saved" in launch.shown
-    (written,) = events(launch, "written")
+    (written,) = launch.events("written")
     assert written["data"]["seconds"] > 2
     assert launch.shown.count("after a stop signal only 1 s are reserved") == 1
 

@@ -264,7 +264,9 @@ if row["restarts"] < RESTARTS:
 
 def launch(folder, monkeypatch, script, *tokens):
     write(folder, LIBRARIES)
-    monkeypatch.setenv("PYTHONPATH", str(folder / "site-packages"), prepend=os.pathsep)
+    # A relative path, so that these tests share their warm images.
+    for name in {"PYTHONPATH"} | os.environ.keys() & {"WARM_START_PATH"}:
+        monkeypatch.setenv(name, "site-packages", prepend=os.pathsep)
     with launched(folder, script, "--nproc-per-node", "2", *tokens) as job:
         assert job.wait() == 0
     found = sorted(rows(folder / "rows"), key=lambda row: (row["restarts"], row["rank"]))
@@ -292,6 +294,7 @@ def test_edited_script_gets_new_imports(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("cold_start")
 def test_import_that_kills_the_server_is_left_to_the_ranks(tmp_path, monkeypatch):
     script = SCRIPT.replace("RESTARTS", "0").replace("import by_rank", "import crashing, by_rank")
     found, shown = launch(tmp_path, monkeypatch, script)

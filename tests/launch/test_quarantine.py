@@ -8,8 +8,8 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
-import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,7 +17,6 @@ from launching import Launch, launched, wait_for
 from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
-from ftrain.comms.events import read_events
 from ftrain.recovery.node_file import node_file_path, read_node_file
 
 TRAINING = """
@@ -46,10 +45,9 @@ weights = b"".join(p.full_tensor().detach().numpy().tobytes() for p in model.par
 print("rank", rank, "weights", hashlib.sha256(weights).hexdigest(), flush=True)
 dist.destroy_process_group()
 """
-# However busy the machine is, the snapshot of step 8 is neither skipped nor left unfinished.
-EVERY_SNAPSHOT = ("snapshot.slots=12", "snapshot.finish_capture_s=10")
-SETTINGS = ("--nproc-per-node=1", "snapshot.parity=0", "detection.node_lease_s=15", *EVERY_SNAPSHOT)
-HOLDING = ("detection.hang_s=120",)
+# However busy the machine is, no snapshot is skipped or left unfinished.
+EVERY_SNAPSHOT = ("snapshot.slots=8", "snapshot.finish_capture_s=10")
+SETTINGS = ("--nproc-per-node=1", "snapshot.parity=0", *EVERY_SNAPSHOT)
 LOCAL = ("--local-nodes=2", *SETTINGS)
 PTRACE_SEIZE, WAIT_ALL = 0x4206, 0x40000000
 
@@ -63,16 +61,12 @@ def folder(parent: Path, name="job") -> Path:
     return parent / name
 
 
-def events(launch, kind):
-    return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == kind]
-
-
 def members(launch):
-    return [[p["node"] for p in e["formation"]["places"]] for e in events(launch, "formation")]
+    return [[p["node"] for p in e["formation"]["places"]] for e in launch.events("formation")]
 
 
 def quarantines(launch):
-    return [(e["data"]["node"], e["data"]["released"]) for e in events(launch, "quarantine")]
+    return [(e["data"]["node"], e["data"]["released"]) for e in launch.events("quarantine")]
 
 
 def weights(launch):
@@ -100,19 +94,18 @@ def test_a_failing_node_hands_its_state_to_a_healthy_spare(tmp_path, undisturbed
         '[ $FTRAIN_NODE != 2 ] || { echo "GPU 3 fell off the bus"; exit 9; }\n'
     )
     options = (*LOCAL, "--spares=2", f"detection.health_command='sh {health}'")
-    with launched(folder(tmp_path), source("node == 1 and step >= 8"), *options) as launch:
+    with launched(
+        folder(tmp_path), source("node == 1 and step >= 8"), *options, checks="exact"
+    ) as launch:
         assert launch.wait() == 0
     assert members(launch) == [[0, 1], [0, 1], [0, 3]]
     assert sorted(quarantines(launch)) == [(1, False), (2, False)]
     assert "node 1 is quarantined: its ranks failed 2 times, last with RuntimeError" in launch.shown
     assert "its health command failed with exit code 9: GPU 3 fell off the bus" in launch.shown
     assert (tmp_path / "checked").read_text().split().count("0") == 3  # before each start
-    last = events(launch, "formation")[-1]["formation"]
+    last = launch.events("formation")[-1]["formation"]
     assert [donor["node"] for donor in last["donors"]] == [1]
-    assert (
-        last["restore"]["level"],
-        last["restore"]["version"]["step"] + last["restore"]["check_steps"],
-    ) == ("memory", 8)
+    assert (last["restore"]["level"], last["restore"]["version"]["step"]) == ("memory", 6)
     assert weights(launch) == undisturbed
 
 
@@ -122,10 +115,10 @@ def test_the_injected_bad_node_is_replaced(tmp_path, undisturbed, parity):
     fault = "faults.schedule=[{kind:bad_node,node:0,at_step:5}]"
     paced = source().replace("    optimizer.step()", "    time.sleep(0.1)\n    optimizer.step()")
     options = ("--local-nodes=2", "--nproc-per-node=1", "--spares=1", f"snapshot.parity={parity}")
-    with launched(folder(tmp_path), paced, *options, "detection.node_lease_s=15", fault) as launch:
+    with launched(folder(tmp_path), paced, *options, fault) as launch:
         assert launch.wait() == 0
     assert members(launch) == [[0, 1], [0, 1], [2, 1]]
-    assert events(launch, "warning") == []
+    assert launch.events("warning") == []
     assert weights(launch) == undisturbed
 
 
@@ -137,19 +130,19 @@ def test_a_failure_that_follows_the_rank_ends_the_job_with_its_state_saved(tmp_p
     assert members(launch) == [[0, 1], [0, 1], [0, 2], [0, 2]]
     assert quarantines(launch) == [(1, False), (1, True)]
     assert "4 failures in a row" in launch.shown
-    assert "step 8 is saved" in launch.shown  # by node 1: the spare never took a snapshot
+    assert "step 6 is saved" in launch.shown  # by node 1: the spare never took a snapshot
     (launch.folder / "fixed").touch()
     with launched(launch.folder, buggy, *LOCAL, "launch.stop_grace_s=0.0001") as again:
         assert again.wait() == 0
     assert again.shown.count("writing a checkpoint took") == 1  # longer than that grace period
-    assert "resumes at step 8" in again.shown
+    assert "resumes at step 6" in again.shown
     assert weights(again) == undisturbed
 
 
 @pytest.mark.slow
 def test_a_node_whose_rank_does_not_end_is_replaced(tmp_path, undisturbed):
     """The agent cannot reap a killed rank until its tracer does, as if it hung in a driver."""
-    options = (*LOCAL, *HOLDING, "--spares=1", "detection.stop_timeout_s=4")
+    options = (*LOCAL, "--spares=1", "detection.stop_timeout_s=3")
     with launched(folder(tmp_path), source(holds=(8,)), *options) as launch:
         holding(tmp_path, 8)
         other, stuck = (
@@ -170,7 +163,7 @@ def test_a_node_whose_rank_does_not_end_is_replaced(tmp_path, undisturbed):
     assert quarantines(launch) == [(1, False)]
     assert "node 1 is quarantined: its ranks could not be stopped" in launch.shown
     assert members(launch)[-1] == [0, 2]
-    assert events(launch, "formation")[-1]["formation"]["restore"]["level"] == "memory"
+    assert launch.events("formation")[-1]["formation"]["restore"]["level"] == "memory"
     assert weights(launch) == undisturbed
 
 
@@ -193,27 +186,26 @@ def test_an_unhealthy_node_without_a_spare_is_waited_for_but_not_for_ever(tmp_pa
 # ---------------------------------------------------------------- draining
 
 
-class Hosts:
+class Hosts(ExitStack):
     """One launch for each node, of a job of two nodes with ``launch.drain``."""
 
     def __init__(self, place: Path, spares: int) -> None:
+        super().__init__()
         self.place, self.spares = place, spares
-        self.launches: list[Launch] = []
         self.endpoint = f"127.0.0.1:{free_port()}"
 
     def start(self, node: int) -> Launch:
         host = folder(self.place, f"host{node}")
-        (host / "train.py").write_text(source(holds=(8, 14)))
+        (host / "train.py").write_text(source(holds=(7, 9, 14)))
         where = ["--nnodes=2", f"--node-rank={node}", f"--rdzv-endpoint={self.endpoint}"]
         same = ["--run-id=pair", f"--spares={self.spares}", f"checkpoint.dir={self.place}/durable"]
         drain = ["launch.drain=true", "launch.stop_grace_s=120"]
-        self.launches.append(Launch(host, *where, *same, *drain, *SETTINGS, *HOLDING))
-        return self.launches[-1]
+        return self.enter_context(Launch(host, *where, *same, *drain, *SETTINGS))
 
     def start_all(self) -> list[Launch]:
-        """Returns when the members hold in step 8 and the spares' agents run."""
+        """Returns when the members hold in step 7 and the spares' agents run."""
         found = [self.start(node) for node in (0, 1)]
-        holding(self.place, 8)
+        holding(self.place, 7)
         found += [self.start(node) for node in range(2, 2 + self.spares)]
         for node, launch in enumerate(found):
             wait_for(node_file_path(launch.run_dir, node).exists)
@@ -223,13 +215,8 @@ class Hosts:
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
     monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple, and more")
-    found = Hosts(tmp_path, spares=1)
-    yield found
-    for launch in found.launches:
-        launch.popen.kill()
-        launch.popen.wait()
-        print(launch.shown, file=sys.stderr)
-    assert all(launch.gone_after(10.0) for launch in found.launches)
+    with Hosts(tmp_path, spares=1) as found:
+        yield found
 
 
 @pytest.mark.slow
@@ -240,14 +227,15 @@ def test_drained_hosts_leave_and_the_job_goes_on(hosts, undisturbed):
     assert idle.wait() == 75
     assert members(first) == [[0, 1]]
     drained.popen.terminate()
+    (hosts.place / "go-on-7").touch()  # the move waits for a new snapshot
     wait_for(lambda: len(members(first)) == 2)
-    (hosts.place / "go-on-8").touch()
+    (hosts.place / "go-on-9").touch()
     assert drained.wait() == 75  # while the job holds in step 14
     assert "node 1 has left the job" in drained.shown
     (hosts.place / "go-on-14").touch()
     assert (first.wait(), spare.wait()) == (0, 0)
     assert members(first) == [[0, 1], [0, 3]]
-    (incident,) = events(first, "incident")
+    (incident,) = first.events("incident")
     assert incident["cause"] == "node 1 was drained (SIGTERM)"
     assert incident["steps_recomputed"] <= 1
     assert weights(first) == weights(spare) == undisturbed
@@ -256,19 +244,25 @@ def test_drained_hosts_leave_and_the_job_goes_on(hosts, undisturbed):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "who",
-    ["all", "all but the first", pytest.param("the first after the swap", marks=pytest.mark.soak)],
+    [
+        pytest.param("all", marks=pytest.mark.soak),
+        "all but the first",
+        pytest.param("the first after the swap", marks=pytest.mark.soak),
+    ],
 )
 def test_a_job_that_cannot_go_on_is_saved(hosts, who):
     launches = first, member, spare = hosts.start_all()
     member.popen.terminate()
     if who == "the first after the swap":
+        (hosts.place / "go-on-7").touch()
         wait_for(lambda: len(members(first)) == 2)
         first.popen.terminate()
     else:
         spare.popen.terminate()
         if who == "all":
             first.popen.terminate()
-        wait_for(lambda: any("stopping" in event["text"] for event in events(first, "phase")))
-    (hosts.place / "go-on-8").touch()
+        wait_for(lambda: any("stopping" in event["text"] for event in first.events("phase")))
+    for step in (7, 9):
+        (hosts.place / f"go-on-{step}").touch()
     assert [launch.wait() for launch in launches] == [75, 75, 75]
-    assert events(first, "published")[-1]["version"]["step"] >= 8
+    assert first.events("published")[-1]["version"]["step"] >= 8

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 import torch
-from launching import Launch, launched, wait_for
+from launching import Launch, launched, run_launch, wait_for
 from s3_server import S3Server
 from small_versions import save
 
@@ -25,7 +25,7 @@ from ftrain.checkpoint.remote.protocol.messages import StoreUpload
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.events import EventLog
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 from ftrain.launch.cli import main
@@ -72,11 +72,6 @@ def losses(run_dir: Path) -> dict[int, float]:
     return {record["step"]: record["loss"] for record in steps}
 
 
-def events(launch: Launch, kind: str) -> list[dict[str, object]]:
-    path = launch.run_dir / "events.jsonl"
-    return [event for event in read_events(path) if event["kind"] == kind]
-
-
 def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) -> None:
     undisturbed = tmp_path / "undisturbed"
     undisturbed.mkdir()
@@ -85,18 +80,19 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
         wanted = losses(launch.run_dir)
     tokens = [f"checkpoint.remote={uri}"]
     (tmp_path / "wait").touch()
-    more = ["checkpoint.durable_every_s=0.3", "checkpoint.remote_every_s=0.5"]
+    more = ["checkpoint.every_steps=2", "checkpoint.remote_every_steps=6"]
     with launched(tmp_path, TRAINING, *tokens, *more) as launch:
-        wait_for(lambda: len(events(launch, "copied")) > 1)
+        wait_for(lambda: len(launch.events("copied")) > 2)
+        intervals = [event["step"] // 6 for event in launch.events("copied")]
+        assert intervals == sorted(set(intervals))
         name = uri.partition("?")[0]
-        assert events(launch, "copied")[0]["place"] == name
+        assert launch.events("copied")[0]["place"] == name
         launch.popen.kill()  # and with it all memory
         assert launch.gone_after(10.0)
     run_id = json.loads((launch.run_dir / "run.json").read_text())["run_id"]
     shutil.rmtree(launch.run_dir)
     (tmp_path / "wait").unlink()
-    again = Launch(tmp_path, *tokens)
-    assert again.wait() == 0, again.shown
+    again = run_launch(tmp_path, *tokens)
     came = re.search(r"none is here, step (\d+) comes from (\S+) \(", again.shown)
     assert came, again.shown
     assert came[2] == name
@@ -108,8 +104,7 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
     assert f"step 120 was copied to {name}" in again.shown
 
     shutil.rmtree(again.run_dir)
-    third = Launch(tmp_path, *tokens)
-    assert third.wait() == 0, third.shown
+    third = run_launch(tmp_path, *tokens)
     assert "already complete at step 120" in third.shown
     assert "give another --run-dir and checkpoint.remote" in third.shown
 
@@ -117,8 +112,7 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
     shutil.rmtree(undisturbed)
     for path in tmp_path.rglob("rank0.seg*"):  # only the copies are left
         flip(path)
-    damaged = Launch(tmp_path, *tokens)
-    assert damaged.wait() == 1, damaged.shown
+    damaged = run_launch(tmp_path, *tokens, code=1)
     assert "rank0.seg: chunk 0" in damaged.shown
     assert damaged.shown.splitlines()[-1].startswith(f"ftrain: no checkpoint in {name}")
 
@@ -138,17 +132,7 @@ def test_what_nohup_ignores_does_not_end_the_last_copy(s3: S3Server, tmp_path: P
             assert "step 120 was copied to s3://bucket/run\n" in launch.shown
     finally:
         signal.signal(signal.SIGHUP, before)
-    assert [event["step"] for event in events(launch, "copied")] == [120]
-
-
-def test_copies_come_every_so_many_steps(tmp_path: Path) -> None:
-    tokens = [f"checkpoint.remote={(tmp_path / 'mounted').as_uri()}"]
-    tokens += ["checkpoint.durable_every_steps=1", "checkpoint.remote_every_steps=5"]
-    (tmp_path / "wait").touch()
-    with launched(tmp_path, TRAINING, *tokens) as launch:
-        wait_for(lambda: len(events(launch, "copied")) >= 3)
-    intervals = [int(str(event["step"])) // 5 for event in events(launch, "copied")]
-    assert intervals == sorted(set(intervals))
+    assert [event["step"] for event in launch.events("copied")] == [120]
 
 
 def stop(launch: Launch) -> Path:
@@ -170,9 +154,9 @@ def flip(file: Path) -> None:
     file.write_bytes(content)
 
 
-@pytest.mark.waits
+@pytest.mark.parametrize("cut", [True, pytest.param(False, marks=pytest.mark.soak)])
 def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
-    s3: S3Server, tmp_path: Path
+    s3: S3Server, tmp_path: Path, cut: bool
 ) -> None:
     tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.keep_last=1"]
     (tmp_path / "wait").touch()
@@ -186,17 +170,16 @@ def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
     assert "repaired from s3://bucket/run/" in launch.shown
     assert str(damaged) in launch.shown
 
-    for cut in (False, True):
-        whole, step = file.read_bytes(), file.parent.name
-        file.unlink()
-        if cut:
-            file.write_bytes(whole[:-100])
-        with launched(tmp_path, TRAINING, *tokens) as launch:
-            wait_for(lambda: launch.steps)
-            assert f"none is here, step {step} comes from s3://bucket/run (" in launch.shown
-            assert f"resumes at step {step} from the checkpoint" in launch.shown
-            assert file.read_bytes() == whole
-            file = stop(launch)
+    whole, step = file.read_bytes(), file.parent.name
+    file.unlink()
+    if cut:
+        file.write_bytes(whole[:-100])
+    with launched(tmp_path, TRAINING, *tokens) as launch:
+        wait_for(lambda: launch.steps)
+        assert f"none is here, step {step} comes from s3://bucket/run (" in launch.shown
+        assert f"resumes at step {step} from the checkpoint" in launch.shown
+        assert file.read_bytes() == whole
+        file = stop(launch)
 
     s3.kill()
     (tmp_path / "wait").unlink()
@@ -212,13 +195,13 @@ def test_a_store_that_hangs_and_goes_away_stops_nobody(s3: S3Server, tmp_path: P
     tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.remote_end_s=1"]
     tokens += ["checkpoint.durable_every_s=0.3", "checkpoint.remote_every_s=0.3"]
     (tmp_path / "wait").touch()
-    with launched(tmp_path, TRAINING, *tokens) as launch:
-        wait_for(lambda: events(launch, "copied"))
+    with launched(tmp_path, TRAINING, *tokens, lapses=("upload",)) as launch:
+        wait_for(lambda: launch.events("copied"))
         s3.pause()
-        before = len(events(launch, "published"))
-        wait_for(lambda: len(events(launch, "published")) > before + 2)
+        before = len(launch.events("published"))
+        wait_for(lambda: len(launch.events("published")) > before + 2)
         s3.kill()
-        wait_for(lambda: any("attempt 1 of" in str(e["text"]) for e in events(launch, "warning")))
+        wait_for(lambda: any("attempt 1 of" in str(e["text"]) for e in launch.events("warning")))
         (tmp_path / "wait").unlink()
         assert launch.wait() == 0, launch.shown
         assert "the last checkpoint was not copied within 1 s: run again" in launch.shown
@@ -368,26 +351,32 @@ def test_a_slow_upload_never_stops_capture(s3: S3Server, tmp_path: Path) -> None
         f"checkpoint.remote={s3.uri('bucket/run')}",
         f"checkpoint.remote_bytes_per_s_max={rate}",
     ]
-    tokens += ["checkpoint.durable_every_steps=10", "checkpoint.remote_every_s=1"]
+    tokens += [
+        "checkpoint.durable_every_steps=10",
+        "checkpoint.remote_every_s=1",
+        "snapshot.every_steps=1",
+    ]
     seen: list[RunStatus] = []
-    with launched(tmp_path, LARGE.replace("TOTAL", "100000"), *tokens) as launch:
+    with launched(
+        tmp_path, LARGE.replace("TOTAL", "100000"), *tokens, lapses=("upload",)
+    ) as launch:
         deadline = time.monotonic() + 500
 
         def copied_twice() -> bool:
             assert time.monotonic() < deadline, launch.shown
             with contextlib.suppress(FtrainError):
                 seen.append(read_status(launch.run_dir))
-            return len(events(launch, "copied")) >= 2
+            return len(launch.events("copied")) >= 2
 
         wait_for(copied_twice, timeout_s=500)
         launch.popen.send_signal(signal.SIGTERM)
         assert launch.wait(120) == 75, launch.shown
         assert launch.gone_after(0)
-    first, second = events(launch, "copied")[:2]
+    first, second = launch.events("copied")[:2]
     nbytes, took_s = int(str(second["bytes"])), float(str(second["took_s"]))
     published = [
         event
-        for event in events(launch, "published")
+        for event in launch.events("published")
         if float(str(first["wall_s"])) < float(str(event["wall_s"])) < float(str(second["wall_s"]))
     ]
     ranks = [status.nodes[0].ranks[0] for status in seen if status.nodes and status.nodes[0].ranks]
@@ -403,7 +392,7 @@ def test_a_slow_upload_never_stops_capture(s3: S3Server, tmp_path: Path) -> None
     assert nbytes / took_s < rate * 1.05
     assert took_s > 40
     assert skipped == 0
-    saved = [event["version"]["step"] for event in events(launch, "published")][:-1]  # type: ignore[index]
+    saved = [event["version"]["step"] for event in launch.events("published")][:-1]  # type: ignore[index]
     assert saved == list(range(10, 10 * len(saved) + 1, 10))  # each tenth; the last is the stop's
     assert len(published) >= 3  # on a slow machine, of steps of 2 s
     assert lag_s > took_s * 0.9

@@ -84,22 +84,21 @@ def test_a_script_that_changes_to_local_sgd_trains_to_its_end(tmp_path):
 
 
 @pytest.mark.slow
-def test_optimizer_state_that_begins_to_differ_is_reported(tmp_path):
-    source = DIVERGING.format(step=15).replace("1e-4", "0.0, momentum=0.9")  # weights stay equal
-    source = source.replace("layer.weight.data", 'optimizer.state[layer.weight]["momentum_buffer"]')
-    tokens = "--nproc-per-node=2", "detection.digest_every_steps=10", "numerics=off"
-    with launched(tmp_path, source, *tokens) as launch:
-        assert launch.wait() == 0
-    assert [verdict["step"] for verdict in corruptions(launch.run_dir)] == [20]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("step", "numerics"), [(1, "default"), (15, "off")])
+@pytest.mark.parametrize(
+    ("tensor", "step", "numerics", "found_at"),
+    [
+        ("layer.weight.data", 1, "default", 10),
+        ('optimizer.state[layer.weight]["momentum_buffer"]', 15, "off", 20),
+    ],
+    ids=["weights", "optimizer"],
+)
 def test_replicas_that_differ_from_the_start_or_without_numerics_are_reported(
-    tmp_path, step, numerics
+    tmp_path, tensor, step, numerics, found_at
 ):
+    source = DIVERGING.format(step=step).replace("1e-4", "0.0, momentum=0.9")  # no weight moves
     tokens = "--nproc-per-node=2", "detection.digest_every_steps=10", f"numerics={numerics}"
-    with launched(tmp_path, DIVERGING.format(step=step), *tokens) as launch:
+    with launched(tmp_path, source.replace("layer.weight.data", tensor), *tokens) as launch:
         assert launch.wait() == 0
-    assert [verdict["action"] for verdict in corruptions(launch.run_dir)] == ["report"]
-    assert not events(launch.run_dir, "incident")
+    (verdict,) = corruptions(launch.run_dir)
+    assert (verdict["action"], verdict["step"]) == ("report", found_at)
+    assert not launch.events("incident")

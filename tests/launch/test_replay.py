@@ -1,6 +1,5 @@
 """A failed step is replayed to find its cause, and then repeated, skipped, or the job's end."""
 
-import contextlib
 import json
 import os
 import signal
@@ -11,7 +10,6 @@ import replay_job as job
 from launching import launched, rows, wait_for
 
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.events import read_events
 from ftrain.launch.coordinator.state import RecoveryStore
 from ftrain.launch.reporting.diagnosis import report_lines
 from ftrain.launch.reporting.status import DiagnosisStatus
@@ -19,28 +17,25 @@ from ftrain.launch.reporting.summary import RunSummary
 
 slow = pytest.mark.slow
 ONE_NODE = ("--nproc-per-node=2",)
-WITH_SPARE = ("--local-nodes=2", "--nproc-per-node=1", "--spares=1", "detection.node_lease_s=15")
+WITH_SPARE = ("--local-nodes=2", "--nproc-per-node=1", "--spares=1")
 NO_RESTARTS = "launch.max_restarts=0"
 
 
-@contextlib.contextmanager
 def running(folder, kind, *tokens, **options):
     (folder / "options.json").write_text(json.dumps(options))
     source = Path(job.__file__).read_text().replace("*sys.argv[1:]", repr(kind))
-    with launched(folder, source, *tokens) as launch:
-        yield launch
+    none_skipped = "snapshot.slots=8"  # however late the snapshot manager frees them
+    return launched(
+        folder, source, none_skipped, *tokens, update_steps=options.get("accumulate", 1)
+    )
 
 
 def schedule(*faults):
     return f"faults.schedule=[{','.join(f'{{kind:{fault}}}' for fault in faults)}]"
 
 
-def events(launch, kind):
-    return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == kind]
-
-
 def decisions(launch):
-    return [(e["data"]["action"], e["data"]["step"]) for e in events(launch, "numerics")]
+    return [(e["data"]["action"], e["data"]["step"]) for e in launch.events("numerics")]
 
 
 def weights(folder):
@@ -55,8 +50,8 @@ def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path
     with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, nan=[7], samples=True) as launch:
         assert launch.wait() == 1
         assert decisions(launch) == [("replay", 7), ("stop", 7)]
-        assert saved_step(launch) == 7
-        (error,) = events(launch, "error")
+        assert saved_step(launch) == 6  # the newest snapshot
+        (error,) = launch.events("error")
         for part in ("step 7 ", "Rank 1", "batch 7 of epoch 0", "weight", "numerics=skip"):
             assert part in error["text"]
         assert "no spare could rule out the hardware" in error["text"]
@@ -64,8 +59,8 @@ def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path
         assert launch.wait() == 0
         assert weights(tmp_path) == [job.plain({7})] * 2
         assert "that state is suspect" not in launch.shown
-        assert "6 samples lost" in events(launch, "incident")[-1]["text"]
-        summary = events(launch, "summary")[-1]["data"]["rows"]
+        assert "6 samples lost" in launch.events("incident")[-1]["text"]
+        summary = launch.events("summary")[-1]["data"]["rows"]
         assert (summary["skipped"], summary["samples lost"]) == ("step 7", "6")
         found = RunSummary.read(launch.run_dir / "events.jsonl").latest.account.diagnosis
         assert "samples lost: 6" in DiagnosisStatus.of(found, 0.0, running=False).lines()
@@ -73,18 +68,18 @@ def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path
 
 
 @slow
-@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp2", marks=pytest.mark.soak)])
 def test_transient_node_and_batch_faults_are_told_apart(tmp_path, kind):
-    faults = schedule("nan_once,at_step:2,rank:0", "nan_on_node,at_step:9,node:1")
+    faults = schedule("nan_once,at_step:2,rank:0", "nan_on_node,at_step:10,node:1")
     tokens = (*WITH_SPARE, NO_RESTARTS, "numerics=skip", faults)
     with running(tmp_path, kind, *tokens, nan=[job.STEPS - 1]) as launch:
         assert launch.wait() == 0
         assert decisions(launch) == [
             *[("replay", 2), ("transient", 2)],
-            *[("replay", 9), ("spare", 9), ("node", 9)],
+            *[("replay", 10), ("spare", 10), ("node", 10)],
             *[("replay", 15), ("skip", 15)],
         ]
-        quarantines = [e["data"] for e in events(launch, "quarantine")]
+        quarantines = [e["data"] for e in launch.events("quarantine")]
         assert [(one["node"], one["released"]) for one in quarantines] == [(1, False)]
         assert weights(tmp_path) == [job.plain({15})] * 2
         assert saved_step(launch) == job.STEPS
@@ -97,7 +92,7 @@ def test_kills_during_the_replays_change_no_decision(tmp_path):
         return int(wait_for(lambda: path.exists() and path.read_text()))
 
     (tmp_path / "hold").touch()
-    tokens = (*WITH_SPARE, "numerics=skip", "detection.hang_s=120")
+    tokens = (*WITH_SPARE, "numerics=skip")
     with running(tmp_path, "fsdp2", *tokens, nan=[4]) as launch:
         os.kill(held(2), signal.SIGKILL)
         held(3)
@@ -105,8 +100,8 @@ def test_kills_during_the_replays_change_no_decision(tmp_path):
         (tmp_path / "hold").unlink()
         assert launch.wait() == 0
         assert decisions(launch) == [("replay", 4), ("spare", 4), ("skip", 4)]
-        assert events(launch, "numerics")[-1]["data"]["confirmed"]
-        quarantines = [e["data"] for e in events(launch, "quarantine")]
+        assert launch.events("numerics")[-1]["data"]["confirmed"]
+        quarantines = [e["data"] for e in launch.events("quarantine")]
         assert [(one["node"], one["released"]) for one in quarantines] == [(1, False), (1, True)]
         assert weights(tmp_path) == [job.plain({4})] * 2
 

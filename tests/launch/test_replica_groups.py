@@ -207,11 +207,11 @@ def test_a_group_of_another_launch_joins_and_leaves_and_misfits_disturb_nobody(
     assert "the fleet begins with replica group 0" in fleet.shown
     assert "is lost" not in fleet.shown
     assert {(row["pid"], *row["members"]) for row in fleet.rows(0)} == {(pid, 0)}
-    with joined(fleet, 7, *script, run_dir=None) as guest:
+    with joined(fleet, 7, *script) as guest:
         fleet.wait_for_step(7, fleet.wait_for_step(7, 0)["step"] + 5)
         guest.popen.terminate()
         assert guest.wait() == 75
-    assert Path(tmp_path, "ftrain-runs", "replicas_job", "group-7", "job.json").exists()
+    assert (guest.run_dir / "job.json").exists()
     last = fleet.rows(7)[-1]["step"]
     made = last + 1 - fleet.rows(7)[0]["step"]  # the others made those before
     assert f"{last + 1} ({made} in this launch)" in guest.shown

@@ -399,14 +399,7 @@ def test_a_real_fleet(tmp_path, capsys, show):
     assert any("is lost" in text for text in texts(browser, "#messages pre"))
 
 
-def test_the_page_of_a_released_run(tmp_path, show):
-    assert main(["report", str(RELEASED), "--html", str(tmp_path / "page.html")]) == 0
-    browser = show(tmp_path / "page.html")
-    assert texts(browser, "#values .legendtext") == ["mean of ranks", "incident"]
-    assert texts(browser, ".totals dd")[:3] == ["21", "10.6 s", "58.2 %"]
-
-
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_benchmark_runs():
     script = ROOT / "benchmarks/report.py"
     options = ["--steps=4000", "--incidents=30", "--settle-s=0", "--no-results"]
@@ -484,7 +477,12 @@ def test_verdicts_are_printed_as_plain_text(diagnosed, capsys, command):
 
 
 @pytest.mark.slow
-def test_the_page_shows_verdicts_and_link_delays(diagnosed, tmp_path, show):
+def test_pages_show_a_released_run_verdicts_and_link_delays(diagnosed, tmp_path, show):
+    assert main(["report", str(RELEASED), "--html", str(tmp_path / "released.html")]) == 0
+    browser = show(tmp_path / "released.html")
+    assert texts(browser, "#values .legendtext") == ["mean of ranks", "incident"]
+    assert texts(browser, ".totals dd")[:3] == ["21", "10.6 s", "58.2 %"]
+
     assert main(["report", str(diagnosed), "--html", str(tmp_path / "page.html")]) == 0
     browser = show(tmp_path / "page.html")
     assert texts(browser, "#verdicts summary span:nth-of-type(3)")[1] == "node 1 sending"

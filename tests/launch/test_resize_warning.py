@@ -56,7 +56,7 @@ for _ in session.steps():
 )
 def test_the_first_obstacle_is_named_once(tmp_path, monkeypatch, kind, why):
     monkeypatch.setenv("KIND", kind)
-    options = ("--local-nodes=1:2", "launch.last_call_s=600", "detection.node_lease_s=60")
+    options = ("--local-nodes=1:2", "launch.last_call_s=600")
     with launched(tmp_path, SCRIPT, *options, "snapshot=off") as launch:
         assert launch.wait() == 0
         (line,) = (line for line in launch.shown.splitlines() if "this job is elastic" in line)

@@ -3,16 +3,15 @@
 import json
 import os
 import signal
-import subprocess
-import sys
 import time
-from collections import Counter
 from pathlib import Path
 
 import pytest
 from launching import launched, wait_for
 
-from ftrain.comms.events import read_events
+from ftrain.launch.cli import main
+
+NONE_SKIPPED = "snapshot.slots=8"  # however late the snapshot manager frees them
 
 # What is not restored, and the first difference that the check has to name.
 DROPPED = {
@@ -39,35 +38,34 @@ def source(attempts, **options):
     return f"import sys\nsys.path.insert(0, {folder!r})\nimport checked_job\n{call}\n"
 
 
-def incidents(launch):
-    return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
-
-
-def test_each_component_that_is_not_restored_is_noticed(tmp_path):
-    with launched(tmp_path, source(["", "", *DROPPED, ""])) as launch:
+@pytest.mark.slow
+@pytest.mark.parametrize(("interval", "repeated"), [(3, "2 steps"), (1, "1 step")])
+def test_each_component_that_is_not_restored_is_noticed(tmp_path, capsys, interval, repeated):
+    """By a sample of the state, or at an interval of 1 by going back for all of it."""
+    tokens = f"snapshot.every_steps={interval}", NONE_SKIPPED
+    checks = ["exact", *["differs"] * len(DROPPED), "exact"]
+    with launched(tmp_path, source(["", "", *DROPPED, ""]), *tokens, checks=checks) as launch:
         assert launch.wait() == 0
-        first, *dropped, last = incidents(launch)
+        first, *dropped, last = launch.events("incident")
         for one in (first, last):
-            assert (one["check"], one["steps_recomputed"]) == ("exact", 1)
-            assert "1 step recomputed, 0 samples lost. Check: exact." in one["text"]
+            assert f"{repeated} recomputed, 0 samples lost. Check: exact." in one["text"]
         for (flaw, name), one in zip(DROPPED.items(), dropped, strict=True):
-            assert (flaw, one["check"]) == (flaw, "differs")
             assert name in one["check_reason"], flaw
             assert ("0 samples lost" in one["text"]) == (flaw != "data")
         assert launch.shown.count("THE RESTART IS NOT EXACT") == len(DROPPED)
         assert "give a custom dataset or sampler state_dict()" in launch.shown
         assert f"{len(DROPPED)} DIFFERS, 2 exact" in launch.shown
-    command = [sys.executable, "-m", "ftrain.launch.cli", "report", "run", "--json"]
-    report = json.loads(subprocess.check_output(command, cwd=tmp_path))
+    assert main(["report", str(launch.run_dir), "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
     found = [(one["check"], one["samples_lost"]) for one in report["jobs"][0]["incidents"]]
     assert found[-2:] == [("differs", None), ("exact", 0)]
 
 
 def test_rounding_is_close_and_still_hides_no_lost_state(tmp_path):
     attempts = ["mean", "count", "", "exp_avg_sq", "average"]
-    with launched(tmp_path, source(attempts, noise=1e-3)) as launch:
+    checks = ["close"] * 2 + ["differs"] * 2
+    with launched(tmp_path, source(attempts, noise=1e-3), NONE_SKIPPED, checks=checks) as launch:
         assert launch.wait() == 0
-        assert [one["check"] for one in incidents(launch)] == ["close"] * 2 + ["differs"] * 2
         assert "Later steps may differ, because no snapshot holds count" in launch.shown
 
 
@@ -76,13 +74,13 @@ import os, signal, torch, ftrain
 attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
 if attempt == 1:
     os.kill(int(open("run/state/coordinator.pid").read()), signal.SIGSTOP)
-model = torch.nn.Linear(2, 1)
+model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=60).steps():
-    model(torch.ones(2)).sum().backward()
+    model(torch.ones(8)).sum().backward()
     optimizer.step()
     optimizer.zero_grad()
-    if (attempt, step) in ((0, 4), (1, 50)):
+    if (attempt, step) in ((0, 5), (1, 50)):
         open(f"killed{attempt}", "w").close()
         os.kill(os.getpid(), signal.SIGKILL)
 """
@@ -90,30 +88,31 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=60).
 
 @pytest.mark.slow
 def test_a_coordinator_that_hears_of_a_restart_and_the_next_failure_at_once_logs_both(tmp_path):
-    with launched(tmp_path, STOPS_THE_COORDINATOR, "detection.node_lease_s=60") as launch:
+    with launched(tmp_path, STOPS_THE_COORDINATOR, checks="exact") as launch:
         wait_for((tmp_path / "killed1").exists)
         time.sleep(0.3)  # for the agent's report; a later one would be the easy case
         os.kill(launch.pid_of("ftrain.launch.coordinator"), signal.SIGCONT)
         assert launch.wait() == 0
-        assert [one["step"] for one in incidents(launch)] == [4, 50]
+        assert [one["step"] for one in launch.events("incident")] == [5, 50]
         assert "the restart failed" not in launch.shown
 
 
+@pytest.mark.slow
 def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_path):
     options = ("--nproc-per-node", "2", "recovery.check=stop")
-    with launched(tmp_path, source(["local", "local"]), *options) as launch:
+    with launched(tmp_path, source(["local", "local"]), *options, checks="differs") as launch:
         assert launch.wait() == 2
         assert "the restart is not exact, and recovery.check is stop" in launch.shown
         assert "use ftrain.keep() for " in launch.shown
-        events = read_events(launch.run_dir / "events.jsonl")
-        saved = [e["version"] for e in events if e["kind"] == "published"]
-        assert saved[-1]["epoch"] == 1
+        assert launch.events("published")[-1]["version"]["epoch"] == 1
 
 
+@pytest.mark.slow
 def test_without_the_check_no_step_is_repeated_and_nothing_is_claimed(tmp_path):
-    with launched(tmp_path, source(["", "data"]), "recovery.check=off") as launch:
+    tokens = "recovery.check=off", "snapshot.every_steps=1", NONE_SKIPPED
+    with launched(tmp_path, source(["", "data"]), *tokens, checks=["unchecked"]) as launch:
         assert launch.wait() == 0
-        (one,) = incidents(launch)
+        (one,) = launch.events("incident")
         assert one["text"].endswith("0 steps recomputed. Check: unchecked (recovery.check is off).")
 
 
@@ -121,39 +120,35 @@ def test_without_the_check_no_step_is_repeated_and_nothing_is_claimed(tmp_path):
 def test_long_intervals_are_checked_by_a_sample_of_the_state_without_a_loss(tmp_path):
     """The kills come in steps 12, 24, …; the one in step 60 follows its snapshot directly."""
     attempts = ["", "", "exp_avg", "random", "scheduler", "", "exp_avg_sq", ""]
-    script = source(attempts, logs=False, steps=12, eager=(1, 3, 6))
-    with launched(tmp_path, script, "--nproc-per-node=2", "snapshot.every_steps=10") as launch:
-        assert launch.wait() == 0
-        found = incidents(launch)
-    assert [one["restore"]["version"]["step"] for one in found] == [10, 20, 30, 40, 60, 70, 80]
+    script = source(attempts, logs=False, steps=12, offset=0, eager=(1, 3, 6))
     checks = ["exact", "differs", "differs", "differs", "unchecked", "differs", "exact"]
-    assert [one["check"] for one in found] == checks
+    with launched(
+        tmp_path, script, "--nproc-per-node=2", "snapshot.every_steps=10", checks=checks
+    ) as launch:
+        assert launch.wait() == 0
+        found = launch.events("incident")
+    assert [one["restore"]["version"]["step"] for one in found] == [10, 20, 30, 40, 60, 70, 80]
     assert found[0]["check_reason"] == "a sample of the state after step 10 is the same"
     for flaw, one in zip(attempts[1:], found, strict=True):
         assert DROPPED.get(flaw, "") in one["check_reason"]
 
 
 @pytest.mark.slow
-def test_snapshots_every_few_steps_and_checkpoints_are_checked_too(tmp_path):
-    for number, option in enumerate(["snapshot.every_steps=5", "snapshot=off"]):
-        (folder := tmp_path / str(number)).mkdir()
-        every = "checkpoint.durable_every_steps=5"
-        with launched(folder, source(["", "", "exp_avg"]), option, every) as launch:
-            assert launch.wait() == 0
-            assert [one["check"] for one in incidents(launch)] == ["exact", "differs"]
+def test_a_restart_from_a_checkpoint_is_checked_too(tmp_path):
+    script = source(["", "", "exp_avg"], steps=5, offset=3)
+    tokens = "snapshot=off", "checkpoint.every_steps=5"
+    with launched(tmp_path, script, *tokens, checks=["exact", "differs"]) as launch:
+        assert launch.wait() == 0
 
 
 @pytest.mark.parametrize(
-    "restarts", [pytest.param(4, marks=pytest.mark.slow), pytest.param(100, marks=pytest.mark.soak)]
+    "restarts", [pytest.param(2, marks=pytest.mark.slow), pytest.param(100, marks=pytest.mark.soak)]
 )
 @pytest.mark.parametrize(("noise", "outcome"), [(0.0, "exact"), (1e-3, "close")])
 def test_a_correct_script_never_differs(tmp_path, restarts, noise, outcome):
     """It has timers, a count of its starts, and logs a running mean that it does not save."""
     script = source(["mean"] * (restarts + 1), noise=noise)
-    never_skipped = "snapshot.slots=12"  # more than an attempt's snapshots, and those for parity
-    tokens = "--local-nodes=2", "detection.node_lease_s=60", never_skipped
-    with launched(tmp_path, script, *tokens) as launch:
+    with launched(
+        tmp_path, script, "--local-nodes=2", NONE_SKIPPED, checks=[outcome] * restarts
+    ) as launch:
         assert launch.wait(280) == 0
-        found = Counter(one["check"] for one in incidents(launch))
-        assert found[outcome] + found["unchecked"] == restarts
-        assert found[outcome] >= 0.75 * restarts

@@ -37,8 +37,9 @@ def node(launch: Launch) -> NodeFile:
 
 
 @pytest.mark.slow
-def test_an_agent_without_descriptors_keeps_its_ranks(tmp_path: Path) -> None:
-    with launched(tmp_path, WAITING) as launch:
+@pytest.mark.waits
+def test_an_agent_without_descriptors_keeps_and_restarts_its_ranks(tmp_path: Path) -> None:
+    with launched(tmp_path, WAITING, "launch.max_restarts=5") as launch:
         wait_for(lambda: began(launch) and node(launch).ranks)  # nothing is asked of the server
         before = node(launch)
         had = limit_descriptors(before.agent_pid, 3)
@@ -51,27 +52,19 @@ def test_an_agent_without_descriptors_keeps_its_ranks(tmp_path: Path) -> None:
         wait_for(lambda: node(launch).worker_server_pid not in (0, before.worker_server_pid))
         wait_for(lambda: node(launch).smp_pid not in (0, before.smp_pid))
         assert (node(launch).agent_pid, node(launch).ranks) == (before.agent_pid, before.ranks)
-        (tmp_path / "go-on").touch()
-        assert launch.wait() == 0, launch.shown
-        assert launch.shown.count("can't be started") == 2, launch.shown
+        assert launch.shown.count("can't be started") == 2
         assert len(began(launch)) == 1
 
-
-@pytest.mark.slow
-@pytest.mark.waits
-def test_ranks_end_and_start_though_their_agent_has_no_descriptors(tmp_path: Path) -> None:
-    """It can't even look for what they left behind."""
-    with launched(tmp_path, WAITING, "launch.max_restarts=5") as launch:
-        wait_for(lambda: began(launch) and node(launch).ranks)
-        before = node(launch)
-        had = limit_descriptors(before.agent_pid, 3)
+        wait_for(lambda: children_of(node(launch).worker_server_pid))  # it is ready
+        limit_descriptors(before.agent_pid, 3)  # it can't even look for what ranks leave behind
+        earlier = len(launch.shown)
         os.kill(before.ranks[0].pid, signal.SIGKILL)
-        wait_for(lambda: "Too many open files" in launch.shown)
+        wait_for(lambda: "Too many open files" in launch.shown[earlier:])
         limit_descriptors(before.agent_pid, had)
         wait_for(lambda: len(began(launch)) == 2)
-        assert node(launch).agent_pid == before.agent_pid, launch.shown
+        assert node(launch).agent_pid == before.agent_pid
         (tmp_path / "go-on").touch()
-        assert launch.wait() == 0, launch.shown
+        assert launch.wait() == 0
 
 
 @pytest.mark.slow
@@ -129,7 +122,7 @@ def test_a_stop_while_the_worker_server_hangs_ends_the_job(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["coordinator", "agent"])
+@pytest.mark.parametrize("name", [pytest.param("coordinator", marks=pytest.mark.soak), "agent"])
 @pytest.mark.waits
 def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
@@ -147,7 +140,6 @@ def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
 
 
 @pytest.mark.slow
-@pytest.mark.waits
 def test_a_coordinator_that_can_not_work_here_is_wrong_usage(tmp_path: Path) -> None:
     (tmp_path / "run" / "state" / "epoch").mkdir(parents=True)
     with launched(tmp_path, WAITING) as launch:
@@ -157,7 +149,7 @@ def test_a_coordinator_that_can_not_work_here_is_wrong_usage(tmp_path: Path) -> 
         assert line.startswith(f"ftrain: coordinator: {tmp_path}/run/state/epoch can't be used")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.waits
 def test_a_replica_group_has_the_same_crash_loop_limit(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(DIES.format(module="fleet.group=0"))

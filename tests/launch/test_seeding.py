@@ -90,7 +90,7 @@ def test_a_spare_keeps_the_numbers(tmp_path):
     (tmp_path / "wait").touch()
     options = ("--local-nodes", "2", "--spares", "1", "checkpoint=off")
     fault = ("faults=kill_node", "faults.node=1", "faults.at_step=5")
-    with launched(tmp_path, SCRIPT, *options, *fault) as launch:
+    with launched(tmp_path, SCRIPT, *options, *fault, checks="exact") as launch:
         assert launch.wait() == 0
     assert len(numbers(tmp_path, attempts=2)) == 2
 

@@ -24,7 +24,6 @@ from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
 from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.comms.errors import StoreRefusedError
-from ftrain.comms.events import read_events
 from ftrain.configs.schema import CheckpointConfig, DetectionConfig, FtrainConfig
 from ftrain.launch.cli import main
 from ftrain.launch.common import shared_transfer
@@ -184,10 +183,6 @@ def test_a_helper_finds_no_work_while_the_claims_are_removed(tmp_path, monkeypat
     assert os.listdir(tmp_path) == ["transfer.json"]
 
 
-def events(launch: Launch, kind: str) -> list[dict]:
-    return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == kind]
-
-
 @pytest.mark.slow
 @pytest.mark.waits
 def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
@@ -206,15 +201,21 @@ def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
     with gateway(s3, "bucket/run", hold) as uri:
         options = ["--local-nodes", "3", f"checkpoint.remote={uri}", "checkpoint.keep_last=100"]
         options += ["checkpoint.durable_every_steps=3", "checkpoint.remote_every_steps=3"]
-        with launched(tmp_path, TRAINING.replace("TOTAL", "4000"), *options) as launch:
+        with launched(
+            tmp_path,
+            TRAINING.replace("TOTAL", "4000"),
+            *options,
+            "detection.node_lease_s=5",
+            lapses=("upload",),
+        ) as launch:
             wait_for(lambda: len({line for line in requests if "held" in line}) == 3, 150)
             held_before = set(requests)
             agents = {node.node: node.agent_pid for node in read_node_files(launch.run_dir)}
             os.kill(agents[1], signal.SIGKILL)
-            wait_for(lambda: len(events(launch, "formation")) > 1, 90)
+            wait_for(lambda: len(launch.events("formation")) > 1, 90)
             let_through.touch()
-            first = wait_for(lambda: events(launch, "copied"), 90)[0]
-            assert not events(launch, "copy_failed")
+            first = wait_for(lambda: launch.events("copied"), 90)[0]
+            assert not launch.events("copy_failed")
     shares = dict(first["node_bytes"])  # the survivors' uploads have outlived their ranks
     assert (shares.keys(), sum(shares.values())) == ({0, 2}, first["bytes"])
     name = f"/bucket/run/{first['fence']}/{first['step']}"
@@ -236,9 +237,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator:
             pair = []
             for node in range(2):
                 tokens = [*line, f"--node-rank={node}", *options]
-                pair.append(thread.submit(Launch, tmp_path, *tokens).result())
-                stack.callback(pair[-1].popen.wait)
-                stack.callback(pair[-1].popen.kill)
+                pair.append(stack.enter_context(thread.submit(Launch, tmp_path, *tokens).result()))
                 if node == 0:  # so that the join timeout has to cover only the download
                     wait_for(lambda: "ftrain:" in pair[0].shown)
             return pair
@@ -266,7 +265,7 @@ def test_hosts_share_the_last_upload_and_a_long_download(
         first, second = hosts(f"checkpoint.remote={uri}", *named)
         assert (first.wait(), second.wait()) == (0, 0), first.shown + second.shown
         assert "has no file locks" in first.shown
-        assert dict(events(first, "copied")[-1]["node_bytes"]).keys() == {0, 1}
+        assert dict(first.events("copied")[-1]["node_bytes"]).keys() == {0, 1}
         assert re.search(r"this host uploaded [\d.]+ MiB of step 3", second.shown)
         saved = segments_of(tmp_path / "run/checkpoints")
         shutil.rmtree(tmp_path / "run")

@@ -79,8 +79,8 @@ def reached(launch: Launch) -> int:
 
 
 @pytest.mark.slow
-def test_a_stopped_coordinator_is_replaced_and_training_is_not_hit(tmp_path: Path) -> None:
-    with launched(tmp_path, STEPS, LEASE) as launch:
+def test_a_stopped_coordinator_costs_nothing_and_a_stopped_agent_its_memory(tmp_path: Path) -> None:
+    with launched(tmp_path, STEPS, LEASE, "checkpoint.every_s=1") as launch:
         wait_for(lambda: reached(launch) > 5)
         before = node_file(launch, 0)
         stopped = launch.pid_of("ftrain.launch.coordinator")
@@ -89,6 +89,14 @@ def test_a_stopped_coordinator_is_replaced_and_training_is_not_hit(tmp_path: Pat
         at = reached(launch)
         wait_for(lambda: reached(launch) > at + 5)
         assert node_file(launch, 0) == before
+
+        wait_for(lambda: "is checkpointed" in launch.shown)
+        os.kill(launch.pid_of("ftrain.launch.agent"), signal.SIGSTOP)
+        restarted = r"Restarted from the checkpoint of step \d+ in (\S+) s;"
+        took = wait_for(lambda: re.search(restarted, launch.shown))
+        assert float(took[1]) > 0.1  # a new agent was started, and ranks
+        assert launch.shown.count("the agent of node 0 was stopped for") == 1
+
         os.kill(launch.pid_of("ftrain.launch.coordinator"), signal.SIGSTOP)
         launch.popen.send_signal(signal.SIGINT)  # the next coordinator has to hear of it
         assert launch.wait() == 75, launch.shown
@@ -98,30 +106,17 @@ def test_a_stopped_coordinator_is_replaced_and_training_is_not_hit(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_stopped_agent_is_replaced(tmp_path: Path) -> None:
-    """On one node its memory goes with it: the newest durable version is restored."""
-    with launched(tmp_path, STEPS, LEASE, "checkpoint.durable_every_s=1") as launch:
-        wait_for(lambda: "is checkpointed" in launch.shown)
-        os.kill(launch.pid_of("ftrain.launch.agent"), signal.SIGSTOP)
-        restarted = r"Restarted from the checkpoint of step \d+ in (\S+) s;"
-        took = wait_for(lambda: re.search(restarted, launch.shown))
-        assert float(took[1]) > 0.1  # a new agent was started, and ranks
-        (tmp_path / "go-on").touch()
-        assert launch.wait() == 0, launch.shown
-        assert launch.shown.count("the agent of node 0 was stopped for") == 1
-        assert launch.gone_after(0)
-
-
-@pytest.mark.slow
-def test_a_stopped_agent_of_two_nodes_loses_no_step(tmp_path: Path) -> None:
+def test_a_stopped_agent_of_two_nodes_loses_no_snapshot(tmp_path: Path) -> None:
     first = 'os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"'
-    source = STEPS.replace("0.02", f"600 if step == 6 and {first} else 0.02")
+    source = STEPS.replace("0.02", f"600 if step == 8 and {first} else 0.02")
 
     def committed() -> list[int]:
         return [r.committed_step for node in read_status(launch.run_dir).nodes for r in node.ranks]
 
-    with launched(tmp_path, source, LEASE, "--local-nodes", "2", "snapshot.slots=10") as launch:
-        wait_for(lambda: reached(launch) >= 5 and committed() == [6, 6])
+    with launched(
+        tmp_path, source, LEASE, "--local-nodes", "2", "snapshot.slots=10", checks="exact"
+    ) as launch:
+        wait_for(lambda: reached(launch) >= 7 and committed() == [6, 6])
         stopped = node_file(launch, 1)
         assert stopped is not None
         os.kill(stopped.agent_pid, signal.SIGSTOP)
@@ -129,7 +124,7 @@ def test_a_stopped_agent_of_two_nodes_loses_no_step(tmp_path: Path) -> None:
         (tmp_path / "go-on").touch()
         assert launch.wait() == 0, launch.shown
         said = re.search(
-            r"node 1 was lost: .+ Restarted from memory in [\d.]+ s; [01] steps? recomputed",
+            r"node 1 was lost: .+ Restarted from memory in [\d.]+ s; 2 steps recomputed",
             launch.shown,
         )
         assert said, launch.shown

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 from launching import Launch, launched, wait_for
@@ -35,7 +34,7 @@ for step, _ in session.steps():
     optimizer.zero_grad()
     session.log(loss=loss)
     time.sleep(0.05)
-    if (step, os.environ["TORCHELASTIC_RESTART_COUNT"]) in ((5, "0"), (9, "1")):
+    if (step, os.environ["TORCHELASTIC_RESTART_COUNT"]) in ((5, "0"), (11, "1")):
         time.sleep(600)  # until the injector kills a node
     while step in HOLDS and not os.path.exists(f"go-on-{step}"):
         time.sleep(0.02)
@@ -49,14 +48,9 @@ def source(total: int, *holds: int) -> str:
     return TRAINING.replace("TOTAL", str(total)).replace("HOLDS", str(holds))
 
 
-def events(launch: Launch, kind: str) -> list[dict[str, Any]]:
-    path = launch.run_dir / "events.jsonl"
-    return [event for event in read_events(path) if event["kind"] == kind]
-
-
 def seats(launch: Launch) -> list[list[int]]:
     """The nodes of each formation, in rank order."""
-    formations = [event["formation"] for event in events(launch, "formation")]
+    formations = [event["formation"] for event in launch.events("formation")]
     return [[place["node"] for place in formation["places"]] for formation in formations]
 
 
@@ -86,7 +80,7 @@ def stepped(launch: Launch, nodes: tuple[int, int]) -> None:
         running = [ranks.get(node) for node in nodes] == [[0], [1]]
         return running and any(node.node == third and node.waits for node in found)
 
-    wait_for(waiting, 40)
+    wait_for(waiting)
 
 
 def lose(launch: Launch, node: int, held_at: int) -> None:
@@ -104,25 +98,25 @@ def lose(launch: Launch, node: int, held_at: int) -> None:
 def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    size = ("--local-nodes=2", "--nproc-per-node=1", "detection.node_lease_s=15")
+    size = ("--local-nodes=2", "--nproc-per-node=1")
     size += ("snapshot.slots=10",)  # no snapshot is skipped while a manager is late
     (tmp_path / "calm").mkdir()
     plain = source(14).replace("sleep(600)", "sleep(0)")
     with launched(tmp_path / "calm", plain, "--nproc-per-node=2", "snapshot=off") as calm:
         assert calm.wait() == 0
     # First the spare, which disturbs nobody. Last the node that has taken over rank 1.
-    kills = ("at_step:3,node:2", "at_step:5,node:1", "at_step:9,rank:1")
+    kills = ("at_step:3,node:2", "at_step:5,node:1", "at_step:11,rank:1")
     faults = f"faults.schedule=[{','.join(f'{{kind:node,{kill}}}' for kill in kills)}]"
     (tmp_path / "rough").mkdir()
     with launched(
-        tmp_path / "rough", source(14, 2, 4, 8, 12), *size, "--spares=1", faults
+        tmp_path / "rough", source(14, 2, 4, 8, 12), *size, "--spares=1", faults, checks="exact"
     ) as rough:
         stepped(rough, (0, 1))
         (rough.folder / "go-on-2").touch()
         log = rough.run_dir / "faults.jsonl"
         wait_for(lambda: any(event.get("outcome") == "ended" for event in read_events(log)))
         stepped(rough, (0, 1))
-        assert events(rough, "incident") == []
+        assert rough.events("incident") == []
         lose(rough, node=1, held_at=4)
         stepped(rough, (0, 2))  # node 1 was started again and waits
         capsys.readouterr()
@@ -133,8 +127,8 @@ def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
         (rough.folder / "go-on-12").touch()
         assert rough.wait() == 0
     assert seats(rough) == [[0, 1], [0, 2], [0, 1]]
-    incidents = events(rough, "incident")
-    assert [incident["steps_recomputed"] <= 1 for incident in incidents] == [True, True]
+    incidents = rough.events("incident")
+    assert [incident["steps_recomputed"] for incident in incidents] == [2, 2]
     assert "node 2 takes the place of node 1" in rough.shown
     struck = read_events(rough.run_dir / "faults.jsonl")
     assert [each["node"] for each in struck if each["kind"] == "fault_end"] == [2, 1, 2]

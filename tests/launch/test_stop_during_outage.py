@@ -9,7 +9,6 @@ from namespace_job import NODES, SOURCE, undisturbed
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import UsageError
-from ftrain.comms.events import read_events
 from ftrain.launch.cli.inspection import list_versions
 from ftrain.launch.reporting.status import read_status, status_text
 
@@ -38,19 +37,15 @@ for step, _ in session.steps():
 """
 
 
-def events(folder, kind):
-    log = folder / "run/events.jsonl"
-    return [event for event in read_events(log) if event["kind"] == kind] if log.exists() else []
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_the_next_launch_resumes_with_the_undisturbed_weights(tmp_path, kind):
     """DDP is saved from replicas on SIGTERM, and FSDP2 from parity after the timeout."""
     source = SOURCE.replace("import ftrain\n", f"import ftrain\nsys.argv[1:] = '.', '{kind}', 12\n")
-    (tmp_path / "slow").write_text("0.3")
+    (tmp_path / "slow").write_text("0.1")
+    bounded = "snapshot.parity_lag_max=1", "snapshot.parity_wait_share_max=1"
     nodes, timeout = f"--local-nodes={NODES}", f"launch.replace_timeout_s={int(kind == 'fsdp')}"
-    with launched(tmp_path, source, nodes, *OUTAGE, timeout) as launch:
+    with launched(tmp_path, source, nodes, *OUTAGE, *bounded, timeout, lapses=("final",)) as launch:
         if kind == "ddp":
             wait_for(lambda: f"waiting for {NODES} nodes: node 1 was lost" in launch.shown, 120)
             wait_for(lambda: [wait.name for wait in read_status(launch.run_dir).waits] == ["nodes"])
@@ -60,11 +55,11 @@ def test_the_next_launch_resumes_with_the_undisturbed_weights(tmp_path, kind):
             launch.popen.send_signal(signal.SIGTERM)
         assert launch.wait() == 75
     assert not read_status(launch.run_dir).waits
-    newest = {event["data"]["name"]: event["data"] for event in events(tmp_path, "wait")}
+    newest = {event["data"]["name"]: event["data"] for event in launch.events("wait")}
     assert all(wait["ended"] for wait in newest.values())
     assert "nodes" in newest or kind == "fsdp"
     (checkpoint,) = DurableStore(tmp_path / "run/checkpoints").versions()
-    assert checkpoint.step >= 1  # only memory had one; commits and parity lag on a busy machine
+    assert checkpoint.step == 6  # the newest snapshot
     (tmp_path / "slow").unlink()
     with launched(tmp_path, source, nodes) as launch:
         assert launch.wait() == 0
@@ -79,7 +74,13 @@ def test_checkfree_saves_the_surviving_stages_and_rebuilds_the_lost_one(tmp_path
     options = ("--local-nodes=3", "recovery=checkfree", "recovery.norm_power=0")
     keep_one = ("checkpoint.keep_last=1", "checkpoint.durable_every_steps=5", "snapshot.slots=10")
     with launched(
-        tmp_path, PIPELINE, *options, *keep_one, *OUTAGE, "launch.replace_timeout_s=1"
+        tmp_path,
+        PIPELINE,
+        *options,
+        *keep_one,
+        *OUTAGE,
+        "launch.replace_timeout_s=1",
+        lapses=("final",),
     ) as launch:
         assert launch.wait() == 75
     store = DurableStore(tmp_path / "run/checkpoints")

@@ -27,7 +27,7 @@ for step, _ in session.steps():
 torch.save(model.module.state_dict(), f"weights{dist.get_rank()}.pt")
 """
 STATE_BYTES = 3 * 4 * 1001 * 256
-TWO_NODES = ("--local-nodes=2", "detection=off", "detection.node_lease_s=60")
+TWO_NODES = ("--local-nodes=2",)
 
 
 def train(folder, steps, *options):
@@ -40,8 +40,12 @@ def train(folder, steps, *options):
 
 
 @pytest.mark.slow
-def test_each_node_writes_half_and_the_run_resumes_exactly(tmp_path):
-    assert train(tmp_path, 3)[0] == pytest.approx([0.5, 0.5], abs=0.02)
+def test_each_node_writes_half_beyond_the_stall_timeout_and_the_run_resumes_exactly(tmp_path):
+    """1.5 MB a node at 0.3 MB/s. A retry would warn, and the third would fail the job."""
+    slow = ("checkpoint.bytes_per_s_max=3e5", "snapshot.chunk_bytes=65536")
+    sizes, shown = train(tmp_path, 3, *slow, "checkpoint.stall_timeout_s=3.5")
+    assert "no checkpoint could be written" not in shown
+    assert sizes == pytest.approx([0.5, 0.5], abs=0.02)
     assert train(tmp_path, 6, "checkpoint.deduplicate=false")[0] == pytest.approx([1, 1], abs=0.02)
     torch.manual_seed(0)
     model = torch.nn.Linear(1000, 256)
@@ -52,15 +56,6 @@ def test_each_node_writes_half_and_the_run_resumes_exactly(tmp_path):
         optimizer.step()
     weights = torch.load(tmp_path / "weights1.pt", weights_only=True)
     assert all(torch.equal(weights[name], value) for name, value in model.state_dict().items())
-
-
-@pytest.mark.slow
-@pytest.mark.waits
-def test_a_write_may_take_longer_than_the_stall_timeout(tmp_path):
-    """1.5 MB a node at 0.2 MB/s. A retry would warn, and the third would fail the job."""
-    slow = ("checkpoint.bytes_per_s_max=2e5", "snapshot.chunk_bytes=65536")
-    _, shown = train(tmp_path, 2, *slow, "checkpoint.stall_timeout_s=5")
-    assert "no checkpoint could be written" not in shown
 
 
 @pytest.mark.slow

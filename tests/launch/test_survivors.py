@@ -1,30 +1,31 @@
 """With recovery.in_place, only the ranks that have failed or moved get new processes."""
 
 import pytest
-from in_place_runs import assert_undisturbed, incidents, recorded, surviving
+from in_place_runs import assert_undisturbed, recorded, surviving
 
 pytestmark = pytest.mark.slow
 
 
 def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
+    """Each failure comes at least one update after a snapshot."""
     faults = {
-        4: {"rank": 1, "kind": "SIGKILL"},  # in the middle of an update
-        9: {"rank": 0, "kind": "SIGKILL", "in": "fsdp"},
-        13: {"rank": 2, "kind": "drain"},
-        19: {"rank": 1, "kind": "SIGSTOP"},
-        23: {"rank": 0, "kind": "node"},
-        27: {"rank": 2, "kind": "raise", "in": "fsdp"},
+        8: {"rank": 1, "kind": "SIGKILL"},  # in the middle of an update
+        15: {"rank": 0, "kind": "SIGKILL", "in": "fsdp"},
+        17: {"rank": 2, "kind": "drain"},
+        27: {"rank": 1, "kind": "SIGSTOP"},
+        33: {"rank": 0, "kind": "node"},
+        39: {"rank": 2, "kind": "raise", "in": "fsdp"},
     }
-    options = {"steps": 30, "compiled": True, "accumulate": 2}
+    checks = ["unchecked" if one["kind"] == "drain" else "exact" for one in faults.values()]
+    options = {"steps": 42, "compiled": True, "accumulate": 2}
     tokens = "--local-nodes=3", "--spares=1", "detection.hang_s=4"
-    with surviving(tmp_path, *tokens, faults=faults, **options) as launch:
+    with surviving(tmp_path, *tokens, faults=faults, checks=checks, **options) as launch:
         assert launch.wait(280) == 0
-        found = incidents(launch)
+        found = launch.events("incident")
         assert [one["new_ranks"] for one in found] == [[one["rank"]] for one in faults.values()]
         assert found[2]["steps_recomputed"] == 0
         assert launch.shown.count("Recovered in place from") == len(faults)
         assert found[2]["check_reason"] == "no step is repeated"
-        assert "differs" not in launch.shown
         assert "did not save" not in launch.shown
     assert [len(own) for own in recorded(tmp_path, "set up", 3)] == [3, 3, 3]
     warm_up = [row["step"] for row in recorded(tmp_path, "discarded", 3)[2]]
@@ -32,22 +33,26 @@ def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
     assert_undisturbed(launch, 3, **options)
 
 
-def test_twenty_recoveries_leak_nothing_and_obstacles_lead_to_a_restart(tmp_path):
-    faults = {step: {"rank": 1, "kind": "SIGKILL"} for step in range(3, 63, 3)}
-    faults[66] = {"rank": 1, "kind": "SIGKILL", "again": True}
-    faults[70] = {"rank": 1, "kind": "SIGKILL", "in": "fsdp"}  # rank 0 is in a step that saves
-    faults[74] = {"rank": 0, "kind": "SIGKILL"}
-    options = {"steps": 77, "saves": [70], "measured": [14, 62]}
-    with surviving(tmp_path, "--nproc-per-node=2", faults=faults, **options) as launch:
+@pytest.mark.parametrize("kills", [8, pytest.param(20, marks=pytest.mark.soak)])
+def test_recoveries_leak_nothing_and_obstacles_lead_to_a_restart(tmp_path, kills):
+    end = 5 + 3 * kills  # every kill comes two steps after a snapshot
+    faults = {step: {"rank": 1, "kind": "SIGKILL"} for step in range(5, end, 3)}
+    faults[end] = {"rank": 1, "kind": "SIGKILL", "again": True}
+    faults[end + 3] = {"rank": 1, "kind": "SIGKILL", "in": "fsdp"}  # in a step that saves
+    faults[end + 6] = {"rank": 0, "kind": "SIGKILL"}
+    options = {"steps": end + 8, "saves": [end + 3], "measured": [10, end - 1]}
+    with surviving(
+        tmp_path, "--nproc-per-node=2", faults=faults, checks="exact", **options
+    ) as launch:
         assert launch.wait(280) == 0
-        *kept, second_failure, saving, last = incidents(launch)
-    assert [one["new_ranks"] for one in (*kept, last)] == [[1]] * 20 + [[0]]
+        *kept, second_failure, saving, last = launch.events("incident")
+    assert [one["new_ranks"] for one in (*kept, last)] == [[1]] * kills + [[0]]
     assert second_failure["fallback"] == "the ranks were still starting or recovering"
     assert saving["fallback"] == "rank 0 reports that a step that is discarded calls torch.save"
     assert f"Not in place, because {saving['fallback']}." in launch.shown
-    early, *_, late = recorded(tmp_path, "resources", 1)[0]
+    early, *_, late, _after_the_restart = recorded(tmp_path, "resources", 1)[0]
     assert late["pid"] == early["pid"]
     assert late["task"] <= early["task"] + 2
     assert late["fd"] <= early["fd"] + 4
     assert late["rss_bytes"] < early["rss_bytes"] + 16 * 2**20
-    assert_undisturbed(launch, 2, steps=77)
+    assert_undisturbed(launch, 2, steps=end + 8)

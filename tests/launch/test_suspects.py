@@ -6,12 +6,9 @@ from __future__ import annotations
 import json
 import math
 from pathlib import Path
-from typing import Any
 
 import pytest
 from launching import Launch, launched, wait_for
-
-from ftrain.comms.events import read_events
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +42,7 @@ for step, _ in session.steps():
     optimizer.zero_grad()
     odd = step in NAN_AT or (not first and session.step == begun + NAN_AFTER)
     session.log(loss=float("nan") if odd else loss)
-    time.sleep(0.02)
+    time.sleep(0.01)
     while first and step in PUBLISHED and not glob.glob(f"run/checkpoints/*/{step}.json"):
         time.sleep(0.02)
     while step == HOLD_AT and restart == 3 and not os.path.exists("go-on"):
@@ -73,19 +70,13 @@ def script(
     return text
 
 
-KILLED = ("--nproc-per-node", "2", "faults=kill_rank", "faults.at_step=22", "faults.rank=1")
+KILLED = ("--nproc-per-node", "2", "faults=kill_rank", "faults.at_step=23", "faults.rank=1")
 
 
 def restored(launch: Launch) -> list[tuple[str, int, bool]]:
     """What each formation restored: level, step, trusted."""
-    plans = [e["formation"]["restore"] for e in events(launch, "formation")]
+    plans = [e["formation"]["restore"] for e in launch.events("formation")]
     return [(p["level"], p["version"]["step"] if p["version"] else 0, p["trusted"]) for p in plans]
-
-
-def events(launch: Launch, kind: str) -> list[dict[str, Any]]:
-    return [
-        event for event in read_events(launch.run_dir / "events.jsonl") if event["kind"] == kind
-    ]
 
 
 def last_loss(launch: Launch) -> float:
@@ -95,7 +86,9 @@ def last_loss(launch: Launch) -> float:
 
 
 def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
-    source = script(poison_at=19, published=(10, 20))  # the version of step 20 is the first bad one
+    source = script(
+        poison_at=10, published=(10, 20)
+    )  # the checkpoint of step 10 is the last good one
     options = (*KILLED, "checkpoint.durable_every_steps=10", "launch.max_restarts=1")
     with launched(tmp_path, source, *options) as launch:
         assert launch.wait() == 0, launch.shown
@@ -104,46 +97,44 @@ def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
     assert levels[0] == ("fresh", 0, False)
     assert levels[-1] == ("durable", 10, False)
     assert levels[1][0] == "memory"
-    steps = [step for _, step, _ in levels[1:-1]]  # down to 20 in memory, or its file
+    steps = [step for _, step, _ in levels[1:-1]]
     assert steps == sorted(set(steps), reverse=True)
-    assert steps[-1] >= 20
+    assert steps[-1] > 10
     assert shown.count("trying an older snapshot or checkpoint: the loss is nan") == len(levels) - 2
     assert f"step {steps[0]} was restored: that state is suspect\n" in shown
     assert "can be used" not in shown
     assert "no longer cause a rollback" not in shown
-    (incident,) = events(launch, "incident")
+    (incident,) = launch.events("incident")
     assert {failure["kind"] for failure in incident["failures"]} >= {"signal", "loss"}
     assert math.isfinite(last_loss(launch))
     assert "trained to step 40" in shown
 
 
 @pytest.mark.slow
-def test_a_script_whose_loss_is_nan_at_one_step_goes_on(tmp_path: Path) -> None:
-    source = script(nan_at=(25,), published=(20,))
-    options = (*KILLED, "checkpoint.durable_every_steps=20", "launch.max_restarts=1")
-    with launched(tmp_path, source, *options) as launch:
-        assert launch.wait() == 0, launch.shown
-        shown = launch.shown
-    levels = restored(launch)
-    assert [level for level, _, _ in levels] == ["fresh", "memory", "durable", "memory"]
-    assert levels[2] == ("durable", 20, False)
-    assert levels[3] == ("memory", 25, True)
-    assert shown.count("the loss is bad at step 26 again, after restoring an older step") == 1
-    assert "trained to step 40" in shown
-
-
-@pytest.mark.slow
-def test_what_was_settled_outlives_the_coordinator(tmp_path: Path) -> None:
+def test_a_script_whose_loss_is_nan_at_one_step_goes_on_under_the_next_coordinator_too(
+    tmp_path: Path,
+) -> None:
     source = script(nan_at=(25, 31), published=(20,), hold_at=29)
-    options = (*KILLED, "checkpoint.durable_every_steps=20", "launch.max_restarts=1")
+    options = (
+        *KILLED,
+        "checkpoint.durable_every_steps=20",
+        "launch.max_restarts=1",
+        "snapshot.slots=8",
+    )
     with launched(tmp_path, source, *options) as launch:
-        wait_for(lambda: events(launch, "formation") and restored(launch)[-1][2])
+        wait_for(lambda: launch.events("formation") and restored(launch)[-1][2])
         launch.kill("ftrain.launch.coordinator")
-        wait_for(lambda: len(events(launch, "launch")) == 2)
+        wait_for(lambda: len(launch.events("launch")) == 2)
         (tmp_path / "go-on").touch()
         assert launch.wait() == 0, launch.shown
         shown = launch.shown
     assert [trusted for _, _, trusted in restored(launch)] == [False] * 3 + [True] * 2
+    assert restored(launch)[1:4] == [
+        ("memory", 21, False),
+        ("memory", 20, False),
+        ("memory", 24, True),
+    ]
+    assert shown.count("the loss is bad at step 26 again, after restoring an older step") == 1
     assert shown.count("trying an older snapshot or checkpoint") == 1
     assert "trained to step 40" in shown
 

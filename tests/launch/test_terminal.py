@@ -7,8 +7,6 @@ import io
 import os
 import re
 import select
-import subprocess
-import sys
 import termios
 import time
 
@@ -94,22 +92,15 @@ def test_nested_bars_are_redrawn_below_the_finished_lines(tmp_path, monkeypatch)
         assert now() == ["an incident", "[0] train 2/2"]
 
 
+@pytest.mark.slow
 @pytest.mark.waits
 def test_bars_redraw_and_a_breakpoint_is_no_hang(tmp_path):
-    (tmp_path / "train.py").write_text(DEBUGGED)
     keyboard, terminal = os.openpty()
-    command = (
-        "-m ftrain.launch.cli launch --run-dir run --local-nodes 2 detection.hang_s=4 train.py"
-    )
-    launch = subprocess.Popen(
-        [sys.executable, *command.split()],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONBREAKPOINT": "", "TERM": "dumb"},
-        stdin=terminal,
-        stdout=terminal,
-        stderr=terminal,
-        start_new_session=True,
-        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
+    popen = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
+    popen |= {"start_new_session": True, "preexec_fn": lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)}
+    env = {"PYTHONBREAKPOINT": "", "TERM": "dumb"}
+    launch = launched(
+        tmp_path, DEBUGGED, "--local-nodes=2", "detection.hang_s=3", env=env, popen=popen
     )
     data = bytearray()
 
@@ -123,7 +114,7 @@ def test_bars_redraw_and_a_breakpoint_is_no_hang(tmp_path):
 
     try:
         wait_for(lambda: at_prompt(1), 120)
-        time.sleep(6)  # rank 0, on the other node, waits for longer than detection.hang_s
+        time.sleep(5)  # rank 0, on the other node, waits for longer than detection.hang_s
         os.write(keyboard, b"p step * 111\n")
         wait_for(lambda: any(line.endswith("888") for line in shown()))
         os.write(keyboard, b"continue\n")
@@ -131,16 +122,16 @@ def test_bars_redraw_and_a_breakpoint_is_no_hang(tmp_path):
         os.write(keyboard, b"p 700 + 77\n")
         wait_for(lambda: any(line.endswith("777") for line in shown()))
         os.write(keyboard, b"quit\n")
-        wait_for(lambda: shown() and launch.poll() is not None, 120)
+        wait_for(lambda: shown() and launch.popen.poll() is not None, 120)
         lines = shown()
-        assert launch.returncode == 2
+        assert launch.wait() == 2
         assert any("the debugger was quit" in line for line in lines)
     except BaseException as error:
         error.add_note("\n".join(shown()))
         raise
     finally:
-        launch.kill()
-        launch.wait()
+        launch.popen.kill()
+        launch.popen.wait()
         os.close(keyboard)
         os.close(terminal)
     assert len(list(tmp_path.glob("run/logs/*/attempt_*"))) == 1

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from forked_script import imported, python
-from launching import Launch, launched, wait_for
+from launching import launched, run_launch, wait_for
 from torch.distributed import run as torchrun
 from torch.distributed.argparse_util import check_env, env
 
@@ -123,8 +123,7 @@ def test_ranks_get_the_environment_and_the_logs_of_torchrun(tmp_path, monkeypatc
     assert done.returncode == 0, done.stderr
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    launch = Launch(tmp_path, *line, "train.py", script="ours")
-    assert launch.wait() == 0, launch.shown
+    launch = run_launch(tmp_path, *line, arguments=["ours"])
     before = json.loads((tmp_path / "before.json").read_text())
     for rank in (0, 1):
         theirs, ours = (
@@ -164,7 +163,7 @@ def test_a_python_executable_with_virtual_ranks_recovers_and_stops_on_its_own_si
     program.chmod(0o755)
     line = ["--no-python", "--virtual-local-rank", "--signals-to-handle=SIGUSR2"]
     line += ["--nproc-per-node=2", "faults=kill_rank", "faults.rank=1", "faults.at_step=5"]
-    with launched(tmp_path, "", *line, "./trainer") as launch:
+    with launched(tmp_path, "", *line, "./trainer", checks="exact") as launch:
         wait_for(lambda: "Restarted from memory" in launch.shown)
         launch.popen.send_signal(signal.SIGUSR2)
         assert launch.wait() == 75

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
-from launching import Launch, launched
+from launching import Launch, launched, run_launch
 from small_disk import small_disk
 
 pytestmark = pytest.mark.slow
@@ -31,6 +30,7 @@ for step, _ in session.steps():
     optimizer.step()
 print("trained to step", session.step)
 """
+UNSAVED = ("checkpoint", "final")  # the lapses that a full disk may cause
 TWO = ("--nproc-per-node", "2")
 
 
@@ -44,16 +44,13 @@ def saved(launch: Launch) -> list[int]:
     return sorted(int(manifest.stem) for manifest in found)
 
 
-def warnings(launch: Launch) -> list[str]:
-    lines = (launch.run_dir / "events.jsonl").read_text().splitlines()
-    return [event["text"] for event in map(json.loads, lines) if event["kind"] == "warning"]
-
-
 @pytest.mark.parametrize("snapshot", ["snapshot.slots=3", "snapshot=off"])
 def test_an_end_that_no_disk_takes_is_no_success(tmp_path: Path, snapshot: str) -> None:
     with small_disk(tmp_path / "disk", "1m"):
         where = f"checkpoint.dir={tmp_path / 'disk'}"
-        with launched(tmp_path, script(width=40_000), *TWO, snapshot, where) as launch:
+        with launched(
+            tmp_path, script(width=40_000), *TWO, snapshot, where, lapses=UNSAVED
+        ) as launch:
             assert launch.wait() == 1, launch.shown
             assert launch.gone_after(0)
     assert launch.shown.count("trained to step 20") == 2
@@ -72,7 +69,9 @@ def test_an_end_that_found_no_memory_is_no_success(tmp_path: Path) -> None:
         import resource
         taken = int(open("/proc/self/statm").read().split()[0]) * 4096
         resource.setrlimit(resource.RLIMIT_AS, (taken + (84 << 20), resource.RLIM_INFINITY))"""
-    with launched(tmp_path, script(body, width=1_000_000), "snapshot=off") as launch:
+    with launched(
+        tmp_path, script(body, width=1_000_000), "snapshot=off", lapses=("final",)
+    ) as launch:
         assert launch.wait() == 1, launch.shown
     assert "trained to step 20" in launch.shown
     because = "step 20, the end of the run, is not saved: no memory for a copy"
@@ -88,11 +87,11 @@ def test_a_version_that_fails_on_the_way_is_told_once(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "1m") as fill:
         fill(True)
         options = (f"checkpoint.dir={tmp_path / 'disk'}", "checkpoint.durable_every_s=0.2")
-        with launched(tmp_path, script(body), *options) as launch:
+        with launched(tmp_path, script(body), *options, lapses=("checkpoint",)) as launch:
             assert launch.wait() == 0, launch.shown
         assert (tmp_path / "disk" / "1" / "20.json").exists()
     assert launch.shown.count("no checkpoint could be written") == 1
-    told = [text for text in warnings(launch) if "no checkpoint could be written" in text]
+    told = [e["text"] for e in launch.events("warning") if "no checkpoint could be" in e["text"]]
     assert len(told) == 1
     assert "bytes were needed" in told[0]
 
@@ -128,24 +127,23 @@ def test_a_manager_that_hangs_before_the_end_does_not_cost_the_end(tmp_path: Pat
 @pytest.mark.parametrize(
     "failure",
     [
-        "raise ValueError('boom')",
+        pytest.param("raise ValueError('boom')", marks=pytest.mark.soak),
         pytest.param("sys.exit(3)", marks=pytest.mark.soak),
         "os.kill(os.getpid(), 9)",
     ],
 )
 def test_what_memory_holds_of_a_job_that_is_given_up_is_saved(tmp_path: Path, failure: str) -> None:
     body = f"""
-    if step == 12 and RANK == 1 and not os.path.exists("mended"):
+    if step == 14 and RANK == 1 and not os.path.exists("mended"):
         {failure}"""
     options = "--max-restarts=1", "snapshot.finish_capture_s=10"  # the survivor may get no core
-    with launched(tmp_path, script(body), *TWO, *options) as launch:
+    with launched(tmp_path, script(body), *TWO, *options, lapses=("final",)) as launch:
         assert launch.wait() == 1, launch.shown
         assert launch.gone_after(0)
     assert saved(launch) == [12]
     assert "step 12 is saved: run again once that is fixed" in launch.shown
     (tmp_path / "mended").touch()
-    again = Launch(tmp_path, *TWO)
-    assert again.wait() == 0, again.shown
+    again = run_launch(tmp_path, *TWO)
     assert again.shown.count("trained to step 20") == 2
     assert "steps             20 (8 in this launch)" in again.shown
 
@@ -157,7 +155,7 @@ def test_giving_up_on_a_full_disk_says_both(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "1m"):
         where = f"checkpoint.dir={tmp_path / 'disk'}"
         options = ("--max-restarts", "0", where)
-        with launched(tmp_path, script(body, width=40_000), *options) as launch:
+        with launched(tmp_path, script(body, width=40_000), *options, lapses=UNSAVED) as launch:
             assert launch.wait() == 1, launch.shown
     assert "raised ValueError: boom" in launch.shown
     assert "but the last checkpoint could not be saved" in launch.shown
@@ -171,7 +169,14 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "no state",
+        pytest.param("two sessions", marks=pytest.mark.soak),
+        pytest.param("two loops", marks=pytest.mark.soak),
+    ],
+)
 def test_a_mistake_with_session_is_one_sentence_and_no_restart(
     tmp_path: Path, mistake: str
 ) -> None:
@@ -193,17 +198,6 @@ def test_a_mistake_with_session_is_one_sentence_and_no_restart(
     assert events.count('"kind":"formation"') == 1
 
 
-def test_another_model_in_the_run_directory_is_a_mistake(tmp_path: Path) -> None:
-    with launched(tmp_path, script()) as launch:
-        assert launch.wait() == 0, launch.shown
-    with launched(tmp_path, script(width=8)) as launch:
-        assert launch.wait() == 2, launch.shown
-    assert "can't continue: " in launch.shown
-    assert "Traceback" not in launch.shown
-    assert "(0 in this launch)" in launch.shown
-    assert saved(launch) == [20]
-
-
 def test_a_script_that_never_steps_is_told_once_and_saves_nothing(tmp_path: Path) -> None:
     source = script().replace("optimizer.step()", "pass")
     with launched(tmp_path, source, *TWO) as launch:
@@ -213,11 +207,17 @@ def test_a_script_that_never_steps_is_told_once_and_saves_nothing(tmp_path: Path
     assert "session.py" not in launch.shown
 
 
-def test_accumulated_gradients_raise_no_suspicion_and_end_durable(tmp_path: Path) -> None:
+def test_accumulated_gradients_end_saved_and_another_model_is_a_mistake(tmp_path: Path) -> None:
     source = script().replace("optimizer.step()", "optimizer.step() if step % 16 == 15 else None")
     source = source.replace("    optimizer.zero_grad()\n", "")
     with launched(tmp_path, source) as launch:
         assert launch.wait() == 0, launch.shown
     assert "no registered optimizer" not in launch.shown
     assert launch.shown.count("is checkpointed") == 1
+    assert saved(launch) == [16]
+    with launched(tmp_path, script(width=8)) as launch:
+        assert launch.wait() == 2
+    assert "can't continue: " in launch.shown
+    assert "Traceback" not in launch.shown
+    assert "(0 in this launch)" in launch.shown
     assert saved(launch) == [16]

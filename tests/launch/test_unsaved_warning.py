@@ -1,11 +1,9 @@
 """A launch names unsaved values once, whatever the number of ranks and restarts."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from launching import launched
+from launching import launched, run_launch
 
 SCRIPT = """
 import os, signal, torch, ftrain
@@ -34,7 +32,9 @@ torch.distributed.destroy_process_group()
 
 @pytest.mark.slow
 def test_one_warning_for_each_launch(tmp_path):
-    with launched(tmp_path, SCRIPT.format(steps=16), "--nproc-per-node=2") as launch:
+    with launched(
+        tmp_path, SCRIPT.format(steps=16), "--nproc-per-node=2", checks=["differs"]
+    ) as launch:
         assert launch.wait() == 0
         assert launch.shown.count("are in no snapshot") == 1
         assert "add: ftrain.keep(lambda: (upcoming, updates))" in launch.shown
@@ -73,11 +73,11 @@ def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("example", "ranks"), [("train.py", 1), ("pipeline.py", 2)])
+@pytest.mark.parametrize(
+    ("example", "ranks"), [("train.py", 1), pytest.param("pipeline.py", 2, marks=pytest.mark.soak)]
+)
 def test_the_llama_examples_draw_no_warning(tmp_path, example, ranks):
     script = Path(__file__).parents[2] / "examples" / "llama" / example
-    launch = [sys.executable, "-m", "ftrain.launch.cli", "launch", f"--nproc-per-node={ranks}"]
     options = ["--steps=6", "--seq=8", "--device=cpu", f"--cache={tmp_path}"]
-    done = subprocess.run([*launch, script, *options], cwd=tmp_path, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert [one.read_text() for one in tmp_path.glob("ftrain-runs/*/state/unsaved/*")] == [""]
+    launch = run_launch(tmp_path, f"--nproc-per-node={ranks}", script=script, arguments=options)
+    assert [one.read_text() for one in launch.run_dir.glob("state/unsaved/*")] == [""]

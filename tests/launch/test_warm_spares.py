@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from launching import launched, rows, wait_for
 
-from ftrain.comms.events import read_events
 from ftrain.comms.handoff import launch_handoff
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.agent import idle_spare
@@ -97,10 +96,10 @@ def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeyp
     options = ["--local-nodes=2", "--nproc-per-node=1", "--spares=1", "snapshot.slots=4"]
     # A node that is back before the ranks restart keeps its place, so this one stays down.
     fault = "faults.schedule=[{kind:node,at_step:5,node:1,down_s:600}]"
-    options += ["detection.node_lease_s=15", fault]
+    options += ["snapshot.parity_lag_max=1", "snapshot.parity_wait_share_max=1", fault]
     # Three fork servers would spend much CPU time on the ranks' imports of Inductor.
     options += ["launch.preload_imports=false"]
-    with launched(tmp_path, TRAINING, *options) as launch:
+    with launched(tmp_path, TRAINING, *options, checks=["exact"]) as launch:
 
         def is_prepared():
             graphs = list(spare_cache.glob("fxgraph/*/*/[!.]*"))
@@ -110,16 +109,12 @@ def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeyp
         wait_for(is_prepared, 120)
         assert len(list(launch.run_dir.glob("state/handoff-launch/cached-*"))) == 1
         (tmp_path / "go-on").touch()
-        events = launch.run_dir / "events.jsonl"
-        (incident,) = wait_for(
-            lambda: [one for one in read_events(events) if one["kind"] == "incident"], 120
-        )
+        wait_for(lambda: launch.events("incident"), 120)
         new = [name for name in slots_of(launch.run_dir, 2).values() if "spare" not in name]
         assert len(new) <= 1  # the last one may have been unfinished
         (tmp_path / "end").touch()
         assert launch.wait() == 0
     assert "node 2 takes the place of node 1" in launch.shown
-    assert incident["check"] in ("exact", "unchecked")
     for rank in (0, 1):
         found = rows(tmp_path / f"rank{rank}.jsonl")
         assert found[2] == {"first": True, "built": 1, "hit": 0, "miss": 2}
