@@ -24,6 +24,8 @@ RELEASES = Path(__file__).with_name("releases")
 FTRAIN = ("-m", "ftrain.launch.cli")
 LAUNCH_OPTIONS = {
     "session": "--nproc-per-node 2",
+    "kept": "--nproc-per-node 2",
+    "attach": "--attach",
     # On two nodes, so that each writes half of the replicated state.
     "frozen": "--local-nodes 2 --nproc-per-node 1",
     # Stopped while the average of one fragment is pending. Quantisation would amplify the
@@ -37,6 +39,7 @@ WORKING_DIRECTORY = "WORKING_DIRECTORY"
 HOST = "example-host"
 ONE_CPU_RANK = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "DS_ACCELERATOR": "cpu"}
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")  # how a fleet tells hosts apart
+WITH_PATHS = ("logs", "handoff-launch")  # left out, because they name the libraries' files
 PLAIN_BYTES_MAX = 60_000
 
 
@@ -63,7 +66,7 @@ def store_undisturbed(kind, folder):
 
 
 def store_launch(kind, folder):
-    command = launch_command(kind, *(() if kind == "diloco" else KILL))
+    command = launch_command(kind, *(() if kind in ("diloco", "attach") else KILL))
     with subprocess.Popen([*command, STOP_STEP], cwd=folder) as launch:
         while not (folder / "stop-me").exists():
             assert launch.poll() is None
@@ -71,6 +74,9 @@ def store_launch(kind, folder):
         launch.terminate()
         assert launch.wait() == 75
     (folder / "stop-me").unlink()
+    if kind == "kept":
+        rollback = ("checkpoints", "rollback", "run", "--step", "21", "--skip", "30:32")
+        subprocess.run([sys.executable, *FTRAIN, *rollback], cwd=folder, check=True)
     secrets = {json.loads(path.read_text())["secret"] for path in folder.rglob("job.json")}
     secrets.add(BOOT_ID.read_text().strip())
     replacements = {
@@ -111,9 +117,9 @@ def main(target, kinds):
                 store_undisturbed(kind, folder)
             compress_large_files(folder)
             # DeepSpeed puts a copy of its own zero_to_fp32.py beside the tags.
-            ignored = shutil.ignore_patterns("*.py", "__pycache__", "restored-*")
+            ignored = shutil.ignore_patterns("*.py", "__pycache__", "restored-*", *WITH_PATHS)
             shutil.copytree(folder, target / kind, ignore=ignored)
-        if kind == "frozen":
+        if kind in ("frozen", "kept"):
             store_log(target / kind / "run", target / "log")
 
 

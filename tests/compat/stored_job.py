@@ -5,6 +5,7 @@ if it can, and records its tensors there as JSON, right after restoring and when
 """
 
 import json
+import random
 import sys
 import time
 import zlib
@@ -18,6 +19,7 @@ STEPS = 40
 STEPS_PER_EPOCH = 16
 BATCH_SIZE = 2
 RANKS = 2
+SKIPPED = range(30, 32)  # in the run "kept", which was rolled back with --skip
 
 
 def values(rows, columns, offset):
@@ -75,10 +77,10 @@ def describe(model, optimizer, scheduler):
     }
 
 
-def record(name, *parts, rank=None):
+def record(name, *parts, rank=None, **more):
     if rank is None:
         rank = dist.get_rank() if dist.is_initialized() else 0
-    Path(f"{name}-{rank}.json").write_text(json.dumps(describe(*parts)) + "\n")
+    Path(f"{name}-{rank}.json").write_text(json.dumps(describe(*parts) | more) + "\n")
 
 
 def with_session(stop_step, table=None):
@@ -97,16 +99,107 @@ def with_session(stop_step, table=None):
     for step, batch in session.steps():
         session.log(loss=train_step(model, optimizer, scheduler, batch))
         record("final", model, optimizer, scheduler)
-        if step >= stop_step:
-            Path("stop-me").touch()
-        if stop_step < STEPS:
-            time.sleep(0.3)  # leaves time for the injected kill and for the stop signal
+        offer_stop(step, stop_step)
     dist.destroy_process_group()
 
 
 def with_frozen(stop_step):
     # A resumed run starts with zeros, so its table can only come from the checkpoint.
     with_session(stop_step, frozen_table() * (stop_step < STEPS))
+
+
+def offer_stop(step, stop_step):
+    if step >= stop_step:
+        Path("stop-me").touch()
+    if stop_step < STEPS:
+        time.sleep(0.3)  # leaves time for the injected kill and for the stop signal
+
+
+class Counter:
+    def __init__(self, value):
+        self.value = value
+
+
+class Counters:
+    """Its state has a plain object, with a DTensor in it."""
+
+    def __init__(self):
+        from torch.distributed.tensor import Shard, init_device_mesh, zeros
+
+        mesh = init_device_mesh("cpu", (RANKS,))
+        self.all = [Counter(zeros(4, device_mesh=mesh, placements=[Shard(0)]))]
+
+    def state_dict(self):
+        return {"all": self.all}
+
+    def load_state_dict(self, state):
+        self.all = state["all"]
+
+
+def with_kept(stop_step):
+    """Kept and nested values, per-rank optimizer state, the update count and the run's seed."""
+    import ftrain
+
+    unseeded = random.random()
+    dist.init_process_group("gloo")
+    model, optimizer, scheduler = parts = build()
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer.state_is_replicated = False
+    samples, steps, counters = 0, Counter([]), Counters()
+    ftrain.keep(lambda: samples)
+    ftrain.keep(steps, "value")
+    session = ftrain.Session(
+        model=model,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        counters=counters,
+        data=loader(dist.get_rank()),
+        total_steps=STEPS,
+    )
+
+    def others():
+        shard = counters.all[0].value.to_local().tolist()
+        return [unseeded, samples, steps.value, shard, session.updates]
+
+    record("restored", *parts, others=others())
+    for step, batch in session.steps():
+        session.log(loss=train_step(model, optimizer, scheduler, batch))
+        samples += len(batch[0])
+        steps.value.append(step)
+        counters.all[0].value.to_local().add_(1 + dist.get_rank())
+        record("final", *parts, others=others())
+        offer_stop(step, stop_step)
+    dist.destroy_process_group()
+
+
+def with_attach(stop_step):
+    """A Trainer subclass with a changing attribute, in a program that knows nothing of ftrain."""
+    import transformers
+
+    parts = build()
+
+    class Trainer(transformers.Trainer):
+        def get_train_dataloader(self):
+            rows = [{"x": x, "y": y} for x, y in global_batches()]
+            return self.accelerator.prepare(DataLoader(rows))
+
+        def compute_loss(self, model, inputs, **_):
+            self.batches += 1
+            return torch.nn.functional.mse_loss(model(inputs["x"][0]), inputs["y"][0])
+
+    class Recorder(transformers.TrainerCallback):
+        def on_train_begin(self, args, state, control, **_):
+            record("restored", *parts, others=[state.global_step, trainer.batches])
+
+        def on_step_end(self, args, state, control, **_):
+            record("final", *parts, others=[state.global_step, trainer.batches])
+            offer_stop(state.global_step - 1, stop_step)
+
+    quiet = {"save_strategy": "no", "report_to": [], "disable_tqdm": True}
+    args = transformers.TrainingArguments(max_steps=STEPS, max_grad_norm=0, use_cpu=True, **quiet)
+    trainer = Trainer(parts[0], args, optimizers=parts[1:], callbacks=[Recorder()])
+    trainer.batches = 0
+    trainer.train()
 
 
 def with_diloco(stop_step):
@@ -126,10 +219,7 @@ def with_diloco(stop_step):
     for step, batch in session.steps():
         session.log(loss=train_step(*parts, batch))
         record("final", *parts, rank=group)
-        if step >= stop_step:
-            Path("stop-me").touch()
-        if stop_step < STEPS:
-            time.sleep(0.3)  # leaves time for the stop signal
+        offer_stop(step, stop_step)
     record("final", *parts, rank=group)  # after the final sync
 
 

@@ -34,6 +34,11 @@ PACKAGES = ("launch", "runtime", "recovery", "snapshot", "checkpoint", "comms", 
 # The manual teaches these modules, so their signatures are pinned as well as their names.
 DOCUMENTED = (
     "testing",
+    "adapters",
+    "runtime.attempts:attempt",
+    "runtime.cache.cached:cached",
+    "runtime.monitor.allow_idle",
+    "runtime.state.kept:keep",
     "runtime.session",
     "runtime.integrations.attach",
     "runtime.pipeline.module",
@@ -43,6 +48,7 @@ DOCUMENTED = (
     "comms.fleet.shared_state",
     "comms.fleet.fleet",
     "comms.fleet.collectives",
+    "comms.fleet.operations:FleetHandle",
     "comms.store.etcd",
     "comms.store.etcd.options",
     "comms.store.base",
@@ -54,9 +60,10 @@ DOCUMENTED = (
     "launch.cli",
     "launch.torchrun_plugin",
 )
-EXPORTING = ("", ".testing", ".launch.cli", ".runtime.deepspeed")
-CHECKPOINT_COMMANDS = ("list", "show", "verify", "export", "import", "prune")
+EXPORTING = ("", ".testing", ".adapters", ".launch.cli", ".runtime.deepspeed")
+CHECKPOINT_COMMANDS = ("list", "show", "verify", "export", "import", "prune", "rollback")
 COMMANDS = ("launch", "status", "inject", "report", "doctor", "verify", "explore", "diagnose")
+COMMANDS += ("init", "selftest", "notify")
 COMMANDS += tuple(f"checkpoints {name}" for name in CHECKPOINT_COMMANDS)
 
 
@@ -64,7 +71,7 @@ def modules():
     """Every module, with the public classes and functions that it defines."""
     found = {}
     paths = [path for name in PACKAGES for path in (ROOT / name).rglob("*.py")]
-    for path in sorted([*paths, ROOT / "testing.py"]):
+    for path in sorted([*paths, ROOT / "testing.py", ROOT / "adapters.py"]):
         name = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
         kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
         defined = [n.name for n in ast.parse(path.read_text()).body if isinstance(n, kinds)]
@@ -81,7 +88,7 @@ def exports():
 
 def parameters(function):
     """Such as ``a b= .c=``: ``=`` marks a default, ``.`` a keyword-only parameter."""
-    if not inspect.isroutine(function):
+    if not (inspect.isroutine(function) and callable(function)):
         return "property"
     prefixes = {"KEYWORD_ONLY": ".", "VAR_POSITIONAL": "*", "VAR_KEYWORD": "**"}
     return " ".join(
@@ -92,8 +99,8 @@ def parameters(function):
 
 def signatures():
     found, names, exported = {}, modules(), exports()
-    for module in DOCUMENTED:
-        for name in sorted({*names[module].split(), *exported.get(f"ftrain.{module}", ())}):
+    for module, *only in (entry.split(":") for entry in DOCUMENTED):
+        for name in only or sorted({*names[module].split(), *exported.get(f"ftrain.{module}", ())}):
             value = getattr(importlib.import_module(f"ftrain.{module}"), name)
             if not inspect.isclass(value):
                 found[f"{module}:{name}"] = parameters(value)

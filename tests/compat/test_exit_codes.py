@@ -1,10 +1,9 @@
 """The exit codes of ``ftrain launch`` in every release, which job schedulers act on."""
 
 import signal
-import subprocess
-import sys
 
 import pytest
+from launching import launched, wait_for
 
 TRAINS = """
 import time, torch, ftrain
@@ -32,16 +31,8 @@ TWO_INTERRUPTS = [("READY", signal.SIGINT), ("stopping", signal.SIGINT)]
     ],
 )
 def test_exit_code(code, option, script, signals, tmp_path):
-    (tmp_path / "train.py").write_text(script)
-    command = [sys.executable, "-m", "ftrain.launch.cli", "launch", option, "train.py"]
-    with subprocess.Popen(
-        command, cwd=tmp_path, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    ) as launch:
-        try:
-            for awaited, number in signals:
-                assert any(awaited in line for line in launch.stdout)
-                launch.send_signal(number)
-            output = launch.stdout.read()
-            assert launch.wait() == code, output
-        finally:
-            launch.kill()
+    with launched(tmp_path, script, option, settings=()) as launch:
+        for awaited, number in signals:
+            wait_for(lambda awaited=awaited: awaited in launch.shown)
+            launch.popen.send_signal(number)
+        assert launch.wait() == code

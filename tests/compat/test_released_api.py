@@ -13,6 +13,7 @@ import sys
 import pytest
 import surface
 import torch
+from forked_script import DEEPSPEED, imported, python
 from store_run import RELEASES
 
 import ftrain
@@ -63,17 +64,23 @@ def includes(today, released):
     return today == released
 
 
-@each_release("modules")
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # DeepSpeed's own imports
-def test_every_class_and_function_imports_from_its_released_path(released):
-    missing = [
-        f"{module}:{name}"
-        for module, names in released.items()
-        for imported in [importlib.import_module(f"ftrain.{module}")]
-        for name in names.split()
-        if not hasattr(imported, name)
-    ]
-    assert not missing
+IMPORT_ALL = """
+import importlib, torch
+for module, names in RELEASED:
+    imported = importlib.import_module(f"ftrain.{module}")
+    missing = [name for name in names.split() if not hasattr(imported, name)]
+    assert not missing, (module, missing)
+"""
+
+
+@pytest.mark.slow
+def test_every_class_and_function_imports_from_its_released_path(tmp_path, warm_imports):
+    """In another process, because importing a rank's modules may install hooks."""
+    released = [entry for one in SURFACES.values() for entry in one["modules"].items()]
+    (tmp_path / "job.py").write_text(IMPORT_ALL.replace("RELEASED", repr(released)))
+    with warm_imports(*DEEPSPEED), imported(*DEEPSPEED):
+        done = python(tmp_path, "job.py")
+    assert done.returncode == 0, done.stderr
 
 
 @each_release("exports")
@@ -95,6 +102,7 @@ def test_documented_calls_take_the_released_arguments(released):
         assert all(p in old or p.endswith("=") or p[0] == "*" for p in new), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", RUNNABLE)
 def test_modules_run_under_their_released_names(module):
     command = [sys.executable, "-m", f"ftrain.{module}", "--help"]
@@ -162,8 +170,9 @@ def test_a_released_host_is_refused_before_it_sends_a_message():
 def test_a_join_request_of_another_version_is_refused_with_both_versions(released):
     request = wire.decode(bytes.fromhex(released))
     hosts = HostRegistry(surface.job_with(FtrainConfig(launch=LaunchConfig(nnodes=2))))
+    (version,) = [one for one in ("0.1.0", "0.2.0") if one.encode().hex() in released]
     assert asyncio.run(hosts.admit(request, channel=None)) == (
-        f"node 1 runs ftrain 0.1.0, but the host of the coordinator runs {ftrain.__version__}:"
+        f"node 1 runs ftrain {version}, but the host of the coordinator runs {ftrain.__version__}:"
         " install the same version on every host"
     )
 

@@ -3,30 +3,35 @@
 import gzip
 import importlib.util
 import json
-import os
 import re
 import shutil
-import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 import stored_job
 import torch
 from forked_script import DEEPSPEED, imported, python
+from launching import run_launch
 from store_run import (
     HOST,
     JOB,
+    LAUNCH_OPTIONS,
     ONE_CPU_RANK,
     RELEASES,
     WORKING_DIRECTORY,
-    launch_command,
     replace_in_files,
 )
 
 from ftrain.launch.cli import main
 from ftrain.runtime.deepspeed import complete_tags, export, verify
 
+sys.path.append(str(Path(__file__).parents[1] / "integrations"))
+from framework_runs import FRAMEWORKS
+
 CHECKPOINTS = {
+    "kept": "run",
+    "attach": "run",
     "session": "run",
     "frozen": "run",
     "diloco": "run/group-0",
@@ -34,12 +39,11 @@ CHECKPOINTS = {
 }
 
 
-def each_stored(*kinds, slow=()):
-    """Run a test with each release's folder of these kinds; those named in ``slow`` are slow."""
+def each_stored(*kinds):
+    """Run a test with each release's folder of these kinds."""
     found = [folder for kind in kinds for folder in sorted(RELEASES.glob(f"*/{kind}"))]
     assert {folder.name for folder in found} == set(kinds)
-    marks = {folder: [pytest.mark.slow] if folder.name in slow else [] for folder in found}
-    cases = [pytest.param(f, id=f"{f.parent.name}-{f.name}", marks=marks[f]) for f in found]
+    cases = [pytest.param(f, id=f"{f.parent.name}-{f.name}") for f in found]
     return pytest.mark.parametrize("stored", cases)
 
 
@@ -57,10 +61,10 @@ def unpack(stored, folder):
     shutil.copy(JOB, folder)
 
 
-def run(folder, command, **environment):
-    environment = os.environ | environment
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+def resume(stored, folder):
+    unpack(stored, folder)
+    options = *LAUNCH_OPTIONS[stored.name].split(), "launch.threads_per_rank=1"
+    run_launch(folder, *options, script=JOB.name, arguments=[stored.name])
 
 
 def cli(capsys, *arguments, code=0):
@@ -72,10 +76,11 @@ def load(path):
     return json.loads(path.read_text())
 
 
-def plain_pytorch_run():
+def plain_pytorch_run(skipped=()):
     parts = stored_job.build()
-    for batch in stored_job.global_batches():
-        stored_job.train_step(*parts, batch)
+    for step, batch in enumerate(stored_job.global_batches()):
+        if step not in skipped:
+            stored_job.train_step(*parts, batch)
     return stored_job.describe(*parts)
 
 
@@ -84,25 +89,43 @@ def assert_resumed(stored, folder, rank=0, expected=None):
     final weights match an uninterrupted run only up to rounding."""
     assert load(folder / f"restored-{rank}.json") == load(stored / f"final-{rank}.json")
     found, expected = load(folder / f"final-{rank}.json"), expected or plain_pytorch_run()
-    assert (found["step"], found["lr"]) == (stored_job.STEPS, expected["lr"])
+    assert (found["step"], found["lr"]) == (expected["step"], expected["lr"])
     torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=1e-5)
 
 
-@each_stored("session", "frozen", slow=["frozen"])
+@pytest.mark.slow
+@each_stored("session", "frozen")
 def test_a_session_run_resumes_mid_epoch(stored, tmp_path, capsys):
-    unpack(stored, tmp_path)
-    run(tmp_path, launch_command(stored.name))
+    resume(stored, tmp_path)
     for rank in range(stored_job.RANKS):
         assert_resumed(stored, tmp_path, rank)
     report = cli(capsys, "report", tmp_path / "run")
     assert re.findall(r"launch \d.*exit code (\d+)", report) == ["75", "0"]
 
 
+@each_stored("kept")
+def test_a_run_resumes_with_its_kept_values_seed_and_skips(stored, tmp_path):
+    resume(stored, tmp_path)
+    steps = [step for step in range(stored_job.STEPS) if step not in stored_job.SKIPPED]
+    for rank in range(stored_job.RANKS):
+        assert_resumed(stored, tmp_path, rank, plain_pytorch_run(stored_job.SKIPPED))
+        _, *others = load(tmp_path / f"final-{rank}.json")["others"]
+        assert others == [38 * stored_job.BATCH_SIZE, steps, [38 * (1 + rank)] * 2, 38]
+
+
+@pytest.mark.slow
+@each_stored("attach")
+def test_a_trainer_resumes_under_attach(stored, tmp_path, warm_imports):
+    with warm_imports(*FRAMEWORKS):
+        resume(stored, tmp_path)
+    assert_resumed(stored, tmp_path)
+    assert load(tmp_path / "final-0.json")["others"] == [stored_job.STEPS] * 2
+
+
 @pytest.mark.slow
 @each_stored("diloco")
 def test_a_diloco_run_resumes_with_a_pending_exchange(stored, tmp_path):
-    unpack(stored, tmp_path)
-    run(tmp_path, launch_command("diloco"))
+    resume(stored, tmp_path)
     for group in (0, 1):
         assert_resumed(stored, tmp_path, group, expected=load(stored / "undisturbed.json"))
     assert load(tmp_path / "final-0.json")["weights"] == load(tmp_path / "final-1.json")["weights"]
@@ -122,7 +145,7 @@ def test_a_dcp_checkpoint_resumes(stored, tmp_path):
 @pytest.mark.parametrize("kind", ["deepspeed", "zero_session"])
 def test_a_deepspeed_tag_and_a_session_on_the_inner_optimizer_resume(kind, tmp_path, warm_imports):
     with warm_imports(*DEEPSPEED), imported(*DEEPSPEED, **ONE_CPU_RANK):
-        for release in sorted(RELEASES.iterdir()):
+        for release in sorted(one.parent for one in RELEASES.glob(f"*/{kind}")):
             folder = tmp_path / release.name
             unpack(release / kind, folder)
             done = python(folder, JOB.name, kind)
@@ -149,7 +172,7 @@ def test_status_and_report_read_the_fleet(stored, tmp_path, capsys):
     assert re.findall(r"^(\d) +stopped and saved +21 ", report, re.M) == ["0", "1"]
 
 
-@each_stored("session", "frozen")
+@each_stored("session", "frozen", "kept")
 def test_status_and_report_read_the_run(stored, tmp_path, capsys):
     unpack(stored, tmp_path)
     status = cli(capsys, "status", tmp_path / "run", code=1)  # 1: the job is not running
