@@ -170,8 +170,8 @@ def main(mode, steps, *kinds):
         x = torch.randn(4, 64, generator=torch.Generator().manual_seed(2 * step + dist.get_rank()))
         for model in models.values():
             model(x).sin().mean().backward()
-        die_once(step, 0)
-        die_once(step, 4)
+        die_once(step, 2)
+        die_once(step, 5)
         for optimizer in optimizers.values():
             optimizer.step()
             optimizer.zero_grad()

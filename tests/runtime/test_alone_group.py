@@ -13,6 +13,7 @@ import pytest
 import torch
 from forked_script import imported, python
 
+from ftrain.launch.cli import main
 from ftrain.runtime.backends.standalone import Looks
 
 SCRIPT = """
@@ -31,9 +32,9 @@ for step, _ in session.steps():
     optimizer.step()
     optimizer.zero_grad()
     time.sleep(0.01)
-    if sys.argv[2] == "stop" and step == 100 and rank == 1:
+    if sys.argv[2] == "stop" and step == 10 and rank == 1:
         os.kill(os.getpid(), signal.SIGTERM)
-    if sys.argv[2] == "save" and step == 100 and rank == 0:
+    if sys.argv[2] == "save" and step == 150 and rank == 0:
         session.save()
 print(session.step, collectives_enqueued())
 """
@@ -64,27 +65,17 @@ def steps_saved(folder: Path) -> list[int]:
 
 
 @pytest.mark.slow
-def test_a_stop_of_one_rank_stops_all_at_one_boundary_and_the_next_run_goes_on(
-    tmp_path: Path,
-) -> None:
+def test_ranks_seldom_ask_each_other_and_still_hear_one_rank_s_stop_and_save(tmp_path):
     stopped = together(tmp_path, "first", "stop")
     assert [code for code, _, _ in stopped] == [75, 75], stopped
     (step,) = steps_saved(tmp_path)
-    assert 100 < step <= 100 + 2 * 64
+    assert 10 < step <= 10 + 2 * 64
     assert all(f"saved step {step} in" in err for _, _, err in stopped)
-    went_on = together(tmp_path, "second", "run")
-    assert [code for code, _, _ in went_on] == [0, 0], went_on
-    assert steps_saved(tmp_path) == [step, 300]
-
-
-@pytest.mark.slow
-def test_ranks_ask_each_other_about_once_in_a_second_and_a_wish_of_one_is_heard(
-    tmp_path: Path,
-) -> None:
-    ended = together(tmp_path, "meet", "save")
+    ended = together(tmp_path, "second", "save")
     assert [code for code, _, _ in ended] == [0, 0], ended
-    first, last = steps_saved(tmp_path)
-    assert 100 < first <= 100 + 2 * 64
+    assert f"resumes at step {step} " in ended[0][2]
+    *_, asked, last = steps_saved(tmp_path)
+    assert 150 < asked <= 150 + 2 * 64
     assert last == 300
     for _, out, _ in ended:
         step, collectives = (int(word) for word in out.split())
@@ -129,7 +120,7 @@ def test_an_import_is_not_mixed_with_what_a_damaged_version_left(tmp_path: Path)
     torch.save(tensors, tmp_path / "model.pt")
     checkpoints = tmp_path / "ftrain-runs/job"
     words = ("checkpoints", "import", "--from", "torch", str(tmp_path / "model.pt"))
-    subprocess.run([sys.executable, "-m", "ftrain.launch.cli", *words, checkpoints], check=True)
+    assert main([*words, str(checkpoints)]) == 0
 
     with imported():
         _import_and_damage(tmp_path, checkpoints)

@@ -1,10 +1,9 @@
 """With an interval between snapshots, training goes on while a large one is hashed."""
 
 import re
-import subprocess
-import sys
 
 import pytest
+from launching import run_launch
 
 SCRIPT = """
 import copy, os, signal, threading, torch, ftrain
@@ -44,12 +43,8 @@ print("exact", torch.equal(model.weight, plain.weight))
 @pytest.mark.slow
 def test_a_snapshot_that_was_hashed_beside_later_updates_restores_exactly(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    options = "snapshot.every_steps=4", "snapshot.barrier_s_max=1000", "detection.hang_s=120"
-    launch = sys.executable, "-m", "ftrain.launch.cli", "launch", "--run-dir=run", *options
-    done = subprocess.run(
-        [*launch, "train.py"], cwd=tmp_path, capture_output=True, text=True, timeout=200
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    steps = [int(step) for step in re.findall(r"trained (\d+)", done.stdout)]
-    assert steps == [*range(11), *range(4, 12)], done.stdout + done.stderr
-    assert "exact True" in done.stdout
+    options = "snapshot.every_steps=4", "snapshot.barrier_s_max=1000"
+    shown = run_launch(tmp_path, *options, checks=["exact"]).shown
+    steps = [int(step) for step in re.findall(r"trained (\d+)", shown)]
+    assert steps == [*range(11), *range(4, 12)], shown
+    assert "exact True" in shown

@@ -173,7 +173,7 @@ def as_the_user_has_it(job: Job, world: int, batch: int) -> list[int]:
 @pytest.mark.parametrize("drop_partial", [False, True])
 @pytest.mark.parametrize(
     "every",
-    [59, pytest.param(1, marks=pytest.mark.soak)],
+    [113, pytest.param(1, marks=pytest.mark.soak)],
 )
 def test_each_sample_is_drawn_once_whatever_the_ranks_were(
     plain: bool, drop_uneven: bool, drop_partial: bool, every: int

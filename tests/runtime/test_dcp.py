@@ -270,7 +270,8 @@ assert not seen, seen
 @pytest.mark.slow
 def test_nothing_is_unpickled_in_a_load(tmp_path: Path) -> None:
     dcp.save(state_of(1), storage_writer=FtrainWriter(tmp_path, 1))
-    command = [sys.executable, "-c", NO_UNPICKLING, str(tmp_path)]
+    (tmp_path / "load.py").write_text(NO_UNPICKLING)
+    command = [sys.executable, str(tmp_path / "load.py"), str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 

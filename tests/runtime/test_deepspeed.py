@@ -175,8 +175,10 @@ def test_killed_ranks_go_on_with_the_same_losses_past_a_damaged_file(
 @pytest.mark.parametrize(
     "options",
     [
-        ("--stage", "2", "--accumulate", "2", "--precision", "bf16"),
-        ("--stage", "3"),
+        pytest.param(
+            ("--stage", "2", "--accumulate", "2", "--precision", "bf16"), marks=pytest.mark.soak
+        ),
+        ("--stage", "3", "--accumulate", "2", "--precision", "bf16"),
     ],
     ids=lambda options: f"zero{options[1]}",
 )

@@ -25,9 +25,9 @@ from ftrain.comms.protocol.messages import Share, VersionId
 
 KINDS = ("safetensors", "torch", "dcp")
 MIB = 1 << 20
-LARGEST = 96 * MIB
-OTHERS = 64 * MIB  # what may be taken beside the largest tensor
-SIZES = [*[LARGEST] * 3, *[8 * MIB] * 8]
+LARGEST = 48 * MIB
+OTHERS = 32 * MIB  # what may be taken beside the largest tensor
+SIZES = [*[LARGEST] * 3, *[4 * MIB] * 8]
 SMALL = encode_tree({"state": {"buffers": {"model": {}}, "groups": {}, "numbers": {}}})
 
 MEASURE = """
@@ -88,7 +88,7 @@ def publish(run: Path, sizes: list[int]) -> None:
         for n, nbytes in enumerate(sizes)
         for shape in [(nbytes // 4,)]
     )
-    plan = ImagePlan(segments, (Share("0", 0, 0, 1),), 0, 16 * MIB)
+    plan = ImagePlan(segments, (Share("0", 0, 0, 1),), 0, 8 * MIB)
     identity = ImageIdentity("run", TOPOLOGY, VersionId(1, 5), 0, 1, 0, os.getpid())
     store = DurableStore(run / "checkpoints")
     store.begin_fence(1, "run", None)

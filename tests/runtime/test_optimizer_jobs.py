@@ -4,14 +4,19 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import torch
+from launching import run_launch
+from s3_server import free_port
+
+from ftrain.launch.agent.rank_environment import server_environment
+from ftrain.launch.cli import main
 
 pytestmark = pytest.mark.slow
 JOB = str(Path(__file__).with_name("optimizers_job.py"))
-CLI = ("-m", "ftrain.launch.cli")
 
 
 @pytest.fixture(autouse=True)
@@ -21,35 +26,35 @@ def libraries(warm_imports):
         yield
 
 
-def run(folder, *command, code=0, **environment):
-    (folder / "digests.json").write_text("{}")
-    done = subprocess.run(
-        [sys.executable, *map(str, command)],
-        cwd=folder,
-        env=os.environ | environment,
-        capture_output=True,
-        text=True,
-        timeout=250,
-    )
-    assert done.returncode == code, done.stderr
-    return json.loads((folder / "digests.json").read_text()), done.stderr
+def without_ftrain(folder, steps):
+    """With a fork server's options and variables, to share its warm image."""
+    shared = server_environment(dict(os.environ), 1)
+    shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
+    command, ranks = [sys.executable, "-P", JOB, "plain", str(steps)], []
+    with ExitStack() as stack:
+        for rank in "01":
+            ranks.append(subprocess.Popen(command, cwd=folder, env=shared | {"RANK": rank}))
+            stack.callback(stack.enter_context(ranks[-1]).kill)
+        assert [rank.wait(250) for rank in ranks] == [0, 0]
+    return json.loads((folder / "digests.json").read_text())
 
 
 def launch(folder, ranks, *arguments, **options):
-    command = ("launch", "--run-dir", "run", "--nproc-per-node", ranks, JOB, "ftrain", *arguments)
-    return run(folder, *CLI, *command, **options)
+    (folder / "digests.json").write_text("{}")
+    tokens = f"--nproc-per-node={ranks}", "launch.threads_per_rank=1"
+    done = run_launch(folder, *tokens, script=JOB, arguments=["ftrain", *arguments], **options)
+    return json.loads((folder / "digests.json").read_text()), done.shown
 
 
 def export(folder):
-    run(folder, *CLI, "checkpoints", "export", "--all", "--to", "torch", "run", "all.pt")
+    paths = f"{folder}/run", f"{folder}/all.pt"
+    assert main(["checkpoints", "export", "--all", "--to", "torch", *paths]) == 0
     return torch.load(folder / "all.pt", weights_only=True)
 
 
 def test_every_kind_resumes_from_memory_and_from_a_checkpoint(tmp_path):
-    torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 2)
-    plain, _ = run(tmp_path, *torchrun, JOB, "plain", 8)
-    _, said = launch(tmp_path, 2, 6, KILL="1")
-    assert (tmp_path / "killed4").exists()
+    plain = without_ftrain(tmp_path, 8)
+    _, said = launch(tmp_path, 2, 6, env={"KILL": "1"}, checks=["exact", "exact"])
     assert "from memory" in said
     resumed, said = launch(tmp_path, 2, 8)
     assert "step 6" in said

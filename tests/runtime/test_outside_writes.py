@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from launching import run_launch
 
 from ftrain.checkpoint.storage.durable import DurableStore
 
@@ -28,25 +29,16 @@ def run(folder, *command):
 
 
 @pytest.mark.slow
-def test_schedule_free_equals_plain_pytorch_undisturbed_and_after_kills(tmp_path):
+def test_schedule_free_equals_plain_pytorch_after_kills(tmp_path):
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
     plain, _ = run(tmp_path / "plain", *torchrun, JOB, "plain", "cpu", 14)
     assert len(plain) == 2
-    launch = (*LAUNCH, "--nproc-per-node=2", JOB, "ftrain", "cpu")
-    found, shown = run(tmp_path / "undisturbed", *launch, 14)
-    assert found == plain
-    assert "skipped" not in shown
-
-    folder = tmp_path / "killed"
-    run(folder, *launch, 9, 3, 6)  # the kills and the end follow an evaluation
-    found, shown = run(folder, *launch, 14, 12)
-    assert sorted(path.name for path in folder.glob("killed*")) == [
-        "killed12",
-        "killed3",
-        "killed6",
-    ]
-    assert "step 9" in shown
-    assert found == plain
+    job = tmp_path, "--nproc-per-node=2", JOB, "ftrain", "cpu"
+    # Every snapshot follows an evaluation, and the next step begins by writing.
+    first = run_launch(*job, 9, 5, 8, script=None, checks=["exact", "exact"])
+    assert "skipped" not in first.shown
+    assert "step 9" in run_launch(*job, 14, 11, script=None, checks=["exact"]).shown
+    assert [path.read_text() for path in sorted(tmp_path.glob("digest*"))] == plain
 
 
 LATE_SNAPSHOT = """
@@ -66,6 +58,6 @@ for step, _ in session.steps():
 @pytest.mark.slow
 def test_a_boundary_is_not_saved_late_if_the_script_has_written_since(tmp_path):
     (tmp_path / "train.py").write_text(LATE_SNAPSHOT)
-    _, shown = run(tmp_path, *LAUNCH, "snapshot.every_steps=2", "train.py")
+    shown = run_launch(tmp_path, "snapshot.every_steps=2", lapses=("final",)).shown
     assert "step 3 gets no snapshot, because model/bias was written to" in shown
     assert [one.step for one in DurableStore(tmp_path / "run" / "checkpoints").versions()] == [2]

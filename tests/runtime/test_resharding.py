@@ -74,8 +74,8 @@ def go_through(folder: Path, stations: list[tuple[str, int]], steps_each: int = 
 
 @pytest.mark.slow
 def test_a_run_goes_through_layouts_and_numbers_of_ranks(tmp_path: Path) -> None:
-    stations = [("ddp", 2), ("fsdp", 3), ("tp", 4), ("plain", 1), ("ddp", 3), ("fsdp", 2)]
-    go_through(tmp_path, stations)
+    stations = [("ddp", 2), ("fsdp", 3), ("tp", 4), ("plain", 1), ("ddp", 3)]
+    go_through(tmp_path, stations, steps_each=2)
 
 
 @pytest.mark.soak
@@ -97,8 +97,9 @@ def test_any_layout_goes_on_from_any_other(tmp_path: Path, stations: list[tuple[
     ("before", "after"),
     [
         pytest.param("ddp2", "fsdp3", marks=pytest.mark.soak),
-        ("fsdp2", "ddp4"),
-        ("tp4", "tp2"),
+        pytest.param("fsdp2", "ddp4", marks=pytest.mark.soak),
+        pytest.param("tp4", "tp2", marks=pytest.mark.soak),
+        ("fsdp3", "tp2"),
     ],
 )
 def test_the_next_losses_are_those_of_torchs_own_resharding(

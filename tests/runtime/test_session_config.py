@@ -57,6 +57,7 @@ train({"checkpoint": {"keep_lats": 1}})
     assert "did you mean 'checkpoint.keep_last'" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_hydra_sweep_gives_each_run_its_directory(tmp_path):
     body = """
 import hydra

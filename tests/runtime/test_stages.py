@@ -1,16 +1,15 @@
 """Ranks that hold different names and shapes, as the stages of a pipeline do."""
 
 import runpy
-import subprocess
-import sys
 
 import pytest
 import torch
+from launching import run_launch
 
 from ftrain.launch.cli import main
 
 JOB = """
-import time, torch, torch.distributed as dist, ftrain
+import torch, torch.distributed as dist, ftrain
 
 def stage(rank):
     torch.manual_seed(rank)
@@ -27,18 +26,13 @@ if __name__ == "__main__":
     dist.init_process_group("gloo")
     model, optimizer = stage(dist.get_rank())
     for _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS).steps():
-        dist.barrier(); train(model, optimizer); time.sleep(PAUSE)
+        dist.barrier(); train(model, optimizer)
 """
 
 
-def launch(folder, options, steps=16, pause_s=0.02, code=0):
-    (folder / "job.py").write_text(f"STEPS, PAUSE = {steps}, {pause_s}" + JOB)
-    command = f"-m ftrain.launch.cli launch --run-dir run {options} job.py".split()
-    done = subprocess.run(
-        [sys.executable, *command], cwd=folder, capture_output=True, text=True, timeout=150
-    )
-    assert done.returncode == code, done.stderr
-    return done.stderr
+def launch(folder, options, steps=16, **expected):
+    (folder / "job.py").write_text(f"STEPS = {steps}" + JOB)
+    return run_launch(folder, *options.split(), script="job.py", **expected).shown
 
 
 def assert_export_equals_plain_pytorch(folder, ranks):
@@ -61,15 +55,16 @@ def assert_export_equals_plain_pytorch(folder, ranks):
 
 
 def test_stages_recover_from_memory_and_export(tmp_path):
-    shown = launch(tmp_path, "--nproc-per-node 2 faults=kill_rank faults.rank=1 faults.at_step=9")
-    assert "from memory" in shown
+    options = "--nproc-per-node 2 faults=kill_rank faults.rank=1 faults.at_step=8"
+    assert "from memory" in launch(tmp_path, options, checks=["exact"])
     assert_export_equals_plain_pytorch(tmp_path, 2)
 
 
 @pytest.mark.slow
 def test_stages_recover_from_parity_and_from_disk_with_as_many_ranks_only(tmp_path):
-    options = "--local-nodes 3 faults=kill_node faults.node=1 faults.at_step=30"
-    assert "from parity" in launch(tmp_path, options, steps=34, pause_s=0.15)
-    assert "launch with 3 ranks" in launch(tmp_path, "--nproc-per-node 1", steps=40, code=2)
-    assert "step 34" in launch(tmp_path, "--nproc-per-node 3 snapshot=off", steps=40)
+    options = "--local-nodes 3 faults=kill_node faults.node=1 faults.at_step=11"
+    options += " snapshot.parity_lag_max=1"
+    assert "from parity" in launch(tmp_path, options, steps=14, checks=["exact"])
+    assert "launch with 3 ranks" in launch(tmp_path, "--nproc-per-node 1", code=2)
+    assert "step 14" in launch(tmp_path, "--nproc-per-node 3 snapshot=off")
     assert_export_equals_plain_pytorch(tmp_path, 3)

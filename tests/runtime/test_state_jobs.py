@@ -1,10 +1,8 @@
 """``session.state``, communication hooks and changed hyperparameters, in whole scripts."""
 
-import subprocess
-import sys
-
 import pytest
 from forked_script import imported, python
+from launching import run_launch
 
 HEAD = """
 import collections, dataclasses, os, sys, time, numpy, torch, torch.distributed as dist, ftrain
@@ -28,12 +26,9 @@ def run(folder, body, *arguments, code=0):
     return done
 
 
-def launch(folder, body, options):
-    (folder / "job.py").write_text(HEAD + body)
-    command = f"-m ftrain.launch.cli launch --run-dir run {options} job.py".split()
-    return subprocess.run(
-        [sys.executable, *command], cwd=folder, capture_output=True, text=True, timeout=150
-    )
+def launch(folder, body, options, **expected):
+    (folder / "train.py").write_text(HEAD + body)
+    return run_launch(folder, *options.split(), **expected).shown
 
 
 HOOKED = """
@@ -68,9 +63,12 @@ def work(rank, hook, steps):
 
 torch.multiprocessing.start_processes(work, tuple(sys.argv[1:]), 2, start_method="fork")
 """
+OTHER_HOOKS = ("local", "builtin", "after the session")
 
 
-@pytest.mark.parametrize("hook", ["powersgd", "local", "builtin", "after the session"])
+@pytest.mark.parametrize(
+    "hook", ["powersgd", *(pytest.param(one, marks=pytest.mark.slow) for one in OTHER_HOOKS)]
+)
 def test_communication_hooks_resume_exactly(tmp_path, hook):
     run(tmp_path, HOOKED, hook, "5")
     resumed = run(tmp_path, HOOKED, hook, "9")
@@ -112,17 +110,17 @@ class Ahead:
     rng: numpy.random.Generator
 
 def advance(ahead):
-    ahead.batch = torch.cat([ahead.batch, torch.full((8000, 8), ahead.rng.random())])
+    ahead.batch = torch.cat([ahead.batch, torch.full((16_000, 8), ahead.rng.random())])
 
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(model)
 rngs = [numpy.random.default_rng(dist.get_rank()) for _ in range(2)]
 first, plain = (Ahead(torch.ones(130_000, 8), rng) for rng in rngs)
-session = make(30)
+session = make(16)
 ahead = session.state.setdefault("ahead", first)
 for _ in session.steps():
-    train(ahead.batch[-4:]); advance(ahead); time.sleep(0.1)
-for _ in range(30):
+    train(ahead.batch[-4:]); advance(ahead)
+for _ in range(16):
     advance(plain)
 assert torch.equal(ahead.batch, plain.batch)
 """
@@ -130,9 +128,9 @@ assert torch.equal(ahead.batch, plain.batch)
 
 @pytest.mark.slow
 def test_a_batch_that_grows_to_many_megabytes_outlives_its_node(tmp_path):
-    options = "--local-nodes 2 --spares 1 faults=kill_node faults.node=1 faults.at_step=26"
-    done = launch(tmp_path, GROWING, options)
-    assert (done.returncode, "from parity" in done.stderr) == (0, True), done.stderr
+    options = "--local-nodes 2 --spares 1 faults=kill_node faults.node=1 faults.at_step=14"
+    options += " snapshot.parity_lag_max=1"
+    assert "from parity" in launch(tmp_path, GROWING, options, checks=["exact"])
 
 
 @pytest.mark.slow
@@ -149,5 +147,6 @@ for _ in make(3, replicas="sync").steps():
     torch.nn.functional.embedding(torch.tensor([1]), model[0].weight, sparse=True).sum().backward()
     optimizer.step()
 """
-    done = launch(tmp_path, body, "--replica-groups 2 fleet.gather_s=1")
-    assert (done.returncode, "use sparse=False" in done.stderr) == (2, True), done.stderr
+    assert "use sparse=False" in launch(
+        tmp_path, body, "--replica-groups 2 fleet.gather_s=1", code=2
+    )

@@ -137,7 +137,14 @@ def batches():
 """
 
 
-@pytest.mark.parametrize(("early", "late"), [("0", "0"), ("index == 2", "0"), ("0", "index == 2")])
+@pytest.mark.parametrize(
+    ("early", "late"),
+    [
+        ("0", "0"),
+        pytest.param("index == 2", "0", marks=pytest.mark.slow),
+        pytest.param("0", "index == 2", marks=pytest.mark.slow),
+    ],
+)
 def test_epochs_resume_exactly_from_a_kill_at_every_point(tmp_path, early, late):
     loop = EPOCHS.replace("EARLY", early).replace("LATE", late)
     kills = 0

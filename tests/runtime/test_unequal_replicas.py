@@ -1,7 +1,6 @@
 """DDP replicas that the script makes differ are saved by every rank, and resume exactly."""
 
 import json
-import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from launching import run_launch
 
 from ftrain.runtime.state.replica_comparison import compare
 from ftrain.runtime.state.replication import Unequal
@@ -19,11 +19,10 @@ KINDS = ("equal", "averaged", "own_rate", "hook", "local_sgd", "declared")
 TORCHRUN = ("torch.distributed.run", "--standalone", "--nproc-per-node=2", JOB)
 
 
-def run(folder, *command, **environment):
+def run(folder, *command):
     done = subprocess.run(
         [sys.executable, "-m", *map(str, command)],
         cwd=folder,
-        env=os.environ | environment,
         capture_output=True,
         text=True,
         timeout=250,
@@ -48,8 +47,9 @@ def test_every_kind_equals_plain_pytorch(tmp_path):
     run(tmp_path, *TORCHRUN, "ftrain", 8, *KINDS)
     assert weights(tmp_path) == plain
 
-    launch = ("ftrain.launch.cli", "launch", "--run-dir=run", "--nproc-per-node=2", JOB)
-    assert "from memory" in run(tmp_path, *launch, "ftrain", 8, "local_sgd", KILL="1")
+    job = "--nproc-per-node=2", JOB, "ftrain", 8, "local_sgd"
+    killed = run_launch(tmp_path, *job, script=None, env={"KILL": "1"}, checks=["exact"])
+    assert "from memory" in killed.shown
     assert weights(tmp_path) == [{"local_sgd": one["local_sgd"]} for one in plain]
 
     run(tmp_path, "ftrain.launch.cli", "checkpoints", "export", "--to=torch", "averaged", "w.pt")

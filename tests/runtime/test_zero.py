@@ -3,32 +3,19 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from launching import run_launch
 
 pytestmark = pytest.mark.slow
 
 JOB = Path(__file__).with_name("zero_job.py")
 
 
-def launch(
-    folder: Path, ranks: int = 2, *tokens: str, **environment: str
-) -> subprocess.CompletedProcess[str]:
+def launch(folder, ranks=2, *tokens, **options):
     folder.mkdir(exist_ok=True)
-    command = ["launch", "--nproc-per-node", str(ranks), "--run-dir", str(folder / "run")]
-    return subprocess.run(
-        [sys.executable, "-m", "ftrain.launch.cli", *command, *tokens, JOB],
-        cwd=folder,
-        env={**os.environ, **environment},
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
+    return run_launch(folder, f"--nproc-per-node={ranks}", *tokens, script=JOB, **options).shown
 
 
 def losses(folder: Path) -> list[dict[int, float]]:
@@ -44,7 +31,7 @@ def losses(folder: Path) -> list[dict[int, float]]:
 
 
 def undisturbed(folder: Path) -> list[dict[int, float]]:
-    assert launch(folder).returncode == 0
+    launch(folder)
     expected = losses(folder)
     assert [len(of_rank) for of_rank in expected] == [24, 24]
     return expected
@@ -52,15 +39,12 @@ def undisturbed(folder: Path) -> list[dict[int, float]]:
 
 def test_sharded_optimizer_state_is_restored_with_as_many_ranks_only(tmp_path: Path) -> None:
     expected = undisturbed(tmp_path / "a")
-    from_memory = launch(tmp_path / "b", KILL="1")
-    assert "died: SIGKILL. Restarted from memory" in from_memory.stderr, from_memory.stderr
-    assert losses(tmp_path / "b") == expected
-
-    ended = launch(tmp_path / "c", 2, "--max-restarts", "0", END="10")
-    assert ended.returncode == 1, ended.stderr
-    assert "resharding to 3" in (other := launch(tmp_path / "c", 3)).stderr
-    assert other.returncode == 2
-    assert "launch with as many ranks as then" in other.stderr
-    assert "Traceback" not in other.stderr
-    assert launch(tmp_path / "c").returncode == 0
-    assert losses(tmp_path / "c")[:2] == expected  # the third one trained nothing
+    faults = {"env": {"KILL": "1", "END": "20"}, "lapses": ("final",)}
+    shown = launch(tmp_path, 2, "--max-restarts=1", code=1, checks=["exact"] * 2, **faults)
+    assert "died: SIGKILL. Restarted from memory" in shown
+    shown = launch(tmp_path, 1, code=2)
+    assert "resharding to 1" in shown
+    assert "launch with as many ranks as then" in shown
+    assert "Traceback" not in shown
+    assert "step 18" in launch(tmp_path)
+    assert losses(tmp_path) == expected

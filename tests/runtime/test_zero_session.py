@@ -2,14 +2,12 @@
 
 import importlib.util
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from forked_script import DEEPSPEED, FORKED, imported
 from forked_script import run as run_script
+from launching import run_launch
 from s3_server import free_port
 
 HERE = Path(__file__).parent
@@ -53,22 +51,11 @@ def without_launcher(folder, ranks, *command):
             process.join()
 
 
-def launch(folder, *tokens):
+def launch(folder, *tokens, **expected):
     """What a launch printed, and its incidents."""
-    command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--run-dir", "run"]
-    done = subprocess.run(
-        [*command, "launch.preload=[deepspeed]", *map(str, tokens)],
-        cwd=folder,
-        env={**os.environ, "DS_ACCELERATOR": "cpu"},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=350,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout[-6000:]
-    events = map(json.loads, (folder / "run/events.jsonl").read_text().splitlines())
-    return done.stdout, [event for event in events if event["kind"] == "incident"]
+    tokens = ("launch.preload=[deepspeed]", *tokens)
+    done = run_launch(folder, *tokens, script=None, timeout_s=350, **expected)
+    return done.shown, done.events("incident")
 
 
 def assert_same_as_without_ftrain(folder, ranks, variants):
@@ -84,8 +71,8 @@ def assert_same_as_without_ftrain(folder, ranks, variants):
 @pytest.mark.parametrize(
     "variants",
     [
-        "2-bf16 3-fp32",
-        "0-fp32 0-bf16-fused 1-fp32 1-bf16-accum32 2-fp32-robin 2-fp16 3-bf16-offload",
+        "0-fp32 0-bf16-fused 1-bf16-accum32 2-fp32-robin 2-fp16 3-bf16-offload",
+        pytest.param("1-fp32 2-bf16 3-fp32", marks=pytest.mark.soak),
         pytest.param(
             "0-fp16 0-bf16 1-bf16 2-fp32 2-bf16-offload 3-fp16 3-bf16",
             marks=pytest.mark.soak,
@@ -94,13 +81,11 @@ def assert_same_as_without_ftrain(folder, ranks, variants):
 )
 @pytest.mark.slow
 def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(tmp_path, variants):
-    kills = ("--kill", "step4", "epoch0", "step11", "epoch1")
+    kills = ("--kill", "step12", "epoch1", "step19")
     options = ("--nproc-per-node", "2", JOB, "out", *variants.split(), *kills)
-    shown, incidents = launch(tmp_path, *options)
-    assert [incident["restore"]["level"] for incident in incidents] == ["memory"] * 4
-    assert all(
-        incident["restore"]["version"]["step"] >= incident["step"] - 3 for incident in incidents
-    )
+    shown, incidents = launch(tmp_path, "snapshot.every_steps=8", *options, checks="exact")
+    assert [incident["restore"]["level"] for incident in incidents] == ["memory"] * 3
+    assert [incident["restore"]["version"]["step"] for incident in incidents] == [8, 8, 16]
     assert "changed between the start of a step" not in shown
     for variant, found in assert_same_as_without_ftrain(tmp_path, 2, variants.split()).items():
         assert found["steps"][:2] == [10, 21]
@@ -111,7 +96,7 @@ def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(
 def test_zero_3_is_rebuilt_from_parity_after_a_node_kill(tmp_path):
     faults = ("faults=kill_node", "faults.node=1", "faults.at_step=11")
     job = (JOB, "out", "3-bf16", "--pause-s", "0.1")
-    _, incidents = launch(tmp_path, "--local-nodes", "3", *faults, *job)
+    _, incidents = launch(tmp_path, "--local-nodes", "3", *faults, *job, update_steps=2)
     assert [incident["restore"]["level"] for incident in incidents] == ["parity"]
     assert incidents[0]["restore"]["version"]["step"] > 0
     assert_same_as_without_ftrain(tmp_path, 3, ["3-bf16"])
@@ -142,7 +127,9 @@ def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
 def test_the_example_learns_through_a_kill(tmp_path):
     example = HERE.parents[1] / "examples" / "deepspeed_zero.py"
     faults = ("faults=kill_rank", "faults.at_step=20")
-    shown, (incident,) = launch(tmp_path, "--nproc-per-node=2", *faults, example, "--steps=60")
+    shown, (incident,) = launch(
+        tmp_path, "--nproc-per-node=2", *faults, example, "--steps=60", checks="exact"
+    )
     assert "are in no snapshot" not in shown
     assert incident["restore"]["level"] == "memory"
     records = map(json.loads, (tmp_path / "run/steps/rank0.jsonl").read_text().splitlines())

@@ -27,7 +27,7 @@ for step, _ in session.steps():
     scheduler.step()
     optimizer.zero_grad()
     session.log(loss=loss)
-    if step == 15 and rank == 1 and os.environ.get("KILL") and not os.path.exists("killed"):
+    if step == 14 and rank == 1 and os.environ.get("KILL") and not os.path.exists("killed"):
         open("killed", "w").close()
         os.kill(os.getpid(), 9)
     if step == int(os.environ.get("END", "99")):
