@@ -856,6 +856,8 @@ class Coordinator:
         self._incidents.flush("the job ended first")
         if self._ranks_publish and effect.exit_code != EXIT_FORCED:
             await off_loop(self._checkpoints.discover, self._first_fence)  # before the end event
+            if self._checkpoints.newest is not None:
+                self._input(self._machine.discovered, self._checkpoints.newest)
         if effect.exit_code != EXIT_FORCED:
             await self._repair.stored()
         if effect.exit_code in (0, 75) and (self._ranks_publish or self._checkpoints.pins):
