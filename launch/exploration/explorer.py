@@ -136,9 +136,10 @@ class Explorer:
         if replay is not None:
             replay.write_text(replay_text(faults, str(plan)))
         write_s = max((trace.write_s for trace in self._profiles), default=0.0)
+        every = snapshot.fixed_steps if snapshot.fixed else None
         run = TrialRun(
             folder,
-            Trace(self._step_s, write_s, snapshot.fixed_steps if snapshot.enabled else 0),
+            Trace(self._step_s, write_s, every if snapshot.enabled else 0),
             self._limits(plan),
             len(faults),
             background(self._search.trials, plan.config),

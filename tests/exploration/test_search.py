@@ -229,6 +229,17 @@ def test_the_interval_that_the_budget_has_chosen_is_no_stall():
         assert bool(trace.occurrences) == (step > 305)
 
 
+def test_before_the_budget_announces_its_interval_only_a_lapse_is_a_stall():
+    trace = Trace(usual_step_s=0.1, snapshot_steps=None)
+    trace.event(0, phase("running"))
+    for step in range(100):
+        trace.snapshot(step / 10, step, step // 32 * 32)
+    assert not trace.occurrences
+    for ended in (False, True):
+        trace.event(10, {"kind": "lapse", "data": {"tier": "snapshot", "ended": ended}})
+    assert [one.site.fault for one in trace.occurrences] == ["snapshot_stall"]
+
+
 def test_a_job_has_not_settled_while_its_snapshots_stand_still():
     trace = Trace(usual_step_s=0.1)
     trace.event(0, phase("running"))

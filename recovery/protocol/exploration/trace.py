@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -62,11 +63,12 @@ class Trace:
     Args:
         usual_step_s: the median step time of the profile runs; 0 if there is none yet.
         usual_write_s: their longest checkpoint write.
-        snapshot_steps: steps between two snapshots; 0 without snapshots.
+        snapshot_steps: steps between two snapshots; 0 without snapshots, and None if the overhead
+            budget chooses them. Until it announces its choice, only a lapse counts as a stall.
     """
 
     def __init__(
-        self, usual_step_s: float = 0.0, usual_write_s: float = 0.0, snapshot_steps: int = 1
+        self, usual_step_s: float = 0.0, usual_write_s: float = 0.0, snapshot_steps: int | None = 1
     ) -> None:
         self.occurrences: list[Occurrence] = []
         self.steps_s: list[float] = []  # when each step ended
@@ -74,7 +76,7 @@ class Trace:
         self.error = ""  # why the launch failed
         self._usual_step_s = usual_step_s
         self._usual_write_s = usual_write_s
-        self._snapshot_steps = snapshot_steps
+        self._snapshot_steps = math.inf if snapshot_steps is None else snapshot_steps
         self._phase = RECOVERY
         self._workers: set[int] = set()
         self._coordinators = 0
@@ -131,6 +133,8 @@ class Trace:
         elif kind == "schedule" and self._snapshot_steps:
             # The interval may double before that is announced.  0: only for checkpoints.
             self._snapshot_steps = 2 * data["snapshot_steps"]
+        elif kind == "lapse" and data["tier"] != "final" and not data.get("ended"):
+            self.add(at_s, f"{data['tier']}_stall", text)
         elif kind == "total_steps":
             self._total_steps = data["total_steps"]
         elif kind == "error":
