@@ -65,6 +65,7 @@ def draw_fault(chance: random.Random, workload: str) -> FaultConfig:
 def start(folder: Path, workload: str, seed: int, *more: str) -> AbstractContextManager[Launch]:
     """A job that trains until it is stopped."""
     options = [f"--local-nodes={NODES}", f"--run-dir={folder}", "launch.max_restarts=20"]
+    options.append("snapshot.every_steps=1")
     script = [ROOT / "benchmarks" / "detection_job.py", workload, f"--step-s={STEP_S}"]
     return launched([*FTRAIN, "launch", *options, *script, f"--seed={seed}", *more], folder)
 

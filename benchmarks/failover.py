@@ -47,6 +47,7 @@ class Job:
         self._folder, self._run = folder, folder / "run"
         self._command = [*FTRAIN, "launch", f"--nnodes={NODES}", "--spares=1", *options]
         self._command += [f"--run-dir={self._run}", f"--rdzv-id=failover-{secrets.token_hex(4)}"]
+        self._command.append("snapshot.every_steps=1")
         self._steps = StepFiles(folder).read
         self.hosts: dict[int, Launch] = {}
 

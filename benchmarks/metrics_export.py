@@ -44,6 +44,7 @@ def measure(folder: Path, pairs: int, window_s: float) -> Record:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     options = ["--nproc-per-node=2", f"--run-dir={folder}", f"metrics.port={port}"]
+    options.append("snapshot.every_steps=1")
     script = ROOT / "benchmarks" / "metrics_export_job.py"
     with launched([*FTRAIN, "launch", *options, script], folder) as launch:
         launch.wait_for(lambda records: len(records) > 100, 120)

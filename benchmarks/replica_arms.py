@@ -74,6 +74,7 @@ class Groups:
             return
         if self.arm.kind == "ftrain":
             options = ["--replica-groups", str(self._groups), "--run-dir", str(self.folder / "run")]
+            options.append("snapshot.every_steps=1")
             command = [*FTRAIN, "launch", *options, "checkpoint=off", *self.arm.options, *self._job]
         else:
             options = ["--standalone", "--nproc-per-node", str(self._groups)]
