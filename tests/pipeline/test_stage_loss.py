@@ -1,19 +1,15 @@
 """Real faults in launched pipelines.  Every restore is checked against what the ranks recorded."""
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
+from launching import INTERVAL, PATIENT, launched, run_launch
 from pipeline_model import batches
 from torch.testing import assert_close
 
 HERE = Path(__file__).parent
-sys.path.append(str(HERE.parent / "launch"))
-from launching import launched, rows  # noqa: E402
-
 EXACT = {"atol": 0, "rtol": 0}
 LLAMA = ("transformers.models.llama.modeling_llama", "transformers.models.auto.modeling_auto")
 
@@ -35,19 +31,15 @@ class Run:
         source = f"import sys; sys.path.append({str(HERE)!r}); import pipeline_job\n"
         source += f"pipeline_job.main({steps}, stages={stages}, **{job})"
         place = f"--local-nodes={nodes}", f"--nproc-per-node={per_node}"
-        with launched(
-            folder, source, *place, f"faults.schedule=[{','.join(faults)}]", *tokens
-        ) as launch:
+        tokens += (f"faults.schedule=[{','.join(faults)}]",)
+        with launched(folder, source, *place, *tokens) as launch:
             assert launch.wait(600) == code  # the process group's timeout is 30 minutes
             self.shown = launch.shown
         print(self.shown)
-        events = rows(folder / "run/events.jsonl")
-        self.plans = {
-            e["formation"]["epoch"]: e["formation"]["restore"]
-            for e in events
-            if e["kind"] == "formation"
-        }
-        self.incidents = {e["new_epoch"]: e for e in events if e["kind"] == "incident"}
+        formations = [event["formation"] for event in launch.events("formation")]
+        self.plans = {one["epoch"]: one["restore"] for one in formations}
+        self.incidents = {event["new_epoch"]: event for event in launch.events("incident")}
+        self.checks = [incident["check"] for incident in self.incidents.values()]
         self.levels = [incident["restore"]["level"] for incident in self.incidents.values()]
         self.rebuilt = [s["stage"] for i in self.incidents.values() for s in i["restore"]["stages"]]
         self.states = {
@@ -141,15 +133,19 @@ class Run:
 
 
 def test_a_lost_stage_is_averaged_and_a_killed_rank_is_restored_exactly(tmp_path):
-    faults = [fault("node", 1, 6), fault("sigkill", 1, 14)]
-    run = Run(tmp_path, 22, faults, "recovery=checkfree", "checkpoint=off", stages=3, nodes=3)
+    """The kill comes before the next regular snapshot, so it needs the one after the rebuild."""
+    faults = [fault("node", 1, 7), fault("sigkill", 1, 8)]
+    run = Run(tmp_path, 11, faults, "recovery=checkfree", "checkpoint=off", stages=3, nodes=3)
     assert (run.levels, run.rebuilt) == (["checkfree", "memory"], [1])
+    assert run.checks == ["unchecked", "exact"]
+    for incident in run.incidents.values():
+        assert incident["restore"]["version"]["step"] % INTERVAL == 0
 
 
 @pytest.mark.slow
 def test_checkfree_plus_rebuilds_the_ends_until_adjacent_stages_are_lost(tmp_path):
-    faults = [fault("node", 0, 6), fault("node", 3, 6), fault("sigkill", 1, 6, "recovery")]
-    faults += [fault("node", 1, 20), fault("node", 2, 20)]
+    faults = [fault("node", 0, 8), fault("node", 3, 8), fault("sigkill", 1, 8, "recovery")]
+    faults += [fault("node", 1, 14), fault("node", 2, 14)]
     run = Run(tmp_path, 60, faults, "recovery=checkfree_plus", "checkpoint=off", code=1)
     assert sorted(run.rebuilt) == [0, 3]
     assert "the adjacent stages 1 and 2 are lost, and no parity or checkpoint" in run.shown
@@ -163,42 +159,39 @@ def test_checkfree_plus_rebuilds_the_ends_until_adjacent_stages_are_lost(tmp_pat
 def test_stages_of_a_llama_are_rebuilt_with_either_attention(tmp_path, warm_imports, shard):
     """With FSDP2, a node holds the two shards of a stage, and a crash is restored exactly."""
     if shard:
-        faults = [fault("node", 0, 6), fault("node", 4, 11), fault("sigkill", 3, 16)]
-        settings, layout = ["recovery=checkfree_plus"], {"per_node": 2}
+        faults = [fault("node", 0, 5), fault("node", 4, 5), fault("sigkill", 3, 8)]
+        settings, layout = ["recovery=checkfree_plus", "recovery.rebuild=skip"], {"per_node": 2}
     else:
-        faults = [fault("node", 1, 6), fault("node", 1, 11)]
+        faults = [fault("node", 1, 5), fault("node", 1, 8)]
         settings, layout = ["recovery=checkfree"], {"stages": 3, "nodes": 3}
     with warm_imports(*LLAMA):
-        steps = 5 * len(faults) + 5
         run = Run(
-            tmp_path, steps, faults, *settings, "checkpoint=off", llama=True, shard=shard, **layout
+            tmp_path, 10, faults, *settings, "checkpoint=off", llama=True, shard=shard, **layout
         )
-    assert run.levels == ["checkfree", "checkfree", "memory"][: len(faults)]
+    assert run.levels == ["checkfree", "memory" if shard else "checkfree"]
     assert run.rebuilt == ([0, 2] if shard else [1, 1])
-    assert not shard or run.incidents[max(run.incidents)]["check"] in ("exact", "unchecked")
+    assert run.checks == ["unchecked", "exact" if shard else "unchecked"]
     assert "adjacent stages" not in run.shown
     assert "was not compared" not in run.shown
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("how", ["skip", "initial"])
+@pytest.mark.parametrize("how", ["average", "initial"])
 def test_a_sharded_llama_is_rebuilt_in_the_other_ways(tmp_path, warm_imports, how):
     tokens = "recovery=checkfree", f"recovery.rebuild={how}", "checkpoint=off"
     job = {"stages": 3, "nodes": 3, "per_node": 2, "llama": True, "shard": True}
     with warm_imports(*LLAMA):
-        assert Run(tmp_path, 8, [fault("node", 2, 3)], *tokens, **job).rebuilt == [1]
+        assert Run(tmp_path, 8, [fault("node", 2, 5)], *tokens, **job).rebuilt == [1]
 
 
 @pytest.mark.slow
 def test_the_documented_command(tmp_path):
     root = HERE.parents[1]
-    line = re.search(r"^ftrain (launch .*)", (root / "docs/pipelines.md").read_text(), re.MULTILINE)
+    line = re.search(r"^ftrain launch (.*)", (root / "docs/pipelines.md").read_text(), re.MULTILINE)
     words = [str(root / word) if word.endswith(".py") else word for word in line[1].split()]
-    command = [sys.executable, "-m", "ftrain.launch.cli", *words, "--seq=8", "--microbatches=4"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-    print(shown := done.stdout + done.stderr)
-    assert done.returncode == 0
+    words += "--seq=8", "--microbatches=4"
+    shown = run_launch(tmp_path, *words, script=None, settings=PATIENT).shown
     assert "Stage 2 is approximate" in shown
     losses = dict(re.findall(r"step (\d+): validation loss (\S+)", shown))
     assert float(losses["60"]) < float(losses["20"]) < float(losses["0"])
@@ -232,11 +225,10 @@ torch.testing.assert_close(train(True), train(False), atol=0, rtol=0)
 
 @pytest.mark.slow
 def test_a_schedule_of_the_users_own_resumes_exactly(tmp_path):
-    crash = "faults.kind=exit", "faults.rank=1", "faults.at_step=12"
-    with launched(tmp_path, OWN_SCHEDULE, "--nproc-per-node=3", *crash) as launch:
+    crash = "faults.kind=exit", "faults.rank=1", "faults.at_step=11"
+    with launched(tmp_path, OWN_SCHEDULE, "--nproc-per-node=3", *crash, checks=["exact"]) as launch:
         assert launch.wait() == 0
-    incidents = [e for e in rows(tmp_path / "run/events.jsonl") if e["kind"] == "incident"]
-    assert [incident["restore"]["level"] for incident in incidents] == ["memory"]
+    assert launch.events("incident")[0]["restore"]["level"] == "memory"
 
 
 @pytest.mark.soak
@@ -256,7 +248,7 @@ def test_a_schedule_of_the_users_own_resumes_exactly(tmp_path):
 def test_every_fault_on_every_stage(tmp_path, tokens, node_levels):
     kinds = [(kind, stage) for kind in ("sigkill", "sigstop", "node") for stage in range(4)]
     faults = [fault(kind, stage, 10 * n + 6) for n, (kind, stage) in enumerate(kinds)]
-    run = Run(tmp_path / "faults", 125, faults, *tokens)
+    run = Run(tmp_path / "faults", 125, faults, *tokens, "detection.hang_s=5")
     assert run.levels == ["memory"] * 8 + node_levels
     if not run.rebuilt:
         assert_close(
@@ -267,7 +259,7 @@ def test_every_fault_on_every_stage(tmp_path, tokens, node_levels):
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_one_lost_shard_loses_a_stage_that_the_script_sharded(tmp_path):
-    faults = [fault("node", 4, 4)]
+    faults = [fault("node", 4, 5)]
     run = Run(tmp_path, 9, faults, "recovery=checkfree", stages=3, nodes=6, shard="by hand")
     assert (run.levels, run.rebuilt) == (["checkfree"], [1])
 
@@ -275,15 +267,18 @@ def test_one_lost_shard_loses_a_stage_that_the_script_sharded(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_replica_wins_until_all_replicas_of_a_stage_are_lost(tmp_path):
-    faults = [fault("node", 1, 6), fault("node", 1, 16), fault("node", 4, 16)]
-    run = Run(tmp_path, 26, faults, "recovery=checkfree", stages=3, nodes=6)
+    faults = [fault("node", 1, 8), fault("node", 1, 14), fault("node", 4, 14)]
+    tokens = "recovery=checkfree", "recovery.rebuild=initial"
+    run = Run(tmp_path, 16, faults, *tokens, stages=3, nodes=6)
     assert (run.levels, run.rebuilt) == (["memory", "checkfree"], [1])
+    assert run.checks == ["exact", "unchecked"]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_fallback_covers_what_parity_cannot_also_with_a_node_lost_during_it(tmp_path):
-    faults = [fault("node", 0, 12), fault("node", 2, 12), fault("node", 2, 12, "recovery")]
+    faults = [fault("node", 0, 11), fault("node", 2, 11), fault("node", 2, 11, "recovery")]
     tokens = "recovery=checkfree_fallback", "recovery.plus=true", "recovery.rollback_steps_max=5"
-    run = Run(tmp_path, 36, [*faults, fault("node", 1, 26)], *tokens, "--spares=1")
+    tokens += "--spares=1", "snapshot.parity_lag_max=1"  # so that parity is within those 5 steps
+    run = Run(tmp_path, 22, [*faults, fault("node", 1, 20)], *tokens)
     assert (run.levels, sorted(run.rebuilt)) == (["checkfree", "parity"], [0, 2])
