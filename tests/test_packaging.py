@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import importlib.util
-import json
 import os
 import re
 import shutil
@@ -17,6 +16,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from launch_checks import Expected, check_launch, rows
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("runtime", "checkpoint", "snapshot", "recovery", "comms", "configs", "launch")
@@ -105,38 +105,43 @@ def source_files() -> set[Path]:
     return files | {Path(path.name) for path in (ROOT / "ftrain").glob("*.py")}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fixture", ["clean_python", "zip_python"], ids=["wheel", "zip"])
-def test_an_install_trains_through_a_sigkill(
-    fixture: str, request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
-    python = request.getfixturevalue(fixture)
-    found = run(python, "-c", "import ftrain; print(*ftrain.__path__)", cwd=tmp_path)
+def installed_files(python: Path) -> dict[Path, bytes]:
+    """Those of the package that this interpreter imports."""
+    found = run(python, "-c", "import ftrain; print(*ftrain.__path__)", cwd=python.parents[1])
     package = Path(found.strip())
     assert package.is_relative_to(python.parents[1])
-    examples = {path.relative_to(ROOT) for path in (ROOT / "examples").rglob("*.py")}
-    installed = {path.relative_to(package) for path in package.rglob("*.py")}
-    assert installed == source_files() | examples
+    files = (path for path in package.rglob("*") if path.is_file() and path.suffix != ".pyc")
+    return {path.relative_to(package): path.read_bytes() for path in files}
 
-    ftrain = python.with_name("ftrain")
-    if fixture == "clean_python":
-        launch = f"launch --config-dir {package}/examples/conf +experiment=drill"
-        launch += f" --run-dir ftrain-runs/train {package}/examples/llama/train.py"
-        launch += " --steps 30 --batch-size 4 --seq 32 --cache corpus"
-    else:  # the first steps in README.md
-        told = run(ftrain, "init", ".", "--slurm", "--kubernetes", "--monitoring", cwd=tmp_path)
-        for folder in ("starter", "clusters", "monitoring"):
-            for original in (ROOT / "examples" / folder).glob("*.*"):
-                (copy,) = tmp_path.rglob(original.name)
-                assert copy.read_bytes() == original.read_bytes()
-        launch = told.partition("&& ftrain ")[2].strip()
-        assert f"ftrain {launch}\n" in (ROOT / "README.md").read_text()
-    output = run(ftrain, *launch.split(), cwd=tmp_path)
-    events = map(json.loads, (tmp_path / "ftrain-runs/train/events.jsonl").read_text().splitlines())
+
+@pytest.mark.slow
+def test_wheel_and_zip_install_the_same_files(clean_python: Path, zip_python: Path) -> None:
+    installed = installed_files(clean_python)
+    assert installed == installed_files(zip_python)
+    examples = {path.relative_to(ROOT) for path in (ROOT / "examples").rglob("*.py")}
+    assert {path for path in installed if path.suffix == ".py"} == source_files() | examples
+
+
+@pytest.mark.slow
+def test_the_readmes_demo_trains_through_its_sigkill(zip_python: Path, tmp_path: Path) -> None:
+    """From a fresh install, with a cold start and the default settings."""
+    ftrain = zip_python.with_name("ftrain")
+    told = run(ftrain, "init", ".", "--slurm", "--kubernetes", "--monitoring", cwd=tmp_path)
+    for folder in ("starter", "clusters", "monitoring"):
+        for original in (ROOT / "examples" / folder).glob("*.*"):
+            (copy,) = tmp_path.rglob(original.name)
+            assert copy.read_bytes() == original.read_bytes()
+    launch = told.partition("&& ftrain ")[2].strip()
+    assert f"ftrain {launch}\n" in (ROOT / "README.md").read_text()
+    assert "snapshot" not in launch + (tmp_path / "ftrain.yaml").read_text()
+    print(output := run(ftrain, *launch.split(), cwd=tmp_path))
+    check_launch(tmp_path / "ftrain-runs/train", output, Expected())
+    events = rows(tmp_path / "ftrain-runs/train/events.jsonl")
+    assert [event["version"]["step"] for event in events if event["kind"] == "published"] == [200]
     (incident,) = (event for event in events if event["kind"] == "incident")
     assert "SIGKILL" in incident["text"]
     assert incident["restore"]["level"] == "memory"
-    losses = re.findall(r"step \d+: (?:validation|training) loss ([\d.]+)", output)
+    losses = re.findall(r"step \d+: training loss ([\d.]+)", output)
     assert "SIGKILL" in run(ftrain, "report", cwd=tmp_path)
     assert float(losses[-1]) < float(losses[0]) - 1.0
 
@@ -161,7 +166,11 @@ def test_wheel_command_and_entry_point(clean_python: Path, tmp_path: Path) -> No
     assert "launch" in run(ftrain, "--help", cwd=tmp_path)
     assert "--json" in run(ftrain, "selftest", "--help", cwd=tmp_path)
     (tmp_path / "empty.py").write_text("")
-    assert "snapshot:" in run(ftrain, "launch", "--cfg", "job", "empty.py", cwd=tmp_path)
+    (conf,) = clean_python.parents[1].glob("lib/*/site-packages/ftrain/examples/conf")
+    drill = f"--config-dir={conf}", "+experiment=drill"
+    config = run(ftrain, "launch", *drill, "--cfg", "job", "empty.py", cwd=tmp_path)
+    assert "snapshot:" in config
+    assert "kind: sigkill" in config
     code = (
         "from importlib.metadata import entry_points as find\n"
         "found = {e.name: e for e in find(group='torchrun.handlers')}\n"

@@ -1,14 +1,20 @@
 """docs/tutorial.md, followed as a reader would: its script, its edits and its commands."""
 
-import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from launch_checks import Expected, check_launch
+from launching import SETTINGS
 
 PAGE = Path(__file__).resolve().parents[1] / "docs/tutorial.md"
+# The installed commands would start cold.
+COMMANDS = f"""
+ftrain() {{ "{sys.executable}" -m ftrain.launch.cli "$@"; }}
+torchrun() {{ "{sys.executable}" -m torch.distributed.run "$@"; }}
+"""
 
 
 def patched(script, diff):
@@ -20,11 +26,10 @@ def patched(script, diff):
 
 
 def run(commands, folder):
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    commands = commands.replace("ftrain launch", " ".join(["ftrain launch", *SETTINGS]))
     done = subprocess.run(
-        ["bash", "-ec", commands],
+        ["bash", "-ec", COMMANDS + commands],
         cwd=folder,
-        env={**os.environ, "PATH": path},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -37,7 +42,6 @@ def run(commands, folder):
 def comparable(output):
     """Without spacing, and without what depends on timing."""
     varying = r"[\d.]+ s\b|\d steps? recomputed|step \d+:|rank \d|restarts at \d+(, \d+)*"
-    varying += r"|Check: (exact|unchecked \(.*?\))"  # both ranks may die before their snapshots
     return " ".join(re.sub(varying, "_", output).split())
 
 
@@ -51,6 +55,7 @@ def test_the_tutorial_works_as_written(tmp_path):
             script.write_text(patched(script.read_text(), text))
         elif language == "sh":
             output = run(text, tmp_path)
+            check_launch(tmp_path / "ftrain-runs/train", output, Expected(checks="exact"))
         else:
             assert language == "text"
             for line in text.splitlines():
