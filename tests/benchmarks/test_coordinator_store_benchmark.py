@@ -11,7 +11,7 @@ import pytest
 SCRIPT = Path(__file__).resolve().parents[2] / "benchmarks" / "coordinator_store.py"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_it_measures_a_directory(tmp_path: Path) -> None:
     command = [sys.executable, str(SCRIPT), "--saves", "20", "--kills", "2", "--no-results"]
     done = subprocess.run(command, cwd=tmp_path, text=True, capture_output=True, check=True)

@@ -9,7 +9,7 @@ import pytest
 SCRIPT = Path(__file__).resolve().parents[2] / "benchmarks" / "latency.py"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_it_measures_every_operation(tmp_path):
     command = [sys.executable, SCRIPT, "--rounds", "1", "--members", "30", "--no-results"]
     lines = subprocess.check_output(command, cwd=tmp_path, text=True).strip().splitlines()

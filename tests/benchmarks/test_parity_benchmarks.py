@@ -19,7 +19,7 @@ def shown(script: str, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("parity", ["1", "2"])
+@pytest.mark.parametrize("parity", [pytest.param("1", marks=pytest.mark.soak), "2"])
 def test_from_capture_to_parity(parity: str) -> None:
     text = shown("protect.py", "--mib", "6", "--parity", parity, "--rounds", "2")
     (row,) = [line for line in text.splitlines() if line.startswith("6 MiB")]

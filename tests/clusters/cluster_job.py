@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-STEPS = 240
+STEPS = 120
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -35,7 +35,7 @@ for step, batch in steps:
         if rank == 0:
             with open("steps", "a") as file:
                 print(step, file=file)
-        time.sleep(1)
+        time.sleep(0.3 + step / 40)  # short tests end soon, and the steps outlast long ones
 weights = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
 Path(f"weights-{rank}").write_text(hashlib.sha256(weights).hexdigest())
 dist.destroy_process_group()

@@ -6,23 +6,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-from ftrain.comms.events import read_events
+from launch_checks import Expected, check_launch
+from launching import INTERVAL, rows, wait_for, with_settings
 
 RECIPES = Path(__file__).parents[2] / "examples/clusters"
 JOB = Path(__file__).with_name("cluster_job.py")
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # has the command `ftrain`
-PATIENT = ("detection.node_lease_s=10", "detection.hang_s=120")
-
-
-def wait_for(question, timeout_s=120):
-    deadline_s = time.monotonic() + timeout_s
-    while not (answer := question()):
-        assert time.monotonic() < deadline_s, f"waited {timeout_s} s in vain"
-        time.sleep(0.2)
-    return answer
+SETTINGS = with_settings(["detection.node_lease_s=10"])
 
 
 def weights_in(folder):
@@ -52,8 +44,10 @@ class Run:
         (self.folder / "slow").unlink()
 
     def events(self, kind):
-        log = self.run_dir / "events.jsonl"
-        return [e for e in read_events(log) if e["kind"] == kind] if log.exists() else []
+        return [event for event in rows(self.run_dir / "events.jsonl") if event["kind"] == kind]
+
+    def check(self, **expected):
+        check_launch(self.run_dir, self.shown, Expected(**expected))
 
     def members(self):
         """The nodes that had ranks, in each generation of each launch."""
@@ -67,13 +61,13 @@ class Run:
         return [int(line) for line in (self.folder / "steps").read_text().split()]
 
     def trains(self, generations):
-        """Wait for that many generations, and then for a few steps."""
+        """Wait for that many generations, and then for steps that include a snapshot."""
         self.wait_for(lambda: len(self.members()) >= generations)
         before = len(self.steps())
-        self.wait_for(lambda: len(self.steps()) >= before + 3)
+        self.wait_for(lambda: len(self.steps()) >= before + INTERVAL + 2)
 
     def wait_for(self, question):
-        return wait_for(lambda: question() or self.keep_running())
+        return wait_for(lambda: question() or self.keep_running(), 120)
 
     def keep_running(self):
         """Called during every wait: do the scheduler's work, and fail if it has given up."""

@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 import yaml
-from cluster_run import PATH, PATIENT, RECIPES, Run, undisturbed_weights, weights_in
+from cluster_run import PATH, RECIPES, SETTINGS, Run, undisturbed_weights, weights_in
 from etcd_server import EtcdCluster
 from kubernetes_validate import ValidationError, validate
 from kubernetes_validate.utils import latest_version
@@ -181,7 +181,7 @@ class Pods(Run):
         port = str(free_port())
         host, _, named_port = endpoint.partition(":")
         self._local = {host: "127.0.0.1", named_port: port, "/shared": str(folder)}
-        self._more = ("--nproc-per-node=1", *PATIENT, *more)
+        self._more = ("--nproc-per-node=1", *SETTINGS, *more)
         self.unschedulable = set()
 
     def _localized(self, text):
@@ -226,6 +226,12 @@ class Pods(Run):
     def finish(self):
         self.hurry()
         self.wait_for(lambda: 0 in self.pods and self.pods[0].poll() == 0)
+        self.check()
+
+    @property
+    def shown(self):
+        logs = sorted(self.folder.glob("pod-*.log"))
+        return "".join(f"---- {log.name}\n{log.read_text()}" for log in logs)
 
     def __enter__(self):
         return self
@@ -234,13 +240,14 @@ class Pods(Run):
         for pod in self.pods.values():
             pod.kill()
             pod.wait()
-        for log in sorted(self.folder.glob("pod-*.log")):
-            print(f"---- {log.name}\n{log.read_text()}")
+        print(self.shown)
 
 
 @pytest.mark.slow
 @pytest.mark.waits
-@pytest.mark.parametrize("manifest", [indexed_job, kubeflow_job])
+@pytest.mark.parametrize(  # the test with etcd runs the Indexed Job's command too
+    "manifest", [kubeflow_job, pytest.param(indexed_job, marks=pytest.mark.soak)]
+)
 def test_one_pod_is_evicted_and_then_all(manifest, tmp_path):
     with Pods(tmp_path, *manifest()) as pods:
         pods.trains(generations=1)

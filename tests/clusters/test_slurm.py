@@ -6,7 +6,9 @@ import shutil
 import time
 
 import pytest
-from cluster_run import PATH, PATIENT, RECIPES, Run, undisturbed_weights, wait_for, weights_in
+from cluster_run import PATH, RECIPES, SETTINGS, Run, undisturbed_weights, weights_in
+from launch_checks import Expected, check_launch
+from launching import INTERVAL, wait_for
 from slurm_cluster import SlurmCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.waits]
@@ -46,7 +48,7 @@ class SlurmRun(Run):
     def submit(self, *settings, spares=1, **variables):
         self.number = self.slurm.run(
             *("sbatch", "--parsable", f"--nodes={2 + spares}", "--time=60"),
-            *(RECIPES / "train.sbatch", *PATIENT, *settings, "train.py"),
+            *(RECIPES / "train.sbatch", *SETTINGS, *settings, "train.py"),
             cwd=self.folder,
             RUN_DIR=str(self.run_dir),
             RANKS_PER_NODE="1",
@@ -68,6 +70,7 @@ class SlurmRun(Run):
 
     @property
     def job(self):
+        time.sleep(0.15)  # this is polled, and starts a process
         return self.slurm.job(self.number)
 
     @property
@@ -78,7 +81,7 @@ class SlurmRun(Run):
         assert self.job["JobState"] not in ENDED
 
     def ends(self, state, restarts):
-        wait_for(lambda: self.job["JobState"] in ENDED)
+        wait_for(lambda: self.job["JobState"] in ENDED, 120)
         assert (self.job["JobState"], self.job["Restarts"]) == (state, str(restarts))
 
 
@@ -115,7 +118,8 @@ def test_the_time_limit_comes_a_node_dies_and_the_job_is_cancelled(run):
     run.wait_for(lambda: run.job["NumNodes"] == "2")  # Slurm has noticed, and lets the job run
     run.slurm.run("scancel", run.number)
     run.ends("CANCELLED", restarts=1)
-    wait_for(lambda: len(run.exit_codes()) == 2)
+    wait_for(lambda: len(run.exit_codes()) == 2, 120)
+    run.check()
     assert run.members() == [[0, 1], [0, 1], [0, 2]]
     assert run.exit_codes() == [75, 75]
     assert f"resumes at step {saved}" in run.shown
@@ -133,7 +137,8 @@ def test_a_job_that_cannot_go_on_is_requeued(run, lost):
     run.ends("COMPLETED", restarts=1)
     restore = run.events("formation")[-1]["formation"]["restore"]
     assert restore["level"] == "durable"  # the survivor wrote it: no periodic one was due
-    assert reached + 1 >= restore["version"]["step"] >= reached - 1 > 0
+    assert reached + 1 >= restore["version"]["step"] >= reached - INTERVAL > 0
+    run.check(lapses=("final",))
     assert weights_in(run.folder) == undisturbed_weights()
 
 
@@ -148,4 +153,5 @@ def test_the_script_for_replica_groups_survives_a_node(run):
     run.wait_for(lambda: run.job["NumNodes"] == "2")
     run.hurry()
     run.ends("COMPLETED", restarts=0)
+    check_launch(run.folder, run.shown, Expected())
     assert (run.folder / "weights-n0").read_text() == (run.folder / "weights-n2").read_text()

@@ -23,7 +23,7 @@ from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.protocol.messages import Formation, RestorePlan
 from ftrain.configs.schema import CheckpointConfig, DilocoConfig, FleetConfig, FtrainConfig
 
-sys.path.extend(str(Path(__file__).parents[1] / name) for name in ("comms", "launch"))
+sys.path.append(str(Path(__file__).parents[1] / "comms"))
 from fleet_samples import SECRET, Coordinator
 from launching import rows
 

@@ -16,7 +16,7 @@ from launching import wait_for
 
 from ftrain.comms.fleet.protocol.peers import Limits
 
-slow = pytest.mark.slow
+slow, soak = pytest.mark.slow, pytest.mark.soak
 
 
 def train(folder, config, batches=(4, 4), **options):
@@ -71,7 +71,11 @@ def test_a_quantised_run_stays_near_the_exact_one(tmp_path, bits, error):
 
 @pytest.mark.parametrize(
     ("parallel", "mode"),
-    [("ddp", "streaming"), ("fsdp", "async"), pytest.param("fsdp", "streaming", marks=slow)],
+    [
+        pytest.param("ddp", "streaming", marks=slow),
+        ("fsdp", "async"),
+        pytest.param("fsdp", "streaming", marks=soak),
+    ],
 )
 def test_groups_of_two_ranks_match_the_reference(tmp_path, parallel, mode):
     found = train(tmp_path, settings(mode), (4, 8), ranks=2, parallel=parallel, steps=11)
@@ -105,8 +109,8 @@ def stop(folder, config, stops, **options):
     [
         ("async", (6, 10)),  # one group has merged an exchange that the other has not
         ("default", (8, 5)),  # one group waits in an exchange that the other has not reached
-        pytest.param("async", (12, 7), marks=slow),
-        pytest.param("streaming", (7, 7), marks=slow),
+        pytest.param("async", (12, 7), marks=soak),
+        pytest.param("streaming", (7, 7), marks=soak),
         pytest.param("4-bit", (7, 9), marks=slow),
         pytest.param("feedback", (9, 7), marks=slow),
     ],
@@ -134,7 +138,7 @@ def test_the_outer_state_is_resharded_and_a_finished_run_can_be_extended(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("mode", "ranks"), [("streaming", 1), pytest.param("async", 2, marks=slow)]
+    ("mode", "ranks"), [("streaming", 1), pytest.param("async", 2, marks=soak)]
 )
 def test_the_others_train_while_a_newcomer_fetches_its_state(tmp_path, mode, ranks):
     options = {"steps": 120, "pace_s": 0.04, "parallel": "ddp" if ranks > 1 else None}
@@ -150,6 +154,7 @@ def test_the_others_train_while_a_newcomer_fetches_its_state(tmp_path, mode, ran
     check_history(tmp_path)
 
 
+@slow
 def test_a_hung_group_is_removed_at_the_deadline(tmp_path):
     limits = replace(PATIENT, silence_ticks=50)  # a late group is removed so long after a deadline
     with fleet_in(tmp_path, 2, limits=limits, diloco=settings("default"), steps=16) as fleet:
@@ -213,7 +218,7 @@ def test_other_settings_and_another_model_are_refused_by_name(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=slow if n < 3 else pytest.mark.soak) for n in range(30)]
+    "seed", [pytest.param(n, marks=slow if n == 1 else soak) for n in range(30)]
 )
 def test_kills_stops_and_joins_keep_the_outer_state_equal(tmp_path, seed):
     rng, config = random.Random(seed), settings([*MODES][seed % len(MODES)], deadline_s=5)

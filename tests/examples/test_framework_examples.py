@@ -7,9 +7,10 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 import pytest
+from launching import rows, run_launch
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
-from framework_runs import FRAMEWORKS, launched, rows, start_python
+from framework_runs import FRAMEWORKS, start_python
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "frameworks"
 TINY_MODEL = """
@@ -30,10 +31,10 @@ def _warm(warm_imports):
 
 def train(folder, name, *arguments):
     """The launch's output, and the loss of each step."""
-    source = (EXAMPLES / name).read_text().replace("parse_args()", f"parse_args({arguments})")
-    tokens = ("--nproc-per-node=2", "faults=kill_rank", "faults.at_step=4")
-    with launched(folder, source, *tokens) as launch:
-        assert launch.wait(280) == 0
+    tokens = ("--nproc-per-node=2", "faults=kill_rank", "faults.at_step=10")
+    tokens += ("snapshot.every_steps=6",)  # one example takes two steps for an update
+    program = {"script": EXAMPLES / name, "arguments": arguments}
+    launch = run_launch(folder, *tokens, **program, checks=["exact"])
     assert "Restarted from memory" in launch.shown
     assert not re.search("are in no snapshot|unsaved values failed", launch.shown)
     return launch.shown, [one["loss"] for one in rows(folder / "run/steps/rank0.jsonl")]
@@ -47,7 +48,7 @@ def test_the_byte_model_learns(tmp_path, name):
 
 @pytest.mark.parametrize("model", ["tiny", pytest.param("distilgpt2", marks=pytest.mark.soak)])
 def test_lora_lowers_the_validation_loss(tmp_path, model):
-    arguments = ["--steps=8"]
+    arguments = ["--steps=12"]
     if model == "tiny":  # in place of the download
         (tmp_path / "train.py").write_text(TINY_MODEL)
         assert start_python(tmp_path).wait() == 0

@@ -12,8 +12,8 @@ from pydoc_data.topics import topics
 import pytest
 
 sys.path.extend(str(Path(__file__).parents[1] / name) for name in ("integrations", "comms"))
-from framework_runs import FRAMEWORKS, launched, rows, start_python
-from launching import wait_for
+from framework_runs import FRAMEWORKS, start_python
+from launching import launched, rows, wait_for
 from networks import benchmark
 from test_framework_examples import EXAMPLES, TINY_MODEL
 

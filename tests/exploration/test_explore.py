@@ -10,6 +10,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
+from launch_checks import Expected, check_launch
 
 from ftrain.launch.cli.commands import main
 from ftrain.launch.exploration.trial import Limits, OutOfTime, TrialRun
@@ -62,21 +63,23 @@ def edges(result):
 
 
 @pytest.mark.slow
-def test_ctrl_c_keeps_what_was_found_and_the_real_run_is_untouched(tmp_path):
+def test_ctrl_c_after_a_hung_trial_keeps_it_and_the_real_run_is_untouched(tmp_path):
     real = ["--run-dir", "real", "--log-dir", "logs", "checkpoint.dir=saved"]
     real.append(f"checkpoint.remote=file://{tmp_path}/bucket")
-    words = ["--settle", "0.5s", "--faults", "rank_crash,node_loss", "--", *real, JOB]
+    words = ["--settle", "0.5s", "--faults", "rank_hang,node_loss"]
+    words += ["--", *real, "detection=off", JOB]
     with start(tmp_path, *words) as process:
         try:
-            assert any("2. rank_crash → rank_restart" in line for line in process.stderr)
+            assert any("2. rank_hang" in line for line in process.stderr)
         finally:
             process.send_signal(signal.SIGINT)
         result = json.loads(process.stdout.read())
     assert process.returncode == 130
     assert result == json.loads((tmp_path / "out/exploration.json").read_text())
     assert (result["verdict"], result["untried"]) == ("inconclusive", ["node_loss"])
-    assert ("rank_crash", "rank_restart") in edges(result)
-    assert "rank_crash → rank_restart" in (tmp_path / "out/report.html").read_text()
+    assert result["trials"][1]["outcome"] == "hung"
+    assert ("rank_hang", "job_hang") in edges(result)
+    assert "rank_hang → job_hang" in (tmp_path / "out/report.html").read_text()
     assert os.listdir(tmp_path) == ["out"]
 
 
@@ -103,20 +106,16 @@ def test_a_restore_slower_than_its_timeout_is_found_and_replayed(tmp_path, optio
     replay = subprocess.run([*FTRAIN, *command[1:]], capture_output=True, text=True, timeout=300)
     assert replay.returncode == 1
     assert replay.stderr.count("no progress in phase restoring") >= 3
+    check_launch(tmp_path / "out/replay-1", replay.stderr, Expected(lapses=("final",)))
 
 
-@pytest.mark.slow
-@pytest.mark.waits
+@pytest.mark.soak
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("faults", "cycle"),
     [
         ("snapshot_manager_restart", {"snapshot_manager_restart"}),
-        pytest.param(
-            SOME_FAULTS,
-            {"slow_snapshot_manager", "snapshot_manager_restart"},
-            marks=pytest.mark.soak,
-        ),
+        (SOME_FAULTS, {"slow_snapshot_manager", "snapshot_manager_restart"}),
     ],
     ids=["one fault", "four faults"],
 )
@@ -135,8 +134,9 @@ def test_a_replacement_that_causes_overload_is_found(tmp_path, faults, cycle):
 @pytest.mark.waits
 @pytest.mark.timeout(1200)
 def test_a_healthy_job_has_no_cascade(tmp_path):
-    code, result = explore(tmp_path, "--faults", "node_loss", "--", JOB)
+    code, result = explore(tmp_path, "--faults", "node_loss", "--settle", "3s", "--", JOB)
     assert (code, result["verdict"], result["untried"]) == (0, "none found", [])
+    assert "snapshot_stall" not in result["background"]
     assert ("node_loss", "rank_restart") in edges(result)
 
 
@@ -153,10 +153,9 @@ def test_no_other_fault_sets_off_a_cascade(tmp_path):
     assert ("full_disk", "checkpoint_failure") in edges(result) or "full_disk" in result["untried"]
 
 
-@pytest.mark.slow
-@pytest.mark.waits
+@pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_a_trial_that_hangs_is_ended_and_counted(tmp_path):
+def test_a_hang_is_confirmed(tmp_path):
     words = ["--settle", "1s", "--faults", "rank_hang", "--", "detection=off", JOB]
     _, result = explore(tmp_path, *words, until_confirmed=True)
     assert result["trials"][1]["outcome"] == "hung"

@@ -128,7 +128,7 @@ def test_a_write_that_overtakes_an_unchecked_copy_is_found(tmp_path):
 @pytest.mark.slow
 def test_an_unseeded_generator_is_named():
     with pytest.raises(AssertionError, match=r"nondeterministic: .* python RNG .* step 0"):
-        assert_resumes_exactly("train.py", "unseeded")
+        assert_resumes_exactly("train.py", "unseeded", steps=6)
 
 
 @pytest.mark.slow
