@@ -12,7 +12,7 @@ import gpu_controls
 import torch
 import torch.distributed as dist
 
-STEPS = 24
+STEPS = 20
 options = json.loads(Path("failures.json").read_text())
 rank, attempt = int(os.environ["RANK"]), int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
 device = torch.device("cuda", rank)  # also where each rank has a local node of its own
@@ -34,7 +34,7 @@ if not options.get("plain"):
     session = ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS)
     steps = (step for step, _ in session.steps())
     if rank == 1 and attempt < len(options.get("failures", ())):
-        failure, failure_step = options["failures"][attempt], 4 * attempt + 3
+        failure, failure_step = options["failures"][attempt], 3 * attempt + 5
     elif launch_context().node == options.get("bad_node") or rank == options.get("bad_rank"):
         failure, failure_step = ("watchdog", "python")[attempt % 2], 5
 

@@ -5,18 +5,17 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
-from unittest import mock
 
-from launching import Launch, rows, wait_for
+from launching import INTERVAL, Launch, wait_for
 
 HERE = Path(__file__).parent
 # DDP waits for the GPU in a process's first 10 steps, to time them. The last three come later.
-STEPS, FAULT_AT, CHECKPOINT_AT = 20, 6, 4
+STEPS, FAULT_AT, CHECKPOINT_AT = 20, 8, 5
+SNAPSHOTS = range(INTERVAL, FAULT_AT, INTERVAL)  # the last one is two updates before the fault
 BAD_BATCH_AT = 5  # as FAULT_AT, more than 10 steps before the last three
 TIMEOUT_S = 280
-PATIENT = ("detection.hang_s=120", "detection.node_lease_s=60")  # for a busy machine
 # Emulated streams lag at random under ftrain, and not in the reference.
 DELAYS = {"EMULATED_GPU_DELAY_SEED": os.environ.get("EMULATED_GPU_DELAY_SEED", "1")}
 
@@ -47,21 +46,8 @@ def torchrun(folder, script, cases, ranks=2, **options):
     return {case: results(folder, case, ranks) for case in cases}
 
 
-def launching(folder, script, *tokens):
-    return launching_command(folder, *tokens, str(HERE / script))
-
-
-@contextmanager
-def launching_command(folder, *words, **variables):
-    with mock.patch.dict(os.environ, DELAYS | variables):
-        launch = Launch(folder, *PATIENT, *words[:-1], script=words[-1])
-    try:
-        yield launch
-    except BaseException as error:
-        error.add_note(f"the launch showed:\n{launch.shown}")
-        raise
-    finally:
-        kill_all(launch)
+def launching(folder, script, *tokens, **options):
+    return Launch(folder, *tokens, script=HERE / script, env=DELAYS, **options)
 
 
 def kill_all(launch):
@@ -73,10 +59,6 @@ def kill_all(launch):
                 os.kill(pid, number)
     launch.popen.wait()
     assert launch.gone_after(60)
-
-
-def events(launch, kind):
-    return [event for event in rows(launch.run_dir / "events.jsonl") if event["kind"] == kind]
 
 
 def until(launch, condition):
@@ -95,14 +77,14 @@ def waiting(launch, rank):
     return [int(pid) for pid in until(launch, lambda: path.exists() and path.read_text()).split()]
 
 
-def finish(launch, level, steps):
+def finish(launch, level, steps=SNAPSHOTS):
     """The launch must end well, after one restore of one of these steps from this source."""
     assert launch.wait(TIMEOUT_S) == 0
-    plans = [event["formation"]["restore"] for event in events(launch, "formation")]
-    assert [plan["level"] for plan in plans] == ["fresh", level]
-    assert plans[1]["version"]["step"] in steps
-    checks = {incident["check"] for incident in events(launch, "incident")}
-    assert checks <= ({"exact"} if level == "memory" else {"exact", "unchecked"})
+    plans = [event["formation"]["restore"] for event in launch.events("formation")]
+    assert [plan["level"] for plan in plans] == ["fresh"] * (level != "durable") + [level]
+    assert plans[-1]["version"]["step"] in steps
+    checks = [incident["check"] for incident in launch.events("incident")]
+    assert checks == {"durable": [], "checkfree": ["unchecked"]}.get(level, ["exact"])
     for complaint in ("could not reproduce", "may differ", "is not saved"):
         assert complaint not in launch.shown
 
@@ -114,7 +96,8 @@ def crash(folder, script, case):
     with launching(folder, script, "--nproc-per-node=2", every) as launch:
         for rank in (0, 1):
             waiting(launch, rank)
-        until(launch, lambda: events(launch, "published"))
+        until(launch, lambda: launch.events("published"))
+        kill_all(launch)
 
 
 def resume(folder, script, case, ranks=2):
@@ -137,9 +120,9 @@ def killed(folder, script, case, source):
         waiting(launch, 0)
         rank, agent = waiting(launch, 1)
         if source == "parity":
-            until(launch, lambda: {one["data"]["node"] for one in events(launch, "parity")} >= {0})
+            until(launch, lambda: {one["data"]["node"] for one in launch.events("parity")} >= {0})
         os.kill(rank if source == "memory" else agent, signal.SIGKILL)
-        finish(launch, source, range(FAULT_AT - 2 if source == "memory" else 1, FAULT_AT + 1))
+        finish(launch, source)
     return results(folder, case, 2)
 
 
@@ -147,15 +130,15 @@ def with_nans(folder, script, case):
     """The results of two nodes after a transient NaN, a faulty node and a bad batch."""
     write_options(folder, ftrain=True, cases=[case])
     faults = (
-        "{kind:nan_once,at_step:1,rank:0},{kind:nan_on_node,at_step:3,node:1},"
+        "{kind:nan_once,at_step:2,rank:0},{kind:nan_on_node,at_step:3,node:1},"
         f"{{kind:nan_batch,at_step:{BAD_BATCH_AT},rank:1}}"
     )
     tokens = "--local-nodes=2", "--spares=1", "numerics=skip", f"faults.schedule=[{faults}]"
     with launching(folder, script, *tokens) as launch:
         assert launch.wait(TIMEOUT_S) == 0
-        decisions = [(e["data"]["action"], e["data"]["step"]) for e in events(launch, "numerics")]
+        decisions = [(e["data"]["action"], e["data"]["step"]) for e in launch.events("numerics")]
         verdicts = [one for one in decisions if one[0] not in ("replay", "spare")]
-        assert verdicts == [("transient", 1), ("node", 3), ("skip", BAD_BATCH_AT)]
+        assert verdicts == [("transient", 2), ("node", 3), ("skip", BAD_BATCH_AT)]
     return results(folder, case, 2)
 
 

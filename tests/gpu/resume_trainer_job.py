@@ -22,8 +22,8 @@ class Subclass(Trainer):
 
     def compute_loss(self, model, inputs, **named):
         loss = super().compute_loss(model, inputs, **named)
-        if self.count % 6 == 0:
-            self.recent = {"ids": inputs["input_ids"][:, : 1 + self.count % 5]}
+        if self.count % 5 == 0:
+            self.recent = {"ids": inputs["input_ids"][:, : 1 + self.count % 4]}
         self.count += 1
         self.average.bias.data.mul_(0.5).add_(loss.detach())
         scale = self.average.bias.detach().sum() + self.constant.weight.detach().sum()

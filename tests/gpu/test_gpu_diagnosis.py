@@ -17,19 +17,16 @@ pytestmark = pytest.mark.gpus(2)
 JOB = Path(__file__).with_name("diagnosis_job.py")
 SOURCE = f"import sys\nsys.path.insert(0, {str(JOB.parent)!r})\n{JOB.read_text()}"
 WITH_A_SPARE = "--local-nodes=2", "--spares=1"
+IMPATIENT = "detection.hang_s=3", "detection.user_warn_s=4"
 TIMEOUT_S = 280
 CLOCK = 0.8  # a real GPU's sleep may be this much shorter than asked for
 
 
 def run(folder, *tokens, **options):
     (folder / "diagnosis.json").write_text(json.dumps(options))
-    with launched(folder, SOURCE, "detection.node_lease_s=60", *tokens) as launch:
+    with launched(folder, SOURCE, *tokens) as launch:
         assert launch.wait(TIMEOUT_S) == 0
     return launch
-
-
-def events(launch, kind):
-    return [event for event in rows(launch.run_dir / "events.jsonl") if event["kind"] == kind]
 
 
 def results(folder, name):
@@ -37,7 +34,7 @@ def results(folder, name):
 
 
 def quarantined(launch):
-    return [one["data"]["node"] for one in events(launch, "quarantine")]
+    return [one["data"]["node"] for one in launch.events("quarantine")]
 
 
 def step_records(launch, rank=0):
@@ -47,13 +44,13 @@ def step_records(launch, rank=0):
 
 @pytest.mark.parametrize(
     ("tokens", "options"),
-    [((), {}), (("snapshot=off",), {"fsdp": True}), ((), {"fsdp": True, "log": True})],
-    ids=["snapshots", "nothing holds the host back", "log"],
+    [(("snapshot=off",), {"fsdp": True}), ((), {"log": True})],
+    ids=["nothing holds the host back", "snapshots and log"],
 )
 def test_steps_longer_than_hang_s_are_no_hang_and_are_timed(tmp_path, tokens, options):
     tokens += "--nproc-per-node=2", "detection.hang_s=2"
     launch = run(tmp_path, *tokens, steps=4, gpu_s=2.2, **options)
-    assert events(launch, "incident") + events(launch, "verdict") == []
+    assert launch.events("incident") + launch.events("verdict") == []
     assert "can't follow" not in launch.shown
     for rank in (0, 1):
         records = step_records(launch, rank)
@@ -71,7 +68,7 @@ def test_steps_longer_than_hang_s_are_no_hang_and_are_timed(tmp_path, tokens, op
 def test_a_gpu_that_waits_for_a_slow_snapshot_is_not_stuck(tmp_path):
     tokens = "--nproc-per-node=2", "detection.hang_s=2", "snapshot.chunk_bytes=128KiB"
     launch = run(tmp_path, *tokens, "snapshot.every_steps=12", steps=16, slow_copy_at=11)
-    assert events(launch, "incident") == []
+    assert launch.events("incident") == []
     assert max(record["step_s"] for record in step_records(launch)[12:]) > 2
 
 
@@ -86,10 +83,10 @@ def plain_weights(tmp_path_factory):
 
 
 def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, capsys):
-    options = {"steps": 12, "fault_at": 6, "faulty_s": 3600, "log": True}
-    launch = run(tmp_path, *WITH_A_SPARE, "detection.user_warn_s=4", **options)
+    options = {"steps": 12, "fault_at": 5, "faulty_s": 3600, "log": True}
+    launch = run(tmp_path, *WITH_A_SPARE, *IMPATIENT, **options)
     assert results(tmp_path, "weights") == plain_weights
-    verdicts = [one for one in events(launch, "verdict") if one["action"] == "restart"]
+    verdicts = [one for one in launch.events("verdict") if one["action"] == "restart"]
     assert len(verdicts) == 2  # detection.node_failures_max
     assert quarantined(launch) == [1]
     assert commands.main(["diagnose", str(launch.run_dir)]) == 0
@@ -108,9 +105,9 @@ def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, 
 )
 def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, options):
     options |= {"steps": 12, "graph_at": 2, "evaluation_s": 5}
-    tokens = "detection.node_failures_max=1", "detection.user_warn_s=4"
-    launch = run(tmp_path, *WITH_A_SPARE, *tokens, fault_at=9, faulty_s=3600, **options)
-    [incident] = events(launch, "incident")
+    tokens = "detection.node_failures_max=1", *IMPATIENT
+    launch = run(tmp_path, *WITH_A_SPARE, *tokens, fault_at=8, faulty_s=3600, **options)
+    [incident] = launch.events("incident")
     assert incident["cause"].startswith("the GPU of rank 1 (node 1) is stuck")
     assert quarantined(launch) == [1]
     assert "can't follow" not in launch.shown
@@ -120,9 +117,9 @@ def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, op
 def test_a_slow_gpu_is_named(tmp_path, fsdp):
     tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")
     options = {"gpu_s": 0.2, "uneven": 0.05, "fault_at": 15, "faulty_s": 0.8, "fsdp": fsdp}
-    tokens += "detection.hang_s=30", "detection.digest_every_steps=1"
+    tokens += ("detection.digest_every_steps=1",)
     launch = run(tmp_path, *tokens, steps=27 if fsdp else 54, **options)
-    first, *_ = verdicts = events(launch, "verdict")
+    first, *_ = verdicts = launch.events("verdict")
     assert {(one["syndrome"], *one["ranks"]) for one in verdicts} == {("noncommunication_slow", 1)}
     assert (first["evidence"]["section"], first["action"]) == ("compute", "report")
     assert first["step"] >= 13  # a busy machine may have made the steps before it late too

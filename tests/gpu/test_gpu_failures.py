@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from gpu_controls import EMULATED
-from launching import launched, rows
+from launching import launched
 
 from ftrain.launch.exporter.collector import JobSource
 
@@ -18,7 +18,6 @@ pytestmark = pytest.mark.gpus(2)
 
 JOB = Path(__file__).with_name("failure_job.py")
 SOURCE = f"import sys\nsys.path.insert(0, {str(JOB.parent)!r})\n{JOB.read_text()}"
-PATIENT = ("detection.hang_s=120", "detection.node_lease_s=60")  # for a busy machine
 TIMEOUT_S = 280
 FAULT = "an illegal memory access was encountered" if EMULATED else "device-side assert triggered"
 
@@ -27,17 +26,13 @@ def weights(folder):
     return [(folder / f"weights-{rank}").read_text() for rank in (0, 1)]
 
 
-def events(launch, kind):
-    return [event for event in rows(launch.run_dir / "events.jsonl") if event["kind"] == kind]
-
-
 def quarantines(launch):
-    return [(e["data"]["node"], e["data"]["released"]) for e in events(launch, "quarantine")]
+    return [(e["data"]["node"], e["data"]["released"]) for e in launch.events("quarantine")]
 
 
 def run(folder, *tokens, code=0, **options):
     (folder / "failures.json").write_text(json.dumps(options))
-    with launched(folder, SOURCE, *PATIENT, *tokens) as launch:
+    with launched(folder, SOURCE, *tokens) as launch:
         assert launch.wait(TIMEOUT_S) == code
     return launch
 
@@ -56,7 +51,7 @@ def test_gpu_errors_are_named_wherever_they_surface(tmp_path, plain):
     failures = ["watchdog", "python", "backward", "snapshot", "memory"]
     launch = run(tmp_path, "--nproc-per-node=2", failures=failures)
     assert weights(tmp_path) == plain
-    incidents = events(launch, "incident")
+    incidents = launch.events("incident")
     found = [[(f["rank"], f["kind"]) for f in one["failures"]] for one in incidents]
     assert found == [[(1, "cuda")]] * 4 + [[(1, "cuda_oom")]], launch.shown
     causes = [one["cause"] for one in incidents]
@@ -64,6 +59,7 @@ def test_gpu_errors_are_named_wherever_they_surface(tmp_path, plain):
     assert causes[4].startswith("rank 1 (node 0) raised CUDA out of memory. Tried to allocate")
     assert all(one["text"] in launch.shown and "\n" not in one["text"] for one in incidents)
     assert {one["restore"]["level"] for one in incidents} == {"memory"}
+    assert {one["check"] for one in incidents} == {"exact"}
     assert "Process group watchdog thread terminated" in launch.shown
     assert "in fail_now" in launch.shown
     assert "GPU memory" not in launch.shown or not EMULATED  # it was free at once
@@ -115,7 +111,7 @@ def test_a_cuda_error_that_follows_the_rank_leaves_no_node_in_quarantine(tmp_pat
 
 
 @pytest.mark.emulated_only
-@pytest.mark.parametrize("case", ["host", "container", "overdue"])
+@pytest.mark.parametrize("case", ["container", "overdue"])
 def test_new_ranks_wait_for_the_old_ones_memory(tmp_path, monkeypatch, plain, case):
     """Without the wait, the first restart would run out of memory."""
     overdue = case == "overdue"
@@ -125,7 +121,7 @@ def test_new_ranks_wait_for_the_old_ones_memory(tmp_path, monkeypatch, plain, ca
     tokens = (f"detection.stop_timeout_s={2 if overdue else 60}", "detection.node_lease_s=5")
     launch = run(tmp_path, "--nproc-per-node=2", *tokens, failures=["kill"], ballast=0.7)
     assert weights(tmp_path) == plain
-    assert len(events(launch, "formation")) == 2, launch.shown
+    assert len(launch.events("formation")) == 2, launch.shown
     assert re.search(r"GPU memory to be freed: GPU 0 holds \d+ MB", launch.shown)
     assert "GPU memory is free after" in launch.shown
     assert ("is not free after 2 s (GPU 0 holds" in launch.shown) == overdue

@@ -1,7 +1,7 @@
 """An idle rank is found while the host of the rank that waits for it uses CPU time."""
 
 import pytest
-from launching import launched, rows
+from launching import launched
 
 pytestmark = pytest.mark.gpus(2)
 
@@ -48,11 +48,11 @@ for step, _ in session.steps():
 
 
 def test_an_idle_rank_is_restarted_without_a_session_and_in_an_evaluation(tmp_path):
-    tokens = "--nproc-per-node=2", "detection.node_lease_s=60", "detection.node_failures_max=0"
+    tokens = "--nproc-per-node=2", "detection.hang_s=3", "detection.node_failures_max=0"
     timeouts = "detection.user_warn_s=4", "detection.user_stall_s=8", "--max-restarts=5"
     with launched(tmp_path, SOURCE, *tokens, *timeouts) as launch:
         assert launch.wait(280) == 0
-    verdicts = [one for one in rows(launch.run_dir / "events.jsonl") if one["kind"] == "verdict"]
+    verdicts = launch.events("verdict")
     restarts = [
         one for one in verdicts if one["action"] == "restart" and "phase" in one["evidence"]
     ]

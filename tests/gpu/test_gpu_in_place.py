@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 
 
 def test_a_rollback_in_place_ends_with_the_undisturbed_weights(tmp_path):
-    faults, options = {3: {"ranks": [1]}, 12: {"ranks": [0, 1]}}, {"gpu": True, "epochs": False}
+    faults, options = {4: {"ranks": [1]}, 12: {"ranks": [0, 1]}}, {"gpu": True, "epochs": False}
     with (
         mock.patch.dict("os.environ", DELAYS),
         disturbed(tmp_path, "--nproc-per-node=2", faults=faults, **options) as launch,

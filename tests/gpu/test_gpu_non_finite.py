@@ -3,7 +3,7 @@
 import pytest
 from launching import rows
 from live_samples import assert_equal_samples
-from resume_runs import TIMEOUT_S, events, launching
+from resume_runs import TIMEOUT_S, launching
 
 SCRIPT = """
 import json, math, sys, torch, ftrain
@@ -31,12 +31,14 @@ print("finite:", bool(model[0].weight.isfinite().all()))
 def test_detection_adds_no_synchronisation_and_finds_the_step(tmp_path, request):
     script = tmp_path / "train.py"
     script.write_text(SCRIPT.format(tests=str(request.path.parent)))
-    with launching(tmp_path, script, "faults.kind=nan_once", "faults.at_step=103") as launch:
+    fault = "faults.kind=nan_batch", "faults.at_step=103", "numerics=skip"
+    with launching(tmp_path, script, *fault) as launch:
         assert launch.wait(TIMEOUT_S) == 0
         assert "finite: True" in launch.shown
-    (incident,) = events(launch, "incident")
-    (failure,) = incident["failures"]
-    assert (failure["kind"], failure["step"], failure["origin"]) == ("non_finite", 103, True)
+    failures = [one for incident in launch.events("incident") for one in incident["failures"]]
+    # The snapshot after step 104 shows it, and the replay finds the step.
+    found = [(one["kind"], one["step"], one["origin"]) for one in failures]
+    assert found == [("non_finite", 104, False), ("non_finite", 103, True)]
     counts = [row["count"] for row in rows(tmp_path / "counts.jsonl")]
     assert len(set(counts[5:104])) == 1  # across the check of the buffers at step 100
 

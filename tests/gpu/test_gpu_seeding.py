@@ -13,7 +13,7 @@ raise SystemExit(os.environ["TORCHELASTIC_RESTART_COUNT"] == "0")
 
 
 def test_the_gpu_is_seeded_without_initializing_cuda(tmp_path):
-    with launched(tmp_path, SCRIPT, "detection.node_lease_s=60") as launch:
+    with launched(tmp_path, SCRIPT) as launch:
         assert launch.wait(280) == 0
     first, second = rows(tmp_path / "drawn.jsonl")
     assert first == second

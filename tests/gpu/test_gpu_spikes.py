@@ -2,7 +2,7 @@
 
 import pytest
 from launching import rows
-from resume_runs import TIMEOUT_S, events, launching
+from resume_runs import TIMEOUT_S, launching
 
 SCRIPT = """
 import json, os, sys, torch, ftrain
@@ -34,8 +34,8 @@ def test_a_spike_is_dated_and_rewound_without_a_synchronisation(tmp_path, reques
     fault = "faults.schedule=[{kind:spike,at_step:40,factor:200}]"
     with launching(tmp_path, script, fault, "numerics=rewind") as launch:
         assert launch.wait(TIMEOUT_S) == 0
-    assert [event["data"]["step"] for event in events(launch, "spike")] == [41]
-    assert [event["data"]["skip"] for event in events(launch, "numerics")] == [
+    assert [event["data"]["step"] for event in launch.events("spike")] == [41]
+    assert [event["data"]["skip"] for event in launch.events("numerics")] == [
         {"step": 31, "count": 30}
     ]
     assert len({row["count"] for row in rows(tmp_path / "counts.jsonl")[5:44]}) == 1

@@ -12,13 +12,13 @@ pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 @pytest.mark.parametrize(("backend", "compiled"), [("nccl", True), ("nccl2", False)])
 def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled):
     faults = {
-        3: {"rank": 1, "kind": "SIGKILL"},
-        7: {"rank": 0, "kind": "SIGSTOP", "in": "fsdp"},
+        5: {"rank": 1, "kind": "SIGKILL"},
+        8: {"rank": 0, "kind": "SIGSTOP", "in": "fsdp"},
         12: {"rank": 1, "kind": "drain"},
-        18: {"rank": 0, "kind": "SIGKILL", "again": True},
+        17: {"rank": 0, "kind": "SIGKILL", "again": True},
     }
     if compiled:  # each new process compiles for seconds
-        del faults[18]
+        del faults[17]
     options = {"steps": 20, "backend": backend, "compiled": compiled, "epochs": not compiled}
     tokens = "--local-nodes=2", "--spares=1", "detection.hang_s=5"
     with (

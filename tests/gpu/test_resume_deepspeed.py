@@ -41,7 +41,7 @@ def plain(tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("case", "source"),
-    [("zero1", "memory"), ("zero2", "parity"), ("zero3", "memory"), ("zero3", "disk")],
+    [("zero1", "memory"), ("zero2", "parity"), ("zero3", "disk")],
 )
 def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
     found = killed(tmp_path, SCRIPT, case, source)

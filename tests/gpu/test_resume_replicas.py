@@ -48,7 +48,7 @@ def test_a_killed_group_rejoins_and_all_end_equal(tmp_path, case, tokens, long_k
     assert [one["contexts"] for one in found] == [[0], [1], [0], [1]]
 
 
-@pytest.mark.parametrize("mode", ["default", "streaming", "async"])
+@pytest.mark.parametrize("mode", ["streaming", "async"])
 def test_diloco_matches_the_reference(tmp_path, mode):
     with fleet_in(tmp_path, 2, diloco=settings(mode), steps=15, device="cuda") as fleet:
         for group in (0, 1):

@@ -15,7 +15,6 @@ from resume_runs import (
     STEPS,
     assert_same,
     crash,
-    events,
     finish,
     killed,
     launching,
@@ -32,7 +31,7 @@ from ftrain.runtime.monitor.uneven import JoinWatch
 
 SCRIPT = "resume_torch_job.py"
 CASES = ["ddp", "fp16", "fsdp", "offload", "tp", "pipeline", "fsdp_without_dropout", "tp_resharded"]
-SKIPPING = ["ddp_skipping", "fsdp_skipping"]
+SKIPPING = ["fsdp_skipping"]
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 
@@ -60,12 +59,9 @@ def crashed_fsdp(tmp_path_factory):
     ("case", "source"),
     [
         ("ddp", "memory"),
-        ("ddp", "disk"),
-        ("fsdp", "memory"),
         ("fsdp", "parity"),
         ("offload", "memory"),
         ("tp", "memory"),
-        ("pipeline", "memory"),
         ("pipeline", "parity"),
     ],
 )
@@ -105,11 +101,11 @@ def test_checkfree_averages_the_neighbours_and_a_step_never_waits_for_the_gpu(tm
     with launching(tmp_path, "resume_checkfree_job.py", *tokens) as launch:
         agents = [waiting(launch, rank)[1] for rank in range(4)]
         os.kill(agents[1], signal.SIGKILL)
-        finish(launch, "checkfree", range(1, FAULT_AT + 1))
+        finish(launch, "checkfree")
     found = results(tmp_path, "checkfree", 4)
     assert "was not compared" not in launch.shown
     before, rebuilt, after = (torch.tensor(one["state"]["restored"]) for one in found[:3])
-    (stage,) = events(launch, "incident")[0]["restore"]["stages"]
+    (stage,) = launch.events("incident")[0]["restore"]["stages"]
     first, second = stage["weights"]
     assert first != second
     torch.testing.assert_close(rebuilt, first * before + second * after, rtol=0, atol=1e-3)

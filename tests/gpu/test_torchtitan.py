@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from resume_runs import TIMEOUT_S, events, launching_command
+from launching import FTRAIN, Launch
+from resume_runs import DELAYS, TIMEOUT_S, until
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.checkpoint.format_utils import _EmptyStateDictLoadPlanner, _load_state_dict
@@ -75,9 +76,11 @@ def torchrun(folder, recipe, ranks):
     return (folder / "torchrun.log").read_text()
 
 
-def attached(folder, recipe, ranks, *tokens):
+def attached(folder, recipe, ranks, *tokens, **harness):
     options = ("--attach", f"--nproc-per-node={ranks}", "launch.threads_per_rank=1", *tokens)
-    return launching_command(folder, *options, *program(recipe), **variables())
+    return Launch(
+        folder, *options, *program(recipe), script=None, env=DELAYS | variables(), **harness
+    )
 
 
 def kill_at(step, rank=1):
@@ -87,9 +90,8 @@ def kill_at(step, rank=1):
 def finish(launch):
     """The launch must end well, after one restart that restored ftrain's state."""
     assert launch.wait(TIMEOUT_S) == 0
-    plans = [event["formation"]["restore"] for event in events(launch, "formation")]
-    assert [plan["version"] is not None for plan in plans] == [False, True]
-    assert {incident["check"] for incident in events(launch, "incident")} <= {"exact", "unchecked"}
+    (incident,) = launch.events("incident")
+    assert (incident["restore"]["level"], incident["check"]) == ("memory", "exact")
     for complaint in ("carry over", "may differ", "is not saved", "may keep different state"):
         assert complaint not in launch.shown
 
@@ -137,29 +139,38 @@ def test_fsdp_with_tensor_and_expert_parallelism_ends_as_under_torchrun(tmp_path
 
 @pytest.mark.gpus(2)
 def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchrun(tmp_path):
+    """At the kill, torchtitan's newest checkpoint is newer than ftrain's snapshot."""
     printed = torchrun(tmp_path / "plain", "pipeline", 2)
     prepare(tmp_path)
     start = own_checkpoint(tmp_path / "plain", OWN_CHECKPOINT)
     shutil.copytree(start, own_checkpoint(tmp_path, OWN_CHECKPOINT))
-    with attached(tmp_path, "pipeline", 2, kill_at(5)) as launch:
+    with attached(tmp_path, "pipeline", 2, "snapshot.every_steps=4", kill_at(6)) as launch:
         finish(launch)
-    assert saved(tmp_path) == saved(tmp_path / "plain")
+    assert saved(tmp_path, STEPS + 1) == saved(tmp_path / "plain", STEPS + 1)
     later = {one for one in metrics(printed) if int(re.search(r"\d+", one)[0]) > OWN_CHECKPOINT}
     assert metrics(rank_logs(launch)) == later
     assert rank_logs(launch).count("Loading the checkpoint") == 2  # once on each rank
 
 
-def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path):
+def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monkeypatch):
+    """The first launch starts cold and is stopped. The second has the default settings."""
     torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
     prepare(tmp_path)
-    with attached(tmp_path, "cuda_graphs", 1, kill_at(5, rank=0)) as launch:
-        finish(launch)
-    assert saved(tmp_path) == saved(tmp_path / "plain")
+    with monkeypatch.context() as cold:
+        cold.delenv("WARM_START_PATH", raising=False)
+        with attached(tmp_path, "cuda_graphs_until_stopped", 1) as launch:
+            until(launch, (tmp_path / "waiting").exists)
+            launch.popen.terminate()
+            assert launch.wait(TIMEOUT_S) == 75
+    (stopped,) = (event["version"]["step"] for event in launch.events("published"))
+    assert stopped == 2
 
-    rollback = ["checkpoints", "rollback", "run", f"--step={STEPS}", f"--skip={STEPS}:{STEPS + 1}"]
-    subprocess.run([sys.executable, "-m", "ftrain.launch.cli", *rollback], cwd=tmp_path, check=True)
-    with attached(tmp_path, "cuda_graphs_longer", 1) as launch:
-        assert launch.wait(TIMEOUT_S) == 0
+    rollback = ["checkpoints", "rollback", "run", "--step=2", f"--skip={STEPS}:{STEPS + 1}"]
+    subprocess.run([*FTRAIN, *rollback], cwd=tmp_path, check=True)
+    with attached(tmp_path, "cuda_graphs_longer", 1, kill_at(5, rank=0), settings=()) as launch:
+        finish(launch)
+    assert "resumes at step 2" in launch.shown
+    assert saved(tmp_path) == saved(tmp_path / "plain")
     found, unskipped = saved(tmp_path, STEPS + 2), saved(tmp_path / "plain", STEPS + 2)
     for key in ("dataloader", "lr_scheduler"):
         assert found[key] == unskipped[key]

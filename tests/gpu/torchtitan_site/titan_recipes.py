@@ -1,6 +1,9 @@
 """torchtitan recipes for tiny Qwen3 models. The data and tokenizer are in the folder."""
 
+import gc
+import time
 from dataclasses import replace
+from pathlib import Path
 
 from grain import ReadOptions
 from titan_stand_ins import CausalAttention
@@ -96,7 +99,9 @@ def fsdp_tp_ep():
 def pipeline():
     """Two stages on each rank."""
     schedule = {"pipeline_parallel_schedule": "Interleaved1F1B", "num_pp_microbatches": 2}
-    return _recipe(layers=2, pipeline_parallel_degree=2, **schedule)
+    config = _recipe(layers=2, pipeline_parallel_degree=2, **schedule)
+    config.training.steps += 1
+    return config
 
 
 def cuda_graphs():
@@ -106,6 +111,22 @@ def cuda_graphs():
     config.optim.enable_cuda_graph = True
     config.validator = None
     return config
+
+
+def cuda_graphs_until_stopped():
+    """Its second step lasts until the request to stop has reached the rank."""
+    log = MetricsProcessor.log
+
+    def wait_and_log(self, step, *arguments, **named):
+        if step == 2:
+            (lifecycle,) = (o for o in gc.get_objects() if type(o).__name__ == "StepLifecycle")
+            Path("waiting").touch()
+            while not lifecycle.stopping:
+                time.sleep(0.02)
+        log(self, step, *arguments, **named)
+
+    MetricsProcessor.log = wait_and_log
+    return cuda_graphs()
 
 
 def cuda_graphs_longer():
