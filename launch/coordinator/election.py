@@ -96,9 +96,10 @@ class ElectionCandidate(ABC):
 
     async def _campaign(self) -> Term:
         """Wait for a term.  Meanwhile connections are closed, so that clients look again."""
-        away = await asyncio.start_server(
-            lambda _, writer: writer.close(), sock=self._listener.dup()
-        )
+        # An asyncio server would leave open a connection that it accepts just before its close().
+        loop = asyncio.get_running_loop()
+        self._listener.setblocking(False)
+        loop.add_reader(self._listener, _refuse, self._listener)
         store = self._store
         try:
             while True:
@@ -111,7 +112,7 @@ class ElectionCandidate(ABC):
                     return term
                 self._not_elected()
         finally:
-            away.close()
+            loop.remove_reader(self._listener)
 
     async def _lead(self, term: Term) -> None:
         serving = asyncio.create_task(self._serve(term))
@@ -155,3 +156,8 @@ class ElectionCandidate(ABC):
         if text != self._last_warning:
             self._announce(Notice("warning", text, {}))
         self._last_warning = text
+
+
+def _refuse(listener: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        listener.accept()[0].close()
