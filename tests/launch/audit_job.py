@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-STEPS = 14
+STEPS = 17
 
 
 def make_model():
@@ -66,13 +66,13 @@ def main(kind, option=""):
     counted, _seen = session.state.setdefault("counted", []), []
     ticks = 0
     for step, batch in session.steps():
-        ticks += option == "counter"
+        ticks += option == "kills" and step >= 10
         counted.append(step)
         _seen.append(step)
         with open(f"steps.{rank}", "a") as file:
             file.write(f"{step} ")
         again = _seen.count(step) == 2
-        if rank == 1 and option in ("kills", "noise") and (step, again) == (9, option == "kills"):
+        if rank == 1 and (option, step, again) in (("kills", 6, True), ("noise", 11, False)):
             kill_once("rank killed", os.getpid())
         if rank == 0 and option == "kills" and (step, again) == (3, True):
             kill_once("coordinator killed", int(Path("run/state/coordinator.pid").read_text()))

@@ -5,13 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from launching import launched, rows
+from launching import launched
 
 JOB = Path(__file__).with_name("budget_job.py")
-
-
-def events(launch, kind):
-    return [event for event in rows(launch.run_dir / "events.jsonl") if event["kind"] == kind]
 
 
 def ends(folder):

@@ -4,6 +4,7 @@ With the argument ``plain`` it is the reference: one process without ftrain, who
 global one.
 """
 
+import itertools
 import json
 import os
 import sys
@@ -20,6 +21,7 @@ BATCH = 2 * TOTAL if PLAIN else 2
 SAMPLES = 2 * TOTAL * 6 - 1  # five steps; a sampler that pads for two or more ranks has six
 EPOCHS = int(os.environ["EPOCHS"])
 
+updates = itertools.count()
 torch.set_default_dtype(torch.float64)
 torch.manual_seed(0)
 x, y = torch.randn(SAMPLES, 4), torch.randn(SAMPLES, 1)
@@ -40,7 +42,7 @@ def stepped(step, epoch):
     """Record the weights.  While the file ``slow-WORLD`` exists, each step takes longer."""
     weights = torch.nn.utils.parameters_to_vector(network.parameters())
     record(step=step, epoch=epoch, weights=weights.tolist())
-    until = time.monotonic() + 0.05 * step
+    until = time.monotonic() + min(3.0, 0.02 * 1.3 ** next(updates))
     while Path(f"slow-{WORLD}").exists() and time.monotonic() < until:
         time.sleep(0.02)
 

@@ -53,13 +53,13 @@ def record(kind, step, **fields):
         print(json.dumps(fields | dict(digest=hashlib.sha256(data).hexdigest())), file=out)
 
 session.on_membership_change(lambda: record("restored", session.step))
-pause_s = 0.15
+pause_s = 0.03
 for step, batch in session.steps():
     (model(x[batch]) - y[batch]).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
     record("step", step + 1, samples=batch.tolist())
-    pause_s += 0.05
+    pause_s = min(3.0, 1.4 * pause_s)
     time.sleep(pause_s if os.path.exists("slow") else 0.0)
 weights = whole(model.parameters())
 if rank == 0:

@@ -5,7 +5,7 @@ import os
 import signal
 
 import pytest
-from launching import launched, rows, wait_for
+from launching import launched, wait_for
 
 from ftrain.comms.membership.protocol.roster import Trouble, is_consequence
 from ftrain.launch.agent.rank_environment import RankPlacement
@@ -27,10 +27,6 @@ if attempt == "0":
     os.write(2, f"Process group watchdog thread terminated with exception: {error}\\n".encode())
     os.abort()
 """
-
-
-def incidents(launch):
-    return [e for e in rows(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
 
 
 def test_a_survivors_timeout_is_a_consequence_of_a_cuda_error(tmp_path):
@@ -71,7 +67,7 @@ def test_a_rank_that_is_slow_to_die_is_the_cause_and_is_waited_for(tmp_path):
             os.kill(slow, signal.SIGKILL)
             os.waitpid(slow, WAIT_ALL)
         assert launch.wait() == 0
-    (incident,) = incidents(launch)
+    (incident,) = launch.events("incident")
     assert incident["cause"] == (
         "rank 1 (node 0) raised CUDA error: uncorrectable ECC error encountered"
     )

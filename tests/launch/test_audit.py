@@ -10,7 +10,6 @@ from launching import launched, rows
 from test_non_finite import schedule
 
 from ftrain.comms.errors import ConfigError
-from ftrain.comms.events import read_events
 from ftrain.launch.cli import main
 from ftrain.runtime.config.resolve import resolve
 
@@ -43,12 +42,8 @@ def plain(accumulate=1):
     return job.weights(parameters)
 
 
-def events(launch, kind):
-    return [e for e in read_events(launch.run_dir / "events.jsonl") if e["kind"] == kind]
-
-
 def audits(launch):
-    found = (event["data"] for event in events(launch, "audit"))
+    found = (event["data"] for event in launch.events("audit"))
     return sorted((one["step"], one["outcome"], one["node"]) for one in found)
 
 
@@ -67,14 +62,14 @@ def test_a_flipped_gradient_is_outvoted_under_ddp(tmp_path, capsys):
     with launched(tmp_path, source("ddp"), *tokens) as launch:
         assert launch.wait() == 0, launch.shown
     assert_undisturbed(tmp_path)
-    equal = [(step, "equal", -1) for step in (3, 9, 12)]
+    equal = [(step, "equal", -1) for step in (3, 9, 12, 15)]
     assert audits(launch) == sorted([*equal, (6, "corrupt", 0)])
-    assert steps_run(tmp_path) == sorted([*range(job.STEPS), 3, 6, 6, 9, 12])
+    assert steps_run(tmp_path) == sorted([*range(job.STEPS), 3, 6, 6, 9, 12, 15])
     records = [row for row in rows(launch.run_dir / "steps/rank1.jsonl") if row["kind"] == "step"]
     assert [record["step"] for record in records] == list(range(job.STEPS))
-    assert not events(launch, "incident")
+    assert not launch.events("incident")
     assert launch.shown.count("audit of step") == 1
-    assert "3 equal, 1 corrupt" in launch.shown
+    assert "4 equal, 1 corrupt" in launch.shown
     for command in ("status", "report"):
         main([command, str(launch.run_dir)])
         assert "audit of step 6: silent corruption" in capsys.readouterr().out
@@ -84,7 +79,7 @@ def test_a_flipped_gradient_is_outvoted_under_ddp(tmp_path, capsys):
 def test_a_node_that_flips_twice_under_fsdp2_is_replaced_although_updates_accumulate(tmp_path):
     flips = schedule("gradient_flip,at_step:4,rank:1", "gradient_flip,at_step:7,rank:1")
     tokens = "--local-nodes=2", "--spares=1", EVERY, flips
-    with launched(tmp_path, source("fsdp2", "accumulate"), *tokens) as launch:
+    with launched(tmp_path, source("fsdp2", "accumulate"), *tokens, update_steps=2) as launch:
         assert launch.wait() == 0, launch.shown
     assert_undisturbed(tmp_path, accumulate=2)
     assert [one for one in audits(launch) if one[1] != "equal"] == [
@@ -95,29 +90,27 @@ def test_a_node_that_flips_twice_under_fsdp2_is_replaced_although_updates_accumu
 
 
 @pytest.mark.slow
-def test_kills_during_audits_raise_no_alarm(tmp_path):
-    with launched(tmp_path, source("ddp", "kills"), "--nproc-per-node=2", EVERY) as launch:
+def test_kills_during_audits_raise_no_alarm_and_an_unsaved_counter_ends_them(tmp_path):
+    tokens = "--nproc-per-node=2", "snapshot.every_steps=5", EVERY
+    with launched(tmp_path, source("ddp", "kills"), *tokens) as launch:
         assert launch.wait() == 0, launch.shown
     assert {path.name for path in tmp_path.glob("* killed")} == {
         "rank killed",
         "coordinator killed",
     }
     assert_undisturbed(tmp_path)
-    assert {outcome for _, outcome, _ in audits(launch)} == {"equal"}
-    assert steps_run(tmp_path)[-6:] == [9, 10, 11, 12, 12, 13]
+    assert [one for one in audits(launch) if one[1] != "equal"] == [(12, "refused", -1)]
+    assert launch.shown.count("`ticks`") == 1
+    assert steps_run(tmp_path)[-12:] == [6, 7, 8, 9, *range(9, job.STEPS)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("option", "outcome", "text"),
-    [("noise", "nondeterministic", "not deterministic"), ("counter", "refused", "`ticks`")],
-)
-def test_audits_that_cannot_work_end_with_one_warning(tmp_path, option, outcome, text):
-    with launched(tmp_path, source("ddp", option), "--nproc-per-node=2", EVERY) as launch:
+def test_audits_of_a_nondeterministic_job_end_with_one_warning(tmp_path):
+    tokens = "--nproc-per-node=2", EVERY
+    with launched(tmp_path, source("ddp", "noise"), *tokens, checks=["differs"]) as launch:
         assert launch.wait() == 0, launch.shown
-    assert len(events(launch, "incident")) == (option == "noise")
-    assert audits(launch) == [(3, outcome, -1)]
-    assert launch.shown.count(text) == 1
+    assert audits(launch) == [(3, "nondeterministic", -1)]
+    assert launch.shown.count("not deterministic") == 1
     assert steps_run(tmp_path).count(12) == 1
 
 

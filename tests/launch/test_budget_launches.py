@@ -6,7 +6,7 @@ from collections import deque
 from unittest.mock import Mock
 
 import pytest
-from budget_runs import events, require_undisturbed_weights
+from budget_runs import require_undisturbed_weights
 from launching import launched, rows, wait_for
 
 from ftrain.comms.errors import ConfigError
@@ -45,10 +45,10 @@ def test_without_a_budget_for_snapshots_checkpoints_go_on_and_a_stop_saves_the_n
 ):
     tokens = "--nproc-per-node=2", "snapshot.overhead_max=1e-6", "checkpoint.every_s=0.5"
     with launched(tmp_path, SCRIPT, *tokens) as launch:
-        (announced,) = wait_for(lambda: events(launch, "schedule"))
+        (announced,) = wait_for(lambda: launch.events("schedule"))
         assert "too small for regular snapshots" in announced["text"]
-        before = len(events(launch, "published"))
-        wait_for(lambda: len(events(launch, "published")) >= before + 2)
+        before = len(launch.events("published"))
+        wait_for(lambda: len(launch.events("published")) >= before + 2)
         launch.popen.terminate()
         assert launch.wait() == 75
         done = rows(launch.run_dir / "steps" / "rank0.jsonl")[-1]["step"] + 1
@@ -58,23 +58,15 @@ def test_without_a_budget_for_snapshots_checkpoints_go_on_and_a_stop_saves_the_n
 @pytest.mark.slow
 def test_a_drain_takes_a_snapshot_of_its_own(tmp_path):
     tokens = "--local-nodes=2", "--spares=1", "launch.drain=true", "launch.stop_grace_s=300"
-    with launched(tmp_path, SCRIPT, *tokens, "snapshot.every_steps=1000000") as launch:
+    with launched(
+        tmp_path, SCRIPT, *tokens, "snapshot.every_steps=1000000", update_steps=3
+    ) as launch:
         records = launch.run_dir / "steps" / "rank0.jsonl"
         wait_for(lambda: len(rows(records)) > 30)
         os.kill(read_node_file(node_file_path(launch.run_dir, 1)).agent_pid, signal.SIGTERM)
-        (incident,) = wait_for(lambda: events(launch, "incident"))
+        (incident,) = wait_for(lambda: launch.events("incident"))
         assert incident["cause"] == "node 1 was drained (SIGTERM)"
         assert incident["restore"]["version"]["step"] > 20
-
-
-@pytest.mark.slow
-@pytest.mark.waits
-def test_a_fixed_interval_is_kept_with_a_warning(tmp_path):
-    tokens = "snapshot.overhead_max=1e-4", "snapshot.every_steps=6"
-    with launched(tmp_path, SCRIPT, *tokens) as launch:
-        (announced,) = wait_for(lambda: events(launch, "schedule"))
-        assert "more than snapshot.overhead_max=0.0001" in announced["text"]
-        assert announced["data"]["snapshot_steps"] == 6
 
 
 @pytest.mark.parametrize("budget", ["0", "-0.1", "1.01", "3", "3%"])

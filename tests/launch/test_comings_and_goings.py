@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import signal
-import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 from launching import wait_for
-from test_replica_groups import SCRIPT, Fleet
+from test_replica_groups import Fleet, joined
 
 CHANGES = 20
 STEPS = ["--small", "--steps", "100000", "--pause", "0.03", "--samples", "400000", "--in-order"]
@@ -23,23 +20,13 @@ class Guest:
     """One ``ftrain launch --join``."""
 
     def __init__(self, fleet: Fleet, number: int) -> None:
-        job = json.loads((fleet.folder / "run" / "group-0" / "job.json").read_text())
-        config = job["config"]["fleet"]
-        command = [sys.executable, "-m", "ftrain.launch.cli", "launch"]
-        command += ["--join", config["coordinator"], f"fleet.run_id={config['run_id']}"]
-        command += [f"fleet.group={number}", "--run-dir", str(fleet.folder / f"guest-{number}")]
-        script = ["--out", str(fleet.out), *STEPS]
-        self.number = number
-        self.log = (fleet.folder / f"guest-{number}.log").open("w+")
-        self.process = subprocess.Popen(
-            [*command, str(SCRIPT), *script], stdout=self.log, stderr=subprocess.STDOUT
-        )
+        self.number, self.launch = number, joined(fleet, number, *STEPS)
 
     def leave(self) -> None:
         """In order, as a launcher does when the machine is wanted back."""
-        self.process.send_signal(signal.SIGTERM)
-        assert self.process.wait(60) in (0, 75), Path(self.log.name).read_text()
-        self.log.close()
+        with self.launch:
+            self.launch.popen.terminate()
+            assert self.launch.wait() in (0, 75)
 
 
 def kill_until_back(fleet: Fleet, group: int) -> None:

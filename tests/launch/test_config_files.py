@@ -1,6 +1,7 @@
 """A config file of the user's reaches the ranks of every replica group."""
 
-from launching import launched
+import pytest
+from launching import PATIENT, launched
 
 from ftrain.checkpoint.storage.durable import DurableStore
 
@@ -27,9 +28,10 @@ checkpoint:
 """
 
 
+@pytest.mark.slow
 def test_replica_groups_get_the_resolved_file(tmp_path):
     (tmp_path / "fleet.yml").write_text(CONFIG)
-    with launched(tmp_path, SCRIPT, "--config-name", "fleet") as launch:
+    with launched(tmp_path, SCRIPT, "--config-name", "fleet", settings=PATIENT) as launch:
         assert launch.wait() == 0
         assert "sets checkpoint.dir, but the launcher's values apply" in launch.shown
         for group in ("group-0", "group-1"):

@@ -7,7 +7,7 @@ import pytest
 import torch
 from elastic_job import sizes
 from launching import launched, rows, wait_for
-from test_elastic import PATIENT, node_down
+from test_elastic import OPTIONS, node_down
 from torch.utils.data import DataLoader
 
 import ftrain
@@ -28,8 +28,8 @@ def start(folder, monkeypatch, kind, nodes, total, epochs, *tokens):
     for name, value in {"KIND": kind, "TOTAL": total, "EPOCHS": epochs}.items():
         monkeypatch.setenv(name, str(value))
     (folder / f"slow-{nodes[-1]}").touch()
-    tokens += (f"--local-nodes={nodes}", f"launch.global_accumulation={total}", *PATIENT)
-    tokens += ("launch.last_call_s=2", "launch.threads_per_rank=1", node_down(1, 7))
+    tokens += (f"--local-nodes={nodes}", f"launch.global_accumulation={total}", *OPTIONS)
+    tokens += ("launch.last_call_s=2", "launch.threads_per_rank=1", node_down(1, 8))
     return launched(folder, SOURCE, *tokens)
 
 
@@ -53,18 +53,18 @@ def require_reference(folder, launch):
 
 
 @pytest.mark.slow
-def test_four_nodes_then_three_then_four_follow_one_process(tmp_path, monkeypatch):
-    (tmp_path / "slow-3").touch()
-    with start(tmp_path, monkeypatch, "session", "3:4", 12, 16) as launch:
-        wait_for(lambda: worlds(tmp_path).count(3) >= 7, 150)  # across an epoch's end
+def test_three_nodes_then_two_then_three_follow_one_process(tmp_path, monkeypatch):
+    (tmp_path / "slow-2").touch()
+    with start(tmp_path, monkeypatch, "session", "2:3", 6, 8) as launch:
+        wait_for(lambda: worlds(tmp_path).count(2) >= 6, 150)  # across an epoch's end
         let_go(launch.run_dir, 1)
-        wait_for(lambda: worlds(tmp_path)[-1] == 4, 150)
+        wait_for(lambda: worlds(tmp_path)[-1] == 3, 150)
         for path in tmp_path.glob("slow-*"):
             path.unlink()
         assert launch.wait() == 0
-        assert sizes(tmp_path)[-2:] == [(4, 3), (3, 4)]
-        assert "4 at 3 nodes, 3 at 4 nodes" in launch.shown
-        assert "3 instead of 4, and gradient accumulation keeps the global batch" in launch.shown
+        assert sizes(tmp_path)[-2:] == [(3, 2), (2, 3)]
+        assert "3 at 2 nodes, 2 at 3 nodes" in launch.shown
+        assert "2 instead of 3, and gradient accumulation keeps the global batch" in launch.shown
         require_reference(tmp_path, launch)
 
 

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 second = os.path.exists("second")
 samples = torch.arange(100, 120) if second else torch.arange(12)
 loader = DataLoader(samples, 4, shuffle=True, generator=torch.Generator().manual_seed(0))
-model = torch.nn.Linear(1, 1)
+model = torch.nn.Linear(1, 4)
 optimizer = torch.optim.AdamW(model.parameters())
 total = None if second else 5
 session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=total)
@@ -23,7 +23,7 @@ for epoch in session.epochs(2):
         model(batch[:, None].float()).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-        if (step, os.environ["TORCHELASTIC_RESTART_COUNT"]) in ((5, "0"), (12, "1")):
+        if (step, os.environ["TORCHELASTIC_RESTART_COUNT"]) in ((5, "0"), (14, "1")):
             os.kill(os.getpid(), signal.SIGKILL)
 with open("seen.jsonl", "w") as file:
     file.write(json.dumps({"seen": seen}))
@@ -36,12 +36,12 @@ def test_kills_before_and_after_the_first_snapshot_of_the_new_stage(tmp_path):
         assert launch.wait() == 0
     [first] = rows(tmp_path / "seen.jsonl")
     (tmp_path / "second").touch()
-    with launched(tmp_path, SCRIPT, "checkpoint.data_stage=1") as launch:
+    with launched(
+        tmp_path, SCRIPT, "checkpoint.data_stage=1", checks=["unchecked", "exact"]
+    ) as launch:
         assert launch.wait() == 0
-    incidents = [one for one in rows(launch.run_dir / "events.jsonl") if one["kind"] == "incident"]
-    assert incidents[-1]["check"] == "exact"
     assert "the dataset has changed" not in launch.shown
-    told = [one for one in rows(launch.run_dir / "events.jsonl") if one["kind"] == "dataset"]
+    told = launch.events("dataset")
     assert told[0]["text"].startswith("data stage 1: the data starts anew")
 
     generator = torch.Generator().manual_seed(0)

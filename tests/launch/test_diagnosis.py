@@ -9,19 +9,19 @@ from contextlib import contextmanager
 import pytest
 import torch
 from diagnosed_job import SOURCE, events, undisturbed_weight
-from launching import launched, wait_for
+from launching import FTRAIN, launched, wait_for
 from test_node_namespaces import hosts as hosts
 
 from ftrain.comms.events import read_events
 from ftrain.launch.cli import commands
 
+HANG = "detection.hang_s=2"
 
-@contextmanager
-def job(folder, steps, *tokens, bugs=(), **settings):
+
+def job(folder, steps, *tokens, bugs=(), checks=None, **settings):
     settings |= {"steps": steps, "bugs": dict(bugs)}
     (folder / "settings.json").write_text(json.dumps(settings))
-    with launched(folder, SOURCE, *tokens) as launch:
-        yield launch
+    return launched(folder, SOURCE, *tokens, checks=checks)
 
 
 def schedule(*faults):
@@ -50,11 +50,16 @@ def verdict(run_dir, syndrome, **wanted):
     return wait_for(found, 120)[0]
 
 
-def test_a_deadlock_across_nodes_is_restarted_and_a_straggler_is_named(tmp_path, capsys):
-    slow = schedule("kind:slow_rank,rank:1,at_step:20,factor:5")
-    with job(tmp_path, 50, "--local-nodes=2", slow, bugs={8: "deadlock"}) as launch:
-        ends_undisturbed(launch, 50)
-        assert "rank 1 (node 1) has been" in launch.shown
+def require_same_verdicts_offline(launch, capsys):
+    assert commands.main(["diagnose", str(launch.run_dir), "--json"]) == 0
+    replayed = [one["text"] for one in json.loads(capsys.readouterr().out)]
+    logged = [one["text"] for one in launch.events("verdict")]
+    assert replayed == list(dict.fromkeys(logged))  # a swap logs its verdict again
+
+
+def test_a_deadlock_across_nodes_is_restarted(tmp_path, capsys):
+    with job(tmp_path, 12, "--local-nodes=2", HANG, bugs={8: "deadlock"}) as launch:
+        ends_undisturbed(launch, 12)
         assert re.search(r"^step \d+: deadlock, the ranks wait", launch.shown, re.MULTILINE)
     [deadlock] = hangs(launch.run_dir)
     assert (deadlock["syndrome"], deadlock["action"]) == ("mismatched_collectives", "restart")
@@ -63,13 +68,7 @@ def test_a_deadlock_across_nodes_is_restarted_and_a_straggler_is_named(tmp_path,
     for rank, stack in deadlock["stacks"].items():  # a rank without a core may send none in time
         assert "in deadlock" in stack
         assert f"rank {rank} is at train.py line {line}" in launch.shown
-    straggler = verdict(launch.run_dir, "noncommunication_slow", ranks=[1], action="report")
-    assert straggler["evidence"]["section"] == "compute"
-    assert sum(event["lost_s"] for event in events(launch.run_dir, "slowdown")) > 1
-
-    assert commands.main(["diagnose", str(launch.run_dir), "--json"]) == 0
-    replayed = [one["text"] for one in json.loads(capsys.readouterr().out)]
-    assert replayed == [one["text"] for one in events(launch.run_dir, "verdict")]
+    require_same_verdicts_offline(launch, capsys)
     assert commands.main(["diagnose", str(launch.run_dir), "detection.slow_ratio=1000"]) == 0
     assert capsys.readouterr().out == f"step 8: mismatched_collectives: {deadlock['text']}\n"
     assert commands.main(["diagnose", str(launch.run_dir), "slow_ratio=2"]) == 2
@@ -80,13 +79,13 @@ def test_a_deadlock_across_nodes_is_restarted_and_a_straggler_is_named(tmp_path,
 def test_hangs_are_told_apart_while_the_waiting_host_spins(tmp_path):
     faults = schedule(
         "kind:hung_loader,rank:1,at_step:14",
-        "kind:sigstop,rank:0,at_step:24",
-        "kind:gil_hang,rank:1,at_step:34",
+        "kind:sigstop,rank:0,at_step:20",
+        "kind:gil_hang,rank:1,at_step:26",
     )
-    tokens = "--local-nodes=2", "detection.loader_stall_s=3", "detection.node_failures_max=0"
+    tokens = "--local-nodes=2", "detection.loader_stall_s=2", "detection.node_failures_max=0"
     bugs = {4: "mismatch_while_spinning", 9: "evaluation"}
-    with job(tmp_path, 40, *tokens, faults, bugs=bugs, spin=True) as launch:
-        ends_undisturbed(launch, 40)
+    with job(tmp_path, 29, *tokens, HANG, faults, bugs=bugs, spin=True) as launch:
+        ends_undisturbed(launch, 29)
     restarts = [one for one in hangs(launch.run_dir) if one["action"] == "restart"]
     assert [(one["syndrome"], one["ranks"]) for one in restarts] == [
         ("mismatched_collectives", [0, 1]),
@@ -101,19 +100,14 @@ def test_hangs_are_told_apart_while_the_waiting_host_spins(tmp_path):
     assert all("train.py" in stack for stack in stacks)
 
 
+@contextmanager
 def injected(launch, *words):
     """Runs ``ftrain inject`` for the length of a ``with`` block."""
-
-    @contextmanager
-    def running():
-        command = [*launch.popen.args[:3], "inject", str(launch.run_dir), *words]
-        with subprocess.Popen(command) as process:
-            try:
-                yield
-            finally:
-                process.terminate()
-
-    return running()
+    with subprocess.Popen([*FTRAIN, "inject", launch.run_dir, *words]) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
 
 
 def train_on(run_dir, steps):
@@ -125,53 +119,49 @@ def train_on(run_dir, steps):
 
 
 @pytest.mark.slow
-def test_a_flipped_bit_a_slow_loader_and_a_slow_link_are_located(tmp_path):
+def test_a_flipped_bit_a_slow_loader_and_a_flapping_link_are_located(tmp_path):
     flip = schedule("kind:bit_flip,rank:2,at_step:12")
     tokens = "--local-nodes=3", "detection.digest_every_steps=10", "numerics=off"
     with job(tmp_path, 10**6, *tokens, flip) as launch:
         run_dir = launch.run_dir
         assert verdict(run_dir, "silent_corruption")["ranks"] == [2]
         with injected(launch, "kind=slow_loader", "rank=1", "factor=5"):
-            found = verdict(run_dir, "noncommunication_slow", ranks=[1])
+            found = verdict(run_dir, "noncommunication_slow", ranks=[1], action="report")
         assert found["evidence"]["section"] == "data loading"
         train_on(run_dir, 10)
-        with injected(launch, "kind=slow_link", "node=2", "peer=1", "bytes_per_s=500000"):
-            verdict(run_dir, "communication_slow", links=[[2, 1]], location="link")
+        with injected(launch, "kind=flapping_link", "node=1", "peer=0"):
+            verdict(run_dir, "communication_slow", nodes=[0, 1])
         assert not events(run_dir, "incident")
 
 
 @pytest.mark.slow
 def test_a_node_behind_a_cut_link_is_swapped(tmp_path):
-    cut = schedule("kind:cut_link,node:1,direction:both,at_step:15,peer:0")
-    with job(tmp_path, 60, "--local-nodes=2", "--spares=1", cut) as launch:
-        ends_undisturbed(launch, 60)
+    cut = schedule("kind:cut_link,node:1,direction:both,at_step:14,peer:0")
+    with job(tmp_path, 24, "--local-nodes=2", "--spares=1", HANG, cut, checks="exact") as launch:
+        ends_undisturbed(launch, 24)
     [found] = hangs(launch.run_dir)
     assert (found["syndrome"], found["action"]) == ("communication_hang", "swap")
     assert (found["nodes"], found["location"]) == ([0, 1], "link")
 
 
 @pytest.mark.slow
-def test_a_straggler_is_swapped_on_request(tmp_path):
+@pytest.mark.waits
+def test_a_straggler_is_named_and_swapped_on_request(tmp_path, capsys):
     """The swap comes ten seconds after the verdict, and only if the job still trains then."""
     tokens = "--local-nodes=2", "--spares=1", "detection.stragglers=swap"
     slow = schedule("kind:slow_rank,rank:0,at_step:15,factor:5")
-    with job(tmp_path, 10**6, *tokens, slow, steps_after_restart=10) as launch:
-        verdict(launch.run_dir, "noncommunication_slow", nodes=[0], action="swap")
+    with job(tmp_path, 10**6, *tokens, slow, steps_after_restart=4) as launch:
+        straggler = verdict(launch.run_dir, "noncommunication_slow", nodes=[0], action="swap")
         assert launch.wait(240) == 0
         ends_undisturbed(launch, events(launch.run_dir, "published")[-1]["version"]["step"])
     places = events(launch.run_dir, "formation")[-1]["formation"]["places"]
     assert [place["node"] for place in places] == [2, 1]
-
-
-@pytest.mark.slow
-def test_a_flapping_link_is_reported_without_a_restart(tmp_path):
-    patient = "detection.hang_s=30"  # on a busy machine the link may come back late
-    with job(tmp_path, 10**6, "--local-nodes=3", patient) as launch:
-        train_on(launch.run_dir, 30)
-        with injected(launch, "kind=flapping_link", "node=1", "peer=0"):
-            found = verdict(launch.run_dir, "communication_slow")
-        assert found["nodes"] == [0, 1]
-        assert not events(launch.run_dir, "incident")
+    assert straggler["evidence"]["section"] == "compute"
+    assert "rank 0 (node 0) has been" in launch.shown
+    assert sum(event["lost_s"] for event in launch.events("slowdown")) > 1
+    require_same_verdicts_offline(launch, capsys)
+    assert commands.main(["diagnose", str(launch.run_dir), "detection.slow_ratio=1000"]) == 0
+    assert "noncommunication_slow" not in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from launching import Launch, launched, rows, wait_for
+from launching import FTRAIN, Launch, launched, rows, run_launch, wait_for
 from test_last_versions import TWO, saved, script
 
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -20,9 +18,7 @@ pytestmark = pytest.mark.slow
 
 def published(launch: Launch) -> list[int]:
     """The steps of all versions that became durable, in order."""
-    events = launch.run_dir / "events.jsonl"
-    text = events.read_text() if events.exists() else ""
-    return [int(step) for step in re.findall(r'"text":"step (\d+) is checkpointed"', text)]
+    return [event["version"]["step"] for event in launch.events("published")]
 
 
 def waiting_for_checkpoints(total: str, due: str) -> str:
@@ -36,70 +32,54 @@ def waiting_for_checkpoints(total: str, due: str) -> str:
     return "import glob" + script(total, early)
 
 
-def test_every_step_can_be_durable(tmp_path: Path) -> None:
-    """No step is left out if writing keeps up with training."""
-    source = waiting_for_checkpoints("9", "step > 0")
-    options = ("checkpoint.durable_every_steps=1", "checkpoint.keep_last=3")
-    with launched(tmp_path, source, *TWO, *options) as launch:
-        assert launch.wait() == 0, launch.shown
-        steps = published(launch)
-        assert steps == list(range(1, 10))
-        assert saved(launch) == steps[-3:]
-
-
 def test_versions_of_every_so_many_steps_are_multiples_and_some_stay_for_good(
     tmp_path: Path,
 ) -> None:
     options = (
-        "checkpoint.durable_every_steps=10",
+        "checkpoint.durable_every_steps=4",
         "checkpoint.keep_last=1",
-        "checkpoint.keep_every=40",
+        "checkpoint.keep_every=12",
     )
-    source = waiting_for_checkpoints("100", "step in range(10, 100, 10)")
+    source = waiting_for_checkpoints("28", "step in range(4, 28, 4)")
     with launched(tmp_path, source, *TWO, *options) as launch:
         assert launch.wait() == 0, launch.shown
-        assert published(launch) == list(range(10, 101, 10))
-        assert saved(launch) == [10, 40, 80, 100]
+        assert published(launch) == list(range(4, 29, 4))
+        assert saved(launch) == [4, 12, 24, 28]
 
 
 def test_a_cap_on_writing_slows_saving_and_not_training(tmp_path: Path) -> None:
     """A checkpoint of 1 MB would take minutes."""
     source = script("100000").replace("Linear(4, 1)", "Linear(4, 25_000)")
     options = ("checkpoint.durable_every_steps=1", "checkpoint.bytes_per_s_max=4000")
-    with launched(tmp_path, source, *options) as launch:
-        wait_for(lambda: len(rows(launch.run_dir / "steps/rank0.jsonl")) > 60)
-        assert list(launch.run_dir.glob("checkpoints/*/*/rank0*"))
+    with launched(tmp_path, source, *options, lapses=("checkpoint",)) as launch:
+        wait_for(lambda: list(launch.run_dir.glob("checkpoints/*/*/rank0*")))
+        records = launch.run_dir / "steps/rank0.jsonl"
+        taken = len(rows(records))
+        wait_for(lambda: len(rows(records)) > taken + 20)
         assert not published(launch)
 
 
-def test_what_is_saved_counts_when_the_directory_was_deleted_meanwhile(tmp_path: Path) -> None:
+def test_a_deleted_directory_is_made_again_and_a_bad_manifest_is_no_silent_beginning(
+    tmp_path: Path,
+) -> None:
     every = ("checkpoint.durable_every_steps=10",)
     hold = 'while step == 10 and not os.path.exists("deleted"): time.sleep(0.01)'
-    with launched(tmp_path, script("25", hold), *TWO, *every) as launch:
+    with launched(tmp_path, script("20", hold), *TWO, *every) as launch:
         wait_for(lambda: published(launch))
         shutil.rmtree(launch.run_dir / "checkpoints")
         (tmp_path / "deleted").touch()
         assert launch.wait() == 0, launch.shown
-        assert saved(launch)[-1] == 25
+        assert saved(launch) == [20]
     survey = DurableStore(launch.run_dir / "checkpoints").survey()
     assert (survey.hidden, survey.problems) == ((), ())
-    with launched(tmp_path, script("26"), *TWO) as again:
-        assert again.wait() == 0, again.shown
-    assert "resumes at step 25" in again.shown
-
-
-def test_a_manifest_of_another_format_or_none_is_no_silent_beginning(tmp_path: Path) -> None:
-    with launched(tmp_path, script("20"), *TWO) as launch:
-        assert launch.wait() == 0, launch.shown
-        assert not list(launch.run_dir.glob("state/*.sock"))  # copying would trip over it
+    assert not list(launch.run_dir.glob("state/*.sock"))  # copying would trip over it
     folder = tmp_path / "run" / "checkpoints"
     (manifest,) = folder.glob("*/20.json")
     content = manifest.read_bytes()
     other = json.loads(content) | {"format": 1}
     del other["xxh3"]  # another format need not have the digest where this one has it
     manifest.write_text(json.dumps(other))
-    again = Launch(tmp_path, *TWO)
-    assert again.wait() == 2, again.shown
+    again = run_launch(tmp_path, *TWO, code=2)
     assert "20.json is in format 1" in again.shown
     assert "use the ftrain that wrote it" in again.shown
     assert "Traceback" not in again.shown
@@ -107,26 +87,23 @@ def test_a_manifest_of_another_format_or_none_is_no_silent_beginning(tmp_path: P
     manifest.unlink()
     files = sorted(manifest.with_suffix("").iterdir())
     assert len(files) == 2
-    again = Launch(tmp_path, *TWO)
-    assert again.wait() == 1, again.shown
+    again = run_launch(tmp_path, *TWO, code=1)
     assert f"can be used ({manifest} is gone, whose files are still there): restore " in again.shown
     assert sorted(manifest.with_suffix("").iterdir()) == files
     manifest.write_bytes(content)
-    again = Launch(tmp_path, *TWO)
-    assert again.wait() == 0, again.shown
-    assert "step 20" in again.shown
+    again = run_launch(tmp_path, *TWO)
+    assert "already complete at step 20" in again.shown
     shutil.rmtree(folder)
-    anew = Launch(tmp_path, *TWO)
-    assert anew.wait() == 0, anew.shown
+    anew = run_launch(tmp_path, *TWO)
     assert "starts at step 0: step 20 was saved once, but no checkpoint is left" in anew.shown
 
 
 def test_versions_of_which_none_can_be_used_are_no_silent_beginning(tmp_path: Path) -> None:
-    every = ("checkpoint.durable_every_steps=5",)
-    with launched(tmp_path, waiting_for_checkpoints("20", "step == 5"), *TWO, *every) as launch:
+    every = ("checkpoint.durable_every_steps=1", "checkpoint.keep_last=3")
+    with launched(tmp_path, waiting_for_checkpoints("5", "step > 0"), *TWO, *every) as launch:
         assert launch.wait() == 0, launch.shown
         steps = saved(launch)
-        assert len(steps) > 1
+        assert (published(launch), steps) == ([1, 2, 3, 4, 5], [3, 4, 5])
     folder = tmp_path / "run" / "checkpoints"
     newest = next(folder.glob(f"*/{steps[-1]}/rank1.seg"))
     whole = newest.read_bytes()
@@ -159,14 +136,12 @@ def test_versions_of_which_none_can_be_used_are_no_silent_beginning(tmp_path: Pa
             )
             assert f": restore what `ftrain checkpoints verify {folder}` names, or move " in line
             assert "Traceback" not in launch.shown
-    status = [sys.executable, "-m", "ftrain.launch.cli", "status", "run"]
+    status = [*FTRAIN, "status", "run"]
     said = subprocess.run(status, cwd=tmp_path, capture_output=True, text=True).stdout
     assert f"no checkpoint can be used ({newest.relative_to(tmp_path)} is missing)" in said
 
-    newest.write_bytes(whole)  # put back
-    with launched(tmp_path, script("20"), *TWO) as launch:
-        assert launch.wait() == 0, launch.shown
-        assert f"resumes at step {steps[-1]} from the checkpoint" in launch.shown
+    newest.write_bytes(whole)
+    assert DurableStore(folder).find().step == steps[-1]
 
 
 SAMPLES = """
@@ -208,10 +183,13 @@ def test_an_interval_is_proposed_once_the_cost_is_known_and_at_the_next_start(
     tmp_path: Path,
 ) -> None:
     options = ("checkpoint.durable_every_s=0.5", "checkpoint.mtbf_s=1e7")
-    with launched(tmp_path, script("60"), *TWO, *options) as launch:
-        assert launch.wait() == 0, launch.shown
+    with launched(tmp_path, script("100000"), *options) as launch:
+        wait_for(lambda: len(published(launch)) >= 2)
+        launch.popen.terminate()
+        assert launch.wait() == 75
         assert launch.shown.count("a checkpoint costs") == 1
-    with launched(tmp_path, script("80"), *TWO, *options) as again:
-        assert again.wait() == 0, again.shown
-        start, _, _ = again.shown.partition("trained to step 80")
+    total = saved(launch)[-1] + 2
+    with launched(tmp_path, script(str(total)), *options) as again:
+        assert again.wait() == 0
+        start, _, _ = again.shown.partition(f"trained to step {total}")
         assert start.count("checkpoint.every_s=") == 1

@@ -5,8 +5,8 @@ import re
 import signal
 
 import pytest
-from elastic_job import SOURCE, events, records, require_exact, sizes, steps_at
-from launching import launched, wait_for
+from elastic_job import SOURCE, records, require_exact, sizes, steps_at
+from launching import INTERVAL, launched, wait_for
 from test_same_command import free_endpoint, host  # noqa: F401
 
 from ftrain.comms.errors import ConfigError, UsageError
@@ -15,8 +15,12 @@ from ftrain.launch.supervisor.options import parse_launch
 from ftrain.recovery.injection.coordinator_hold import hold_node, let_go
 from ftrain.runtime.config.resolve import resolve
 
-PATIENT = ("detection.node_lease_s=60", "launch.stop_grace_s=120")
-PARITY_LAG = 3  # steps
+# Parity is at most one snapshot interval behind, also on a busy machine.
+OPTIONS = (
+    "snapshot.parity_lag_max=1",
+    "snapshot.parity_wait_share_max=1",
+    "launch.stop_grace_s=120",
+)
 
 
 def kill(node, step):
@@ -34,17 +38,12 @@ def small_job(tmp_path, monkeypatch):
     (tmp_path / "slow").touch()
 
 
-@pytest.mark.parametrize(
-    ("layout", "lost"),
-    [
-        pytest.param("fsdp", 1, marks=pytest.mark.slow),
-        pytest.param("ddp", 0, marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("layout", "lost"), [("fsdp", 1), ("ddp", 0)])
 def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
     monkeypatch.setenv("LAYOUT", layout)
-    options = ("--local-nodes=3:4", "launch.last_call_s=2", "--max-restarts=1", *PATIENT)
-    with launched(tmp_path, SOURCE, *options, node_down(lost, 4)) as launch:
+    options = ("--local-nodes=3:4", "launch.last_call_s=2", "--max-restarts=1", *OPTIONS)
+    with launched(tmp_path, SOURCE, *options, node_down(lost, 5)) as launch:
         wait_for(lambda: steps_at(tmp_path, 3, start=1) >= 2, 150)
         let_go(launch.run_dir, lost)
         wait_for(lambda: steps_at(tmp_path, 4, start=2), 150)
@@ -54,11 +53,11 @@ def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
         assert read_status(launch.run_dir).world_size == 4
         assert "can't be redistributed" not in launch.shown
         assert "resized from 4 to 3 nodes: the world size is 3 instead of 4" in launch.shown
-        shrunk, grown = events(tmp_path, "incident")
-        assert shrunk["steps_recomputed"] <= PARITY_LAG
+        shrunk, grown = launch.events("incident")
+        assert shrunk["steps_recomputed"] <= INTERVAL
         assert (grown["cause"], grown["steps_recomputed"]) == (f"node {lost} joined the job", 0)
         assert [row["world"] for row in records(tmp_path, "restored")] == [3] * 3 + [4] * 4
-        assert ("rebuilt from parity" in str(events(tmp_path, "phase"))) == (layout == "fsdp")
+        assert ("rebuilt from parity" in str(launch.events("phase"))) == (layout == "fsdp")
         require_exact(tmp_path)
 
 
@@ -67,7 +66,7 @@ def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
 def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_path):  # noqa: F811
     (tmp_path / "train.py").write_text(SOURCE)
     line = [f"--rdzv-endpoint={free_endpoint()}", "--rdzv-conf=last_call_timeout=1"]
-    line += ["launch.drain=true", *PATIENT[1:], "detection.node_lease_s=6"]
+    line += ["launch.drain=true", "--max-restarts=1", *OPTIONS, "detection.node_lease_s=4"]
     pod = {"PET_NNODES": "1:3", "LAYOUT": "fsdp"}
     first = host(*line, **pod)
     wait_for(lambda: steps_at(tmp_path, 1), 150)
@@ -77,12 +76,16 @@ def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_
     assert drained.wait() == 75
     wait_for(lambda: sizes(tmp_path)[-1] == (3, 2))
     start = len(sizes(tmp_path)) - 1
-    wait_for(lambda: steps_at(tmp_path, 2, start) >= 3, 150)
+    wait_for(lambda: steps_at(tmp_path, 2, start) > INTERVAL, 150)
     lost.popen.kill()
     (tmp_path / "slow").unlink()
     assert first.wait() == 0, first.shown
     assert (sizes(tmp_path)[0], sizes(tmp_path)[-2:]) == ((0, 1), [(3, 2), (2, 1)])
-    assert events(tmp_path, "incident")[-1]["steps_recomputed"] <= PARITY_LAG
+    *grown, _, shrunk = first.events("incident")
+    assert {("joined the job" in one["cause"], one["steps_recomputed"]) for one in grown} == {
+        (True, 0)
+    }
+    assert shrunk["steps_recomputed"] <= INTERVAL
     require_exact(tmp_path)
 
 
@@ -90,12 +93,19 @@ def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_
 @pytest.mark.waits
 def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "fsdp")
-    faults = f"faults.schedule=[{kill(0, 3)},{{kind:coordinator,at_step:6}},{kill(1, 9)}]"
-    options = ("--local-nodes=2:3", "launch.last_call_s=2", "launch.join_timeout_s=10", *PATIENT)
-    with launched(tmp_path, SOURCE, *options, "detection.node_lease_s=10", faults) as launch:
+    faults = f"faults.schedule=[{kill(0, 5)},{{kind:coordinator,at_step:8}},{kill(1, 11)}]"
+    options = ("--local-nodes=2:3", "launch.last_call_s=2", "launch.join_timeout_s=6", *OPTIONS)
+    with launched(
+        tmp_path, SOURCE, *options, "detection.node_lease_s=6", faults, lapses=("final",)
+    ) as launch:
         assert launch.wait(170) == 75
         assert sizes(tmp_path) == [(0, 3), (3, 2)]
-        assert re.search(r"the job needs 2 nodes.*step ([6-9]|10) is saved", launch.shown)
+        assert re.search(r"the job needs 2 nodes.*step 9 is saved", launch.shown)
+        assert "resized from 3 to 2 nodes: the world size is 2 instead of 3" in launch.shown
+        assert "can't be redistributed" not in launch.shown
+        assert "rebuilt from parity" in str(launch.events("phase"))
+        restored = records(tmp_path, "restored")
+        assert [(row["world"], row["step"]) for row in restored] == [(2, 3)] * 2
     assert read_status(tmp_path / "run").world_size == 2
     (tmp_path / "slow").unlink()
     for path in tmp_path.glob("records-*"):  # the next launch counts its starts from 0 again
@@ -110,7 +120,7 @@ def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_pa
 @pytest.mark.waits
 def test_a_state_that_cannot_be_resharded_waits_for_its_size(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "apart")  # no DDP: each rank trains a model of its own
-    options = ("--local-nodes=1:2", "launch.last_call_s=2", *PATIENT, node_down(1, 4))
+    options = ("--local-nodes=1:2", "launch.last_call_s=2", *OPTIONS, node_down(1, 5))
     with launched(tmp_path, SOURCE, *options) as launch:
         wait_for(lambda: "the job stays at 2 nodes" in launch.shown, 150)
         assert "is each rank's own in the saved run" in launch.shown
@@ -120,7 +130,7 @@ def test_a_state_that_cannot_be_resharded_waits_for_its_size(tmp_path, monkeypat
         let_go(launch.run_dir, 1)
         assert launch.wait() == 0
     restored = records(tmp_path, "restored")
-    assert [(row["world"], row["step"] >= 2) for row in restored] == [(2, True)] * 2
+    assert [(row["world"], row["step"]) for row in restored] == [(2, 3)] * 2
     before = {(r["rank"], r["step"], r["digest"]) for r in records(tmp_path, "step")}
     assert {(row["rank"], row["step"], row["digest"]) for row in restored} <= before
 
@@ -134,7 +144,7 @@ while os.path.exists("slow"):
 
 
 def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
-    options = ("--local-nodes=1:2", "launch.last_call_s=0.5", *PATIENT)
+    options = ("--local-nodes=1:2", "launch.last_call_s=0.5", *OPTIONS)
     with launched(tmp_path, PLAIN, *options) as launch:
         wait_for(lambda: "world 2 rank 1" in launch.shown, 150)
         hold_node(launch.run_dir, 1, 600)
@@ -151,7 +161,7 @@ def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
 @pytest.mark.slow
 @pytest.mark.waits
 def test_without_snapshots_growth_still_recomputes_nothing(tmp_path):
-    options = ("--local-nodes=1:2", "launch.last_call_s=1", "snapshot=off", *PATIENT)
+    options = ("--local-nodes=1:2", "launch.last_call_s=1", "snapshot=off", *OPTIONS)
     options += ("checkpoint.durable_every_steps=3", node_down(1, 5))
     with launched(tmp_path, SOURCE, *options) as launch:
         wait_for(lambda: steps_at(tmp_path, 1, start=1) >= 2, 150)
@@ -159,7 +169,7 @@ def test_without_snapshots_growth_still_recomputes_nothing(tmp_path):
         wait_for(lambda: steps_at(tmp_path, 2, start=2), 150)
         (tmp_path / "slow").unlink()
         assert launch.wait() == 0
-        assert events(tmp_path, "incident")[-1]["steps_recomputed"] == 0
+        assert launch.events("incident")[-1]["steps_recomputed"] == 0
         require_exact(tmp_path)
 
 

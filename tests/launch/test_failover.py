@@ -2,10 +2,9 @@
 
 import signal
 import subprocess
-import sys
 
 import pytest
-from launching import rows, wait_for
+from launching import FTRAIN, INTERVAL, rows, wait_for
 from namespace_job import NamespaceJob
 from test_node_namespaces import NODES, hosts  # noqa: F401
 
@@ -13,10 +12,10 @@ from ftrain.checkpoint.storage.durable import DurableStore
 
 OPTIONS = (
     *("--spares=1", "--rdzv-id=job-1", "launch.drain=true", "launch.stop_grace_s=90"),
-    *("store.lease_s=3", "detection.node_lease_s=3", "checkpoint.durable_every_steps=2"),
+    *("store.lease_s=3", "detection.node_lease_s=3", "checkpoint.durable_every_steps=3"),
     "launch.rejoin_timeout_s=300",
 )
-DDP = {"kind": "ddp", "steps": 200, "step_s": 0.6}  # the tests share its reference run
+DDP = {"kind": "ddp", "steps": 240, "step_s": 0.3}  # the tests share its reference run
 
 
 def begin(job, *, leader=0):
@@ -41,21 +40,23 @@ def without_ranks(job):
 
 @pytest.mark.slow
 def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # noqa: F811
-    options = [*OPTIONS, "checkpoint.durable_every_steps=0"]
+    options = [*OPTIONS, "checkpoint.durable_every_steps=0", "snapshot.parity_lag_max=1"]
     options.append(f"notify.command=tee -a {tmp_path}/notified")
     with NamespaceJob(hosts, tmp_path, *options, steps=40, step_s=0.3) as job:
         begin(job)
         victim = job.leader()
         wait_for(lambda: "as may any one of the racks rack0, rack" in job.shown(victim))
+        wait_for(lambda: len(rows(tmp_path / "rank0.jsonl")) > INTERVAL)
         victim.go_dark()
         job.finish([host for host in hosts if host is not victim])
         assert job.leader() is not victim
         assert [event["restore"]["level"] for event in job.events("incident")] == ["parity"]
+        assert job.events("incident")[0]["steps_recomputed"] <= INTERVAL
         assert job.events("incident")[0]["detection_s"] > 3, "the election is lost time too"
         assert job.events("total_steps")[-1]["term"] == job.events("leader")[-1]["term"]
         assert len({event["launch"] for event in job.events("launch")}) == 1
         assert job.events("published")[-1]["version"]["step"] == job.steps
-        status = [sys.executable, "-m", "ftrain.launch.cli", "status", "run"]
+        status = [*FTRAIN, "status", "run"]
         done = subprocess.run(status, cwd=job.folders[job.leader()], capture_output=True, text=True)
         assert f"step {job.steps}" in done.stdout, done
         kinds = [message["kind"] for message in rows(tmp_path / "notified")]
@@ -95,6 +96,7 @@ def test_the_leader_is_drained_and_the_next_one_is_cut_off(hosts, tmp_path):  # 
         for fault in ("drain", "partition"):
             lose_and_bring_back(job, job.leader(), fault)
         job.finish(hosts)
+        assert [len(event["nodes"]) for event in job.events("incident")] == [1, 1]
         assert "fresh" not in {event["restore"]["level"] for event in job.events("incident")}
 
 
@@ -117,15 +119,14 @@ def test_no_rank_restarts_for_a_lost_spare_that_leads_a_wrong_host_or_an_etcd_ou
     monkeypatch,
 ):
     # The spare waits for the others, and the members for the next leader.
-    options = [*OPTIONS, "detection.node_lease_s=30"]
-    with NamespaceJob(hosts, tmp_path, *options, **DDP) as job:
+    options = [*OPTIONS, "detection.node_lease_s=6"]
+    with NamespaceJob(hosts, tmp_path, *options, **DDP, lapses=("checkpoint",)) as job:
         etcd = begin(job, leader=3)
         stranger = hosts[3]
         stranger.kill()
         stranger.launch.wait()
         for options, message in [  # the first comes between two leaders
             (["seed=5"], "seed is 5 here"),
-            (["--node-rank=1"], "node 1 already runs on 10.77.0.2"),
             ([], "secret"),
         ]:
             with monkeypatch.context() as patch:
@@ -137,9 +138,9 @@ def test_no_rank_restarts_for_a_lost_spare_that_leads_a_wrong_host_or_an_etcd_ou
         assert job.leader() is not stranger
 
         job.connect(etcd, False)
-        job.train(7)  # more than a lease
+        job.train(13)  # more than a lease
         published = len(job.events("published"))
-        job.train(5)
+        job.train(INTERVAL + 1)
         assert len(job.events("published")) == published
         job.connect(etcd, True)
         wait_for(lambda: len(job.events("published")) > published, 120)

@@ -6,7 +6,7 @@ from launching import launched, rows
 from ftrain.comms.events import read_events
 
 SCRIPT = """
-import json, os, sys, time
+import json
 import torch, torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 import ftrain
@@ -28,10 +28,9 @@ for step in steps:
     x = torch.randn(4, 8, generator=torch.Generator().manual_seed(10 * step + rank))
     loss = (model(x) - x).square().mean()
     loss.backward()
-    time.sleep(0.02 * PROTECTED)
     optimizer.step()
     optimizer.zero_grad()
-    if step in (3, 24):  # so that the script's own initial values are wrong after a restart
+    if step in (1, 16):  # so that the script's own initial values are wrong after a restart
         base.weight.data.to_local()[[100, -1], 7] += 1
     with open(f"losses-{rank}", "a") as file:
         print(json.dumps({"step": step, "loss": loss.item().hex()}), file=file)
@@ -43,7 +42,7 @@ def train(folder, *options, steps, protected=True):
     folder.mkdir(exist_ok=True)
     script = SCRIPT.replace("STEPS", str(steps)).replace("PROTECTED", str(protected))
     script = script.replace("OPTIMIZED", "[p for p in model.parameters() if p.requires_grad]")
-    with launched(folder, script, *options) as job:
+    with launched(folder, script, *options, checks="exact") as job:
         assert job.wait() == 0
     losses = {
         (rank, row["step"], row["loss"])
@@ -54,17 +53,17 @@ def train(folder, *options, steps, protected=True):
 
 
 @pytest.mark.slow
-@pytest.mark.exclusive
 def test_frozen_weights_come_back_from_every_tier(tmp_path):
-    _, plain = train(tmp_path / "plain", "--nproc-per-node=3", steps=45, protected=False)
+    _, plain = train(tmp_path / "plain", "--nproc-per-node=3", steps=22, protected=False)
     # The second half of node 1's snapshot is rebuilt from parity that rounds have only kept.
-    faults = "{kind:sigkill,rank:2,at_step:10},{kind:node,node:1,at_step:18}"
+    faults = "{kind:sigkill,rank:2,at_step:5},{kind:node,node:1,at_step:14}"
     options = ("--local-nodes=3", f"faults.schedule=[{faults}]")
-    events, _ = train(tmp_path / "job", *options, steps=40)
+    options += ("snapshot.parity_lag_max=1", "snapshot.parity_wait_share_max=1")
+    events, _ = train(tmp_path / "job", *options, steps=20)
     levels = [event["restore"]["level"] for event in events if event["kind"] == "incident"]
     assert levels == ["memory", "parity"]
     assert any("for frozen parameters" in event.get("text", "") for event in events)
-    _, losses = train(tmp_path / "job", "--nproc-per-node=3", steps=45)
-    assert len(plain) == 3 * 45
+    _, losses = train(tmp_path / "job", "--nproc-per-node=3", steps=22)
+    assert len(plain) == 3 * 22
     assert losses == plain
-    assert len(rows(tmp_path / "job" / "losses-0")) < 60  # no launch began at step 0 again
+    assert len(rows(tmp_path / "job" / "losses-0")) < 35  # no launch began at step 0 again

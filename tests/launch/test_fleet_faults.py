@@ -27,11 +27,11 @@ def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) 
     faults = "faults.schedule=[{kind:fleet_coordinator,at_step:10,down_s:2.5}]"
     options = (faults, "faults=kill_rank", "faults.at_step=20")
     fleet = Fleet(
-        tmp_path, 2, "--small", "--steps", "80", "--pause", "0.02", "--groups", "2", options=options
+        tmp_path, 2, "--small", "--steps", "45", "--pause", "0.02", "--groups", "2", options=options
     )
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
-    fleet.require_agreement(80)
+    fleet.require_agreement(45)
     down, kill = struck(fleet)
     assert (down["fault"], kill["fault"]) == ("fleet_coordinator", "sigkill")
     victim, other = fleet.rows(kill["group"]), fleet.rows(1 - kill["group"])
@@ -48,7 +48,7 @@ def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) 
 def test_who_is_healed_twice_in_one_incident_has_recomputed_nothing(tmp_path: Path) -> None:
     """It loses its memory, and dies again in its first step."""
     faults = "faults.schedule=[{kind:node,at_step:20,group:1}]"
-    script = ("--small", "--steps", "60", "--pause", "0.02", "--groups", "2")
+    script = ("--small", "--steps", "45", "--pause", "0.02", "--groups", "2")
     fleet = Fleet(tmp_path, 2, *script, "--die", "1:0:resumed", options=(faults,))
     line = r"Restarted at the fleet's step \d+ in [\d.]+ s; 0 steps recomputed"
     assert re.search(line, fleet.finish()), fleet.shown
@@ -91,7 +91,12 @@ def test_all_groups_agree_after_every_kind_of_fault(tmp_path: Path) -> None:
     )
     print(faults)
     script = ("--small", "--steps", "2000", "--pause", "0.02", "--samples", "32768")
-    fleet = Fleet(tmp_path, 3, *script, options=(f"faults.schedule=[{faults}]",))
+    fleet = Fleet(
+        tmp_path,
+        3,
+        *script,
+        options=(f"faults.schedule=[{faults}]", "detection.hang_s=3", "detection.node_lease_s=5"),
+    )
     print(fleet.finish(timeout_s=300))
     assert fleet.process.returncode == 0
     assert sorted(event["fault"] for event in struck(fleet)) == sorted(kinds)

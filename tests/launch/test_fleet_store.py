@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,7 +16,7 @@ from etcd_server import EtcdCluster, EtcdNode
 from launching import wait_for
 from s3_server import free_port
 from secured_etcd import PASSWORD, USER, secured_etcd
-from test_replica_groups import Fleet, joined
+from test_replica_groups import COORDINATOR, Fleet, joined
 
 from ftrain.comms.fleet.whereabouts import read_leader
 from ftrain.launch.reporting.status import read_status
@@ -61,16 +60,6 @@ def options(endpoints: tuple[str, ...], *more: str) -> tuple[str, ...]:
     return ("store=etcd", f"store.endpoints={','.join(endpoints)}", "--run-id", "some", *more)
 
 
-def coordinator(fleet: Fleet) -> int:
-    """The process that a launch keeps for it."""
-    words = f"fleet_coordinator --job {fleet.folder}"
-    while True:
-        found = subprocess.run(["pgrep", "-f", words], capture_output=True, text=True)
-        if found.stdout:
-            return int(found.stdout.split()[0])
-        time.sleep(0.01)
-
-
 def kill(pid: int) -> float:
     """Returns when."""
     os.kill(pid, signal.SIGKILL)
@@ -81,14 +70,13 @@ def step_after(
     fleet: Fleet, group: int | str, since_s: float, members: int, timeout_s: float = 60
 ) -> float:
     """Seconds until a group has made a step with so many members that ended after a moment."""
-    end_s = time.monotonic() + timeout_s
-    while True:
-        for row in fleet.rows(group):
-            if row["at_s"] > since_s and len(row["members"]) == members:
-                return float(row["at_s"] - since_s)
+
+    def stepped():
         assert fleet.process.poll() is None, fleet.finish()
-        assert time.monotonic() < end_s, f"group {group} made no step among {members}"
-        time.sleep(0.02)
+        later = (row for row in fleet.rows(group) if row["at_s"] > since_s)
+        return [row for row in later if len(row["members"]) == members]
+
+    return wait_for(stepped, timeout_s)[0]["at_s"] - since_s
 
 
 def snapshots(fleet: Fleet) -> list[int]:
@@ -99,23 +87,6 @@ def snapshots(fleet: Fleet) -> list[int]:
 
 def pids(fleet: Fleet, *groups: int | str) -> set[int]:
     return {row["pid"] for group in groups for row in fleet.rows(group)}
-
-
-@pytest.mark.slow
-def test_a_coordinator_that_dies_is_replaced_at_once(
-    tmp_path: Path, started: Callable[..., EtcdCluster]
-) -> None:
-    """A rank dies with it, and nobody waits for the end of the coordinator's lease."""
-    fleet = Fleet(tmp_path, 2, *STEPS, options=options(started(1).endpoints, "store.lease_s=60"))
-    fleet.wait_for_step(1, 10)
-    kill(coordinator(fleet))
-    killed_s = kill(fleet.rows(0)[-1]["pid"])
-    print(f"together {step_after(fleet, 0, killed_s, members=2, timeout_s=30):.2f} s after that")
-    fleet.process.send_signal(signal.SIGINT)
-    shown = fleet.finish()
-    assert fleet.process.returncode == 75, shown
-    assert (len(pids(fleet, 0)), len(pids(fleet, 1))) == (2, 1)
-    assert "Traceback" not in shown
 
 
 @pytest.mark.slow
@@ -132,32 +103,29 @@ def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
     rank = fleet.wait_for_step(7, 10)["pid"]
 
     hold_coordinator(directory, 600)
-    kill(coordinator(fleet))
-    assert any("coordinator does not answer" in line for line in guest.stdout)
+    fleet.kill(COORDINATOR)
+    wait_for(lambda: "coordinator does not answer" in guest.shown)
     step_after(fleet, 7, time.monotonic(), members=3)
     let_go(directory)
-    assert any("coordinator answers again" in line for line in guest.stdout)
+    wait_for(lambda: "coordinator answers again" in guest.shown)
 
     before = read_leader(directory / "coordinator.json")
     hold_coordinator(directory, 600)
-    kill(coordinator(fleet))
+    fleet.kill(COORDINATOR)
     step_after(fleet, 7, time.monotonic(), members=3)
     if how == "killed":
-        guest.kill()
+        guest.popen.kill()
     else:  # with the agent, which would start it again
-        agent = (
-            read_status(tmp_path / "ftrain-runs" / fleet.script.stem / "group-7").nodes[0].agent_pid
-        )
-        for pid in (guest.pid, agent, rank):
+        agent = read_status(guest.run_dir).nodes[0].agent_pid
+        for pid in (guest.popen.pid, agent, rank):
             os.kill(pid, signal.SIGSTOP)
     time.sleep(DOWN_S if how == "stopped" else 0.5)
     let_go(directory)
-    while read_leader(directory / "coordinator.json") == before:
-        time.sleep(0.01)
+    wait_for(lambda: read_leader(directory / "coordinator.json") != before)
     onward_s = step_after(fleet, 0, time.monotonic(), members=2)
     print(f"{how}: the others went on {onward_s:.2f} s after a coordinator led again")
-    guest.kill()
-    guest.communicate()
+    with guest:
+        guest.popen.kill()
     fleet.process.send_signal(signal.SIGINT)
     fleet.finish()
     assert len(pids(fleet, 0, 1)) == 2
@@ -225,7 +193,7 @@ def test_all_of_etcd_is_gone_for_long(
         node.pause() if how == "pause" else node.kill()
     down_s = time.monotonic()
     if "coordinator" in how:
-        kill(coordinator(fleet))
+        fleet.kill(COORDINATOR)
     for _ in range(5):  # far beyond the end of the coordinator's lease
         step = fleet.rows(0)[-1]["step"]
         time.sleep(DOWN_S / 6)
@@ -269,7 +237,7 @@ def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
     wait_for(lambda: fleet.shown.count(AWAY) > outages)
     step_after(fleet, 0, time.monotonic() + 2, members=2)  # the lease is over
     last = fleet.rows(0)[-1]
-    wait_for(lambda: min(snapshots(fleet)) > last["step"] or time.sleep(0.1))
+    wait_for(lambda: min(snapshots(fleet)) > last["step"])
     kill(last["pid"])
     etcd.start()
     step_after(fleet, 0, time.monotonic(), members=2)
@@ -281,11 +249,15 @@ def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
 
 
 @pytest.mark.slow
-def test_certificates_and_a_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_coordinator_with_certificates_and_a_password_is_replaced_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A rank dies with it, and nobody waits for the end of the coordinator's lease."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches, and a long one")
     with secured_etcd(tmp_path) as etcd:
         said = options(
             (etcd.node.endpoint,),
+            "store.lease_s=120",
             *("fleet.run_id=job", f"store.user={USER}", f"store.ca={tmp_path}/ca.pem"),
             *(f"store.certificate={tmp_path}/client.pem", f"store.key={tmp_path}/client.key"),
         )
@@ -296,9 +268,12 @@ def test_certificates_and_a_password(tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setenv("FTRAIN_ETCD_PASSWORD", PASSWORD)
         fleet = Fleet(tmp_path / "b", 2, *STEPS, options=said)
         fleet.wait_for_step(1, 10)
+        fleet.kill(COORDINATOR)
+        step_after(fleet, 0, kill(fleet.rows(0)[-1]["pid"]), members=2)
         fleet.process.send_signal(signal.SIGINT)
         shown = fleet.finish()
     assert fleet.process.returncode == 75, shown
+    assert (len(pids(fleet, 0)), len(pids(fleet, 1))) == (2, 1)
     assert PASSWORD not in shown
 
 

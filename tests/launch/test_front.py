@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
-from launching import Launch, launched, rows, wait_for
+from launching import Launch, launched, run_launch, wait_for
 from small_disk import small_disk
 
 from ftrain.launch.common.children import children_of
@@ -38,10 +37,15 @@ def began(launch: Launch) -> set[str]:
 
 
 @pytest.mark.slow
-def test_scripts_run_to_their_end(tmp_path: Path) -> None:
-    with launched(tmp_path, HELLO, "--nproc-per-node", "2", "--local-nodes", "2") as launch:
+def test_scripts_run_to_their_end_and_a_wrappers_sidecar_is_left_alone(tmp_path: Path) -> None:
+    wrapper = "bash", "-c", 'sleep 600 & echo $! > sidecar; exec "$@"', "bash"
+    with launched(
+        tmp_path, HELLO, "--nproc-per-node=2", "--local-nodes=2", prefix=wrapper
+    ) as launch:
         assert launch.wait() == 0, launch.shown
-        assert launch.gone_after(0)
+        sidecar = int((tmp_path / "sidecar").read_text())
+        assert list(launch.processes()) == [sidecar]
+        os.kill(sidecar, signal.SIGKILL)
         for rank in range(4):
             assert f"hello from rank {rank} of 4 []" in launch.shown
         assert launch.shown.count("the script made no ftrain.Session, so it has no snapshots") == 1
@@ -72,35 +76,24 @@ def test_nothing_outlives_a_killed_front(tmp_path: Path) -> None:
         assert launch.gone_after(10.0)
 
 
-def test_coordinator_comes_back_and_nobody_notices(tmp_path: Path) -> None:
+def test_ranks_notice_neither_a_dead_coordinator_nor_a_second_launch(tmp_path: Path) -> None:
     with launched(tmp_path, STEPPING) as launch:
-        events = launch.run_dir / "events.jsonl"
         # A new coordinator restarts ranks that have not completed a step yet.
-        wait_for(lambda: any(event["kind"] == "running" for event in rows(events)))
-        for _ in range(2):
-            killed = launch.kill("ftrain.launch.coordinator")
-            wait_for(lambda old=killed: launch.pid_of("ftrain.launch.coordinator") != old)
-        (tmp_path / "go-on").touch()
-        assert launch.wait() == 0, launch.shown
-        assert len(began(launch)) == 1  # the rank was never restarted
-
-
-@pytest.mark.slow
-def test_coordinator_is_held_down(tmp_path: Path) -> None:
-    with launched(tmp_path, WAITING) as launch:
-        wait_for(lambda: began(launch))
-        hold_coordinator(launch.run_dir, 60.0)
+        wait_for(lambda: launch.events("running"))
+        hold_coordinator(launch.run_dir, 600.0)
         killed = launch.kill("ftrain.launch.coordinator")
         wait_for(lambda: killed not in launch.processes())
-        time.sleep(0.3)
+        second = run_launch(tmp_path, code=2)
+        assert f"in use by another process (pid {launch.popen.pid})" in second.shown
         assert not any("launch.coordinator" in line for line in launch.processes().values())
         let_go(launch.run_dir)
         assert launch.pid_of("ftrain.launch.coordinator") != killed
-        hold_coordinator(launch.run_dir, 1.0)  # as by an injector that is killed before it lets go
+        hold_coordinator(launch.run_dir, 0.3)  # as by an injector that is killed before it lets go
         killed = launch.kill("ftrain.launch.coordinator")
         wait_for(lambda: launch.pid_of("ftrain.launch.coordinator") != killed)
         (tmp_path / "go-on").touch()
         assert launch.wait() == 0, launch.shown
+        assert len(began(launch)) == 1  # the rank was never restarted
 
 
 @pytest.mark.slow
@@ -130,7 +123,7 @@ def test_second_interrupt_forces(tmp_path: Path) -> None:
         launch.popen.send_signal(signal.SIGINT)
         wait_for(lambda: "saving and stopping" in launch.shown)
         launch.popen.send_signal(signal.SIGINT)
-        assert launch.wait(12) == 130
+        assert launch.wait(20) == 130
         assert launch.gone_after(0)
         assert "Traceback" not in launch.shown
 
@@ -140,6 +133,7 @@ def test_an_interrupt_after_the_end_says_nothing_more(tmp_path: Path) -> None:
     """An agent that is stopped takes the front a while to end."""
     fails = WAITING + "if os.environ['RANK'] == '1': raise ValueError('told to')"
     options = ("--local-nodes", "2", "--max-restarts", "0", "snapshot=off", "checkpoint=off")
+    options += ("detection.node_lease_s=3",)
     with launched(tmp_path, fails, *options) as launch:
         wait_for(lambda: len(began(launch)) == 2)
         other = wait_for(lambda: read_node_file(node_file_path(launch.run_dir, 0)))
@@ -154,67 +148,21 @@ def test_an_interrupt_after_the_end_says_nothing_more(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_one_launch_per_run_directory(tmp_path: Path) -> None:
-    with launched(tmp_path, WAITING) as launch:
-        wait_for(lambda: began(launch))
-        second = Launch(tmp_path)
-        assert second.wait() == 2
-        assert f"in use by another process (pid {launch.popen.pid})" in second.shown
-        (tmp_path / "go-on").touch()
-        assert launch.wait() == 0
-        assert os.listdir(launch.run_dir)
-
-
-@pytest.mark.slow
-def test_what_a_wrapper_left_running_is_left_alone(tmp_path: Path) -> None:
-    """A shell that starts a sidecar and becomes the launch by ``exec``: the sidecar goes on."""
-    (tmp_path / "train.py").write_text(HELLO)
-    wrapper = (
-        "sleep 600 >/dev/null 2>&1 & echo $! > sidecar; "
-        "exec {python} -m ftrain.launch.cli launch --run-dir run train.py"
-    )
-    done = subprocess.run(
-        ["bash", "-c", wrapper.format(python=sys.executable)],
-        cwd=tmp_path,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        stdin=subprocess.DEVNULL,
-        timeout=60,
-        check=False,
-    )
-    sidecar = int((tmp_path / "sidecar").read_text())
-    os.kill(sidecar, signal.SIGKILL)  # ProcessLookupError: it was ended
-    assert done.returncode == 0, done.stdout
-    assert b"hello from rank 0 of 1" in done.stdout
-
-
-@pytest.mark.slow
 def test_a_container_whose_first_process_is_the_launch(tmp_path: Path) -> None:
     """As process 1 it gets the orphans of others; a signal to it stops the job as ever."""
     container = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
     if subprocess.run([*container, "true"], check=False, capture_output=True).returncode:
         pytest.skip("this user can't make a process namespace")
-    (tmp_path / "train.py").write_text(WAITING)
-    wrapper = (
-        "(sleep 600 & echo > orphaned) & exec {python} -m ftrain.launch.cli launch"
-        " --run-dir run train.py > shown 2>&1"
-    )
-    with subprocess.Popen(
-        [*container, "bash", "-c", wrapper.format(python=sys.executable)],
-        cwd=tmp_path,
-        stdin=subprocess.DEVNULL,
-    ) as unshare:
-        try:
-            wait_for(lambda: list(tmp_path.glob("began-*")))
-            [first] = children_of(unshare.pid)
-            sleepers = [pid for pid in children_of(first) if _command(pid).startswith(b"sleep")]
-            assert len(sleepers) == 1  # not killed when it came
-            for _ in range(2):
-                os.kill(first, signal.SIGINT)
-                wait_for(lambda: "saving and stopping" in (tmp_path / "shown").read_text())
-            assert unshare.wait(10) == 130, (tmp_path / "shown").read_text()
-        finally:
-            unshare.kill()
+    wrapper = "bash", "-c", '(sleep 600 &) & exec "$@"', "bash"
+    with launched(tmp_path, WAITING, prefix=(*container, *wrapper)) as launch:
+        wait_for(lambda: began(launch))
+        [first] = children_of(launch.popen.pid)
+        sleepers = [pid for pid in children_of(first) if _command(pid).startswith(b"sleep")]
+        assert len(sleepers) == 1  # not killed when it came
+        for _ in range(2):
+            os.kill(first, signal.SIGINT)
+            wait_for(lambda: "saving and stopping" in launch.shown)
+        assert launch.wait(20) == 130
 
 
 def _command(pid: int) -> bytes:

@@ -61,7 +61,8 @@ def test_a_rank_dies_and_its_group_comes_back(tmp_path: Path, kind: str) -> None
     faults, steps = ["--die", "1:1:3:forward", "--die", "0:0:17:grad1"], 31
     if kind == "ddp":  # and one stands still, so that its group is left behind
         faults, steps = [*faults, "--freeze", "1:1:31:forward"], 46
-    fleet = GroupedFleet(tmp_path, "--kind", kind, "--steps", str(steps), "--groups", "2", *faults)
+    script = "--kind", kind, "--steps", str(steps), "--groups", "2", *faults
+    fleet = GroupedFleet(tmp_path, *script, options=("detection.hang_s=3",))
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
     assert "Traceback" not in shown
@@ -87,24 +88,19 @@ def test_a_group_that_waits_for_others_can_be_stopped(
     script = ["--steps", "9999", "--pause", "0.02", "--width", "32"]
     options = ("fleet.groups_min=2", f"fleet.port={free_port()}")
     fleet = GroupedFleet(tmp_path, *script, groups=1, options=options)
-    job = tmp_path / "run" / "group-0" / "job.json"
-    while not job.exists():
-        assert fleet.process.poll() is None, fleet.finish()
-        time.sleep(0.1)
     other = joined(fleet, 7, *script, options=TWO_RANKS)
     for name in ("0-0", "0-1", "7-0", "7-1"):
         fleet.wait_for_step(name, 5)
-    third = joined(fleet, 9, *script)
-    said, _ = third.communicate(timeout=60)
-    assert third.returncode == 2, said
-    assert "number of ranks (here 1)" in said
-    assert "Traceback" not in said
+    with joined(fleet, 9, *script) as third:
+        assert third.wait() == 2
+        assert "number of ranks (here 1)" in third.shown
     assert all(sorted(row["members"]) == [0, 7] for row in fleet.rows("0-0")[1:])
-    for number, launch in enumerate((other, fleet.process)):  # after the first one the other waits
+    for number, launch in enumerate((other, fleet)):  # after the first one the other waits
         time.sleep(number * after_s)
-        launch.send_signal(signal.SIGTERM)
-        said = launch.communicate(timeout=25)[0] or fleet.shown
-        assert launch.returncode == 75, said
+        launch.popen.send_signal(signal.SIGTERM)
+        with launch:
+            assert launch.wait(25) == 75
+        said = launch.shown
         assert "Traceback" not in said
     for rows in (fleet.rows("0-0"), fleet.rows("0-1")):
         assert rows[-1]["step"] == fleet.rows("0-0")[-1]["step"], said

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,6 @@ from launching import Launch, wait_for
 from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
-from ftrain.comms.events import read_events
 from ftrain.comms.job import JobSpec
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, SnapshotConfig
 from ftrain.launch.common.joining import arguments_warning, difference, join_request
@@ -30,9 +30,9 @@ while not os.path.exists("../go-on"):
 class Hosts:
     """Launches that meet at one address; each has a folder (a host's disk) of its own."""
 
-    def __init__(self, place: Path) -> None:
+    def __init__(self, place: Path, stack: ExitStack) -> None:
         self.place = place
-        self.launches: list[Launch] = []
+        self._stack = stack
         self.endpoint = f"127.0.0.1:{free_port()}"
 
     def launch(self, node: int, *tokens: str, source: str = WAITS, shared: bool = True) -> Launch:
@@ -41,8 +41,7 @@ class Hosts:
         (folder / "train.py").write_text(source)
         line = ["--nnodes=2", f"--node-rank={node}", f"--rdzv-endpoint={self.endpoint}"]
         durable = [f"checkpoint.dir={self.place}/durable"] if shared else []
-        self.launches.append(Launch(folder, *line, "--run-id=pair", *durable, *tokens))
-        return self.launches[-1]
+        return self._stack.enter_context(Launch(folder, *line, "--run-id=pair", *durable, *tokens))
 
     def go_on(self) -> None:
         (self.place / "go-on").touch()
@@ -51,12 +50,8 @@ class Hosts:
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
     monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple")
-    found = Hosts(tmp_path)
-    yield found
-    for launch in found.launches:
-        launch.popen.kill()
-        launch.popen.wait()
-    assert all(launch.gone_after(10.0) for launch in found.launches)
+    with ExitStack() as stack:
+        yield Hosts(tmp_path, stack)
 
 
 def began(launch: Launch) -> int:
@@ -70,27 +65,6 @@ def refusal(launch: Launch) -> str:
     assert not (launch.run_dir / "nodes").exists()
     (sentence,) = [line for line in launch.shown.splitlines() if line.startswith("ftrain: node")]
     return sentence
-
-
-@pytest.mark.slow
-def test_a_checkpoint_directory_of_ones_own_is_refused(hosts: Hosts) -> None:
-    first = hosts.launch(0, shared=False)
-    sentence = refusal(hosts.launch(1, shared=False))
-    folder = hosts.place / "host1" / "run" / "checkpoints"
-    assert f"node 1 does not see the checkpoint directory of the other hosts in {folder}" in (
-        sentence
-    )
-    assert "checkpoint=off" in sentence
-    assert first.popen.poll() is None
-
-
-@pytest.mark.slow
-def test_without_durable_versions_nothing_has_to_be_shared(hosts: Hosts) -> None:
-    launches = [hosts.launch(node, "checkpoint=off", shared=False) for node in (0, 1)]
-    hosts.go_on()
-    assert [launch.wait() for launch in launches] == [0, 0], launches[1].shown
-    assert all(f"rank {node} began" in launch.shown for node, launch in enumerate(launches))
-    assert launches[1].gone_after(0)
 
 
 def test_every_setting_is_compared_unless_it_is_a_hosts_own() -> None:
@@ -129,8 +103,8 @@ def test_a_host_that_differs_is_refused_and_one_that_lost_its_directory_comes_ba
     """Its new agent is not taken for the old one, though nothing on its disk knows of that."""
     first = hosts.launch(0)
     assert "the digest of the script is " in refusal(hosts.launch(1, source=f"{WAITS}\nx = 1\n"))
-    wrong = refusal(hosts.launch(1, "snapshot.every_steps=3", "launch.max_restarts=7"))
-    assert "launch.max_restarts is 7 here and 3 there; snapshot.every_steps is 3 here and" in wrong
+    wrong = refusal(hosts.launch(1, "snapshot.every_steps=4", "launch.max_restarts=7"))
+    assert "launch.max_restarts is 7 here and 3 there; snapshot.every_steps is 4 here and" in wrong
     second = hosts.launch(1, "launch.tee=1", "launch.threads_per_rank=1")  # a host's own settings
     wait_for(lambda: began(first) and began(second))
     before = read_node_file(node_file_path(second.run_dir, 1))
@@ -146,13 +120,31 @@ def test_a_host_that_differs_is_refused_and_one_that_lost_its_directory_comes_ba
     assert after.incarnation > before.incarnation
     hosts.go_on()
     assert (first.wait(), third.wait()) == (0, 0), third.shown
-    incidents = [e for e in read_events(first.run_dir / "events.jsonl") if e["kind"] == "incident"]
-    assert "node 1 was lost" in incidents[0]["text"]
+    assert "node 1 was lost" in first.events("incident")[0]["text"]
 
 
 @pytest.mark.slow
-def test_the_others_do_not_wait_for_ever_for_a_dead_launch(hosts: Hosts) -> None:
-    first, second = hosts.launch(0), hosts.launch(1, "launch.rejoin_timeout_s=1")
+def test_misconfigured_hosts_are_refused_and_nobody_waits_for_ever_for_a_dead_launch(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = hosts.launch(0)
+    own = refusal(hosts.launch(1, shared=False))
+    folder = hosts.place / "host1" / "run" / "checkpoints"
+    assert f"node 1 does not see the checkpoint directory of the other hosts in {folder}" in own
+    assert "checkpoint=off" in own
+
+    with monkeypatch.context() as patch:
+        patch.setenv(SECRET_VARIABLE, "incorrect horse")
+        wrong = hosts.launch(1)
+    assert wrong.wait() == 2
+    assert "secret differs" in wrong.shown
+
+    wrong = hosts.launch(1, "--local-addr", "192.0.2.1")
+    assert wrong.wait() == 2, wrong.shown
+    assert wrong.gone_after(0)
+    assert wrong.shown.count("ftrain: node 1: can't listen on 192.0.2.1:0: ") == 1, wrong.shown
+
+    second = hosts.launch(1, "launch.rejoin_timeout_s=1")
     wait_for(lambda: began(first) and began(second))
     killed_s = time.monotonic()
     first.popen.kill()
@@ -170,24 +162,16 @@ def test_nobody_to_join(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_an_address_that_is_not_the_hosts_own_is_wrong_usage(hosts: Hosts) -> None:
-    first = hosts.launch(0)
-    second = hosts.launch(1, "--local-addr", "192.0.2.1")
-    assert second.wait(30) == 2, second.shown
-    assert second.gone_after(0)
-    assert second.shown.count("ftrain: node 1: can't listen on 192.0.2.1:0: ") == 1, second.shown
-    assert "Traceback" not in second.shown
-    assert first.popen.poll() is None
-
-
-@pytest.mark.slow
 def test_a_spare_host_takes_the_place_of_one_that_is_lost(hosts: Hosts) -> None:
-    first, lost = (hosts.launch(node, "--spares=1") for node in (0, 1))
+    """Without checkpoints, the hosts need no shared directory."""
+    options = "--spares=1", "checkpoint=off", "detection.node_lease_s=3"
+    first, lost = (hosts.launch(node, *options, shared=False) for node in (0, 1))
     wait_for(lambda: began(first) == began(lost) == 1)
-    spare = hosts.launch(2, "--spares=1")
+    spare = hosts.launch(2, *options, shared=False)
     wait_for(lambda: read_node_file(node_file_path(spare.run_dir, 2)))
     lost.popen.kill()  # nobody is left to say so
     wait_for(lambda: "rank 1 began" in spare.shown and began(first) == 2, 40)
     hosts.go_on()
     assert (first.wait(), spare.wait()) == (0, 0)
+    assert spare.gone_after(0)
     assert "node 2 takes the place of node 1" in first.shown

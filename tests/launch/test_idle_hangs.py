@@ -3,7 +3,6 @@
 import re
 
 import pytest
-from diagnosed_job import events
 from launching import launched, wait_for
 
 MENTION = r"rank 1 \(node 1\) has waited \d+ s for rank 0 \(node 0\), but nothing proves a hang"
@@ -65,7 +64,7 @@ def test_hangs_in_each_phase_are_restarted_and_honest_waits_are_not(tmp_path):
         wait_for(lambda: re.search(MENTION, launch.shown), 180)
         (tmp_path / "downloaded").touch()
         assert launch.wait(240) == 0
-    verdicts = events(launch.run_dir, "verdict")
+    verdicts = launch.events("verdict")
     idle = [one for one in verdicts if "phase" in one["evidence"]]
     restarts = [one for one in idle if one["action"] == "restart"]
     assert [(one["evidence"]["phase"], one["ranks"]) for one in restarts] == [

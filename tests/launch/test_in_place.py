@@ -12,9 +12,10 @@ from launching import wait_for
 @pytest.mark.slow
 def test_ranks_keep_their_processes_and_end_with_the_undisturbed_weights(tmp_path):
     """On one rank or all; back into the previous epoch; in the last step."""
-    faults = {3: {"ranks": [1]}, 6: {"ranks": [0, 1, 2]}, 17: {"ranks": [0, 1, 2]}}
+    faults = {7: {"ranks": [1]}, 10: {"ranks": [0, 1, 2]}, 17: {"ranks": [0, 1, 2]}}
     options = {"epochs": False, "workers": 1}
-    with disturbed(tmp_path, "--nproc-per-node=3", "--tee=3", faults=faults, **options) as launch:
+    tokens = "--nproc-per-node=3", "--tee=3", "snapshot.every_steps=5"
+    with disturbed(tmp_path, *tokens, faults=faults, **options) as launch:
         assert launch.wait() == 0
         assert [event["in_place"] for event in incidents(launch)] == [True] * 3
         assert launch.shown.count("Rolled back in place from memory") == 3
@@ -30,15 +31,17 @@ def test_ranks_keep_their_processes_and_end_with_the_undisturbed_weights(tmp_pat
 def test_whatever_gets_in_the_way_leads_to_a_restart(tmp_path):
     both = {"ranks": [0, 1]}
     faults = {
-        2: {"ranks": [1]},  # in place, inside an epoch
-        4: both | {"then": "wait for a kill"},
-        6: both,  # the restored step is in the previous epoch
-        8: both | {"then": "die"},
-        10: both | {"then": "fail"},
-        14: both | {"then": "break"},
-        16: both,  # in place, in a process that was restarted in this epoch
+        3: {"ranks": [1]},  # in place, inside an epoch
+        5: both | {"then": "wait for a kill"},
+        7: both,  # the restored step is in the previous epoch
+        9: both | {"then": "die"},
+        11: both | {"then": "fail"},
+        15: both | {"then": "break"},
+        17: both,  # in place, in a process that was restarted in this epoch
     }
-    with disturbed(tmp_path, "--local-nodes=2", faults=faults, epochs=True) as launch:
+    tokens = "--local-nodes=2", "snapshot.every_steps=2"
+    with disturbed(tmp_path, *tokens, faults=faults, epochs=True) as launch:
+        launch.expected.tracebacks = True  # of the rollback that is made to fail
         (parked,), _ = wait_for(lambda: all(found := recorded(tmp_path, "parking", 2)) and found)
         os.kill(parked["pid"], signal.SIGKILL)
         assert launch.wait(240) == 0

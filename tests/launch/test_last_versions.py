@@ -27,7 +27,7 @@ for step, batch in session.steps():
     model(batch).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-    time.sleep(0.02)
+    time.sleep(0.005)
 LATE
 print("trained to step", session.step)
 dist.destroy_process_group()
@@ -45,18 +45,21 @@ def saved(launch: Launch) -> list[int]:
     return sorted(int(manifest.stem) for manifest in found)
 
 
-def test_a_stop_without_snapshots_in_memory_saves(tmp_path: Path) -> None:
-    with launched(tmp_path, script("100000"), *TWO, "snapshot=off") as launch:
-        wait_for(lambda: launch.steps)
+def test_without_snapshots_a_stop_a_request_and_the_end_of_the_data_save(tmp_path: Path) -> None:
+    options = *TWO, "snapshot=off", "checkpoint.keep_last=3"
+    slowing = "time.sleep(0.2 * max(0, step - 2))"
+    with launched(tmp_path, script(early=slowing), *options) as launch:
+        wait_for(lambda: launch.events("running"))
         launch.popen.send_signal(signal.SIGTERM)
         assert launch.wait() == 75, launch.shown
         (step,) = saved(launch)
         assert f"with step {step} saved" in launch.shown
         assert "trained" not in launch.shown
-    with launched(tmp_path, script(str(step + 5)), *TWO, "snapshot=off") as again:
+    with launched(tmp_path, script(early="if step == 25: session.save()"), *options) as again:
         assert again.wait() == 0, again.shown
-    assert again.shown.count(f"trained to step {step + 5}") == 2
-    assert saved(again) == [step, step + 5]
+    assert again.shown.count("trained to step 30") == 2
+    assert saved(again) == [step, 26, 30]
+    assert "no checkpoint" not in again.shown
 
 
 @pytest.mark.parametrize(
@@ -70,8 +73,8 @@ def test_a_stop_without_snapshots_in_memory_saves(tmp_path: Path) -> None:
 def test_a_stop_signal_to_every_process_saves(tmp_path: Path, number: signal.Signals) -> None:
     """As systemd and SLURM send it: nobody who is needed for saving dies of it."""
     store = f"checkpoint.remote={(tmp_path / 'mounted').as_uri()}"
-    options = ("checkpoint.durable_every_s=1", "checkpoint.remote_every_s=0.1")
-    with launched(tmp_path, script("2000"), *TWO, store, *options) as launch:
+    options = ("checkpoint.durable_every_s=0.3", "checkpoint.remote_every_s=0.1")
+    with launched(tmp_path, script("100000"), *TWO, store, *options) as launch:
         wait_for(lambda: saved(launch))
         launch.pid_of("ftrain.checkpoint.remote.worker")
         for pid in (*launch.processes(), launch.popen.pid):
@@ -84,18 +87,8 @@ def test_a_stop_signal_to_every_process_saves(tmp_path: Path, number: signal.Sig
         assert "the snapshot manager ended" not in events
 
 
-def test_a_wish_to_save_without_snapshots_in_memory_is_done_by_the_ranks(tmp_path: Path) -> None:
-    early = "session.save() if step == 3 else None"
-    with launched(tmp_path, script("30", early), *TWO, "snapshot=off") as launch:
-        assert launch.wait() == 0, launch.shown
-        assert len(saved(launch)) == 2
-        assert saved(launch)[1] == 30
-        assert "no checkpoint" not in launch.shown
-
-
-@pytest.mark.parametrize("snapshot", ["snapshot.every_steps=4", "snapshot=off"])
-def test_the_end_of_the_data_is_durable(tmp_path: Path, snapshot: str) -> None:
-    with launched(tmp_path, script(), *TWO, snapshot) as launch:
+def test_the_end_of_the_data_is_durable(tmp_path: Path) -> None:
+    with launched(tmp_path, script(), *TWO, "snapshot.every_steps=4") as launch:
         assert launch.wait() == 0, launch.shown
         assert "trained to step 30" in launch.shown
         assert saved(launch) == [30]
@@ -111,10 +104,10 @@ def test_the_boundary_before_a_break_is_durable(tmp_path: Path) -> None:
 
 def test_a_break_after_the_update_says_which_snapshot_counts(tmp_path: Path) -> None:
     early = "if step == 10: optimizer.step(); break"
-    with launched(tmp_path, script(early=early), *TWO, "snapshot.every_steps=4") as launch:
+    with launched(tmp_path, script(early=early), *TWO, lapses=("final",)) as launch:
         assert launch.wait() == 0, launch.shown
-        assert saved(launch) == [8]
-        assert "the run is saved at its newest snapshot, step 8" in launch.shown
+        assert saved(launch) == [9]
+        assert "the run is saved at its newest snapshot, step 9" in launch.shown
 
 
 EPOCHS = """

@@ -181,6 +181,7 @@ def main():
         import slow
         model(torch.ones(2)).sum().backward()
         optimizer.step()
+        optimizer.zero_grad()
         if index == 0:
             row = {"rank": dist.get_rank(), "seen": int(by_rank.rank)}
             with open("rows", "a") as file:

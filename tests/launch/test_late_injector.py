@@ -12,21 +12,22 @@ from ftrain.launch.reporting.status import read_status
 # The first step takes until the injector is stopped; all others take no time.
 SCRIPT = """
 import os, time, torch, ftrain
-model = torch.nn.Linear(2, 1)
+model = torch.nn.Linear(2, 4)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=14).steps():
+for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=12).steps():
     open(f"began-{step}", "w").close()
     while not os.path.exists("go-on"):
         time.sleep(0.01)
     model(torch.ones(2)).sum().backward()
     optimizer.step()
+    optimizer.zero_grad()
 """
 
 
 @pytest.mark.slow
 def test_ranks_wait_for_an_injector_that_stands_still(tmp_path):
     faults = (
-        "faults.schedule=[{kind:sigkill,at_step:5},{kind:exit,at_step:9},{kind:exit,at_step:13}]"
+        "faults.schedule=[{kind:sigkill,at_step:5},{kind:exit,at_step:8},{kind:exit,at_step:11}]"
     )
     with launched(tmp_path, SCRIPT, faults) as launch:
         wait_for((tmp_path / "began-0").exists)
@@ -40,20 +41,21 @@ def test_ranks_wait_for_an_injector_that_stands_still(tmp_path):
     ends = [e for e in read_events(launch.run_dir / "faults.jsonl") if e["kind"] == "fault_end"]
     assert [(end["fault"], end["step"]) for end in ends] == [
         ("sigkill", 5),
-        ("exit", 9),
-        ("exit", 13),
+        ("exit", 8),
+        ("exit", 11),
     ]
 
 
 UNEVEN = """
 import os, time, torch, ftrain
 torch.distributed.init_process_group("gloo")
-model = torch.nn.Linear(2, 1)
+model = torch.nn.Linear(2, 4)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=4).steps():
     torch.distributed.barrier()
     model(torch.ones(2)).sum().backward()
     optimizer.step()
+    optimizer.zero_grad()
     if (step, os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == (1, "1", "0"):
         time.sleep(1)
 """

@@ -1,18 +1,15 @@
-"""Launches that train: a fault on the way, a stop and a resume, several hosts; then told again."""
+"""Launches that train: a fault on the way, a stop and a resume; then told again."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 from pathlib import Path
 
 import pytest
-from launching import Launch, launched, wait_for
-from s3_server import free_port
+from launching import launched, run_launch, wait_for
 
-from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.launch.cli import main
 from ftrain.launch.reporting.status import PastStatus, read_status
 
@@ -40,14 +37,17 @@ print("trained to step", session.step)
 
 @pytest.mark.slow
 def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with launched(tmp_path, TRAINING, "faults=kill_rank", "faults.at_step=10") as launch:
+    faults = "faults=kill_rank", "faults.at_step=11", "faults.schedule=[{kind:exit,at_step:500}]"
+    with launched(tmp_path, TRAINING, *faults, checks=["exact"]) as launch:
         assert launch.wait() == 0, launch.shown
         assert launch.shown.count("died: SIGKILL. Restarted from memory in") == 1
         before = launch.shown.partition("died: SIGKILL. Restarted")[0]
         assert re.search(r"restarting the ranks at step \d+: rank 0 \(node 0\) died", before)
         assert "trained to step 30" in launch.shown
         assert "goodput" in launch.shown
-        assert "before this fault was injected" not in launch.shown
+        assert launch.shown.count("before this fault was injected") == 1
+        end = launch.shown.splitlines()[-1]
+        assert end == "ftrain: the run ended before this fault was injected: exit at step 500"
         assert "no ftrain.Session" not in launch.shown
         assert launch.gone_after(0)
     assert main(["report", str(launch.run_dir)]) == 0
@@ -64,24 +64,16 @@ def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFi
         assert word in told
 
 
-@pytest.mark.slow
-def test_a_fault_beyond_the_end_is_said(tmp_path: Path) -> None:
-    with launched(tmp_path, TRAINING, "faults=kill_rank", "faults.at_step=500") as launch:
-        assert launch.wait() == 0, launch.shown
-        end = launch.shown.splitlines()[-1]
-        assert end == "ftrain: the run ended before this fault was injected: sigkill at step 500"
-
-
 def test_status_and_inject_on_a_running_job(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STEPS", "1000")
-    with launched(tmp_path, TRAINING) as launch:
+    with launched(tmp_path, TRAINING, checks=["exact"]) as launch:
         run = str(launch.run_dir)
 
         def has_snapshot() -> bool:
             ranks = [r for node in read_status(run).nodes for r in node.ranks]
-            return any(rank.snapshot_step >= rank.step - 1 for rank in ranks)
+            return any(rank.snapshot_step == 9 for rank in ranks)
 
         wait_for(lambda: (tmp_path / "holds").exists() and has_snapshot())
         assert main(["status", run]) == 0
@@ -93,7 +85,7 @@ def test_status_and_inject_on_a_running_job(
         told = json.loads(capsys.readouterr().out)
         (rank,) = told["nodes"][0]["ranks"]
         assert rank["total_steps"] == 1000
-        assert rank["snapshot_step"] in (rank["step"] - 1, rank["step"])
+        assert (rank["snapshot_step"], rank["step"]) == (9, 11)
         assert (rank["phase"], rank["loss"] > 0) == ("step", True)
         assert told["nodes"][0]["agent_pid"] == launch.pid_of("ftrain.launch.agent")
 
@@ -118,50 +110,28 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STEPS", "1000000")
-    begin = "starts at step 0\n"
-    for number in (signal.SIGINT, signal.SIGUSR1):  # SIGTERM: test_last_versions.py
-        with launched(tmp_path, TRAINING) as launch:
-            wait_for(lambda: launch.steps)
-            launch.popen.send_signal(number)
-            assert launch.wait() == 75, launch.shown
-            assert launch.gone_after(0)
-            assert "trained" not in launch.shown
-            assert f"run directory {launch.run_dir}; {begin}" in launch.shown
-        saved = re.search(r"with step (\d+) saved", launch.shown)
-        assert saved
-        past = read_status(launch.run_dir).past
-        assert past == PastStatus(75, int(saved[1]), int(saved[1]), "")
-        begin = f"resumes at step {saved[1]} from the checkpoint\n"
-    steps = int(saved[1]) + 50
+    with launched(tmp_path, TRAINING) as launch:
+        wait_for(lambda: launch.events("running"))
+        launch.popen.send_signal(signal.SIGINT)
+        assert launch.wait() == 75, launch.shown
+        assert launch.gone_after(0)
+        assert "trained" not in launch.shown
+        assert f"run directory {launch.run_dir}; starts at step 0\n" in launch.shown
+    saved = re.search(r"with step (\d+) saved", launch.shown)
+    assert saved
+    assert read_status(launch.run_dir).past == PastStatus(75, int(saved[1]), int(saved[1]), "")
+    begin = f"resumes at step {saved[1]} from the checkpoint\n"
+    steps = int(saved[1]) + 5
     monkeypatch.setenv("STEPS", str(steps))
-    again = Launch(tmp_path)
-    assert again.wait() == 0, again.shown
+    again = run_launch(tmp_path)
     assert f"trained to step {steps}" in again.shown
-    assert "(50 in this launch)" in again.shown
+    assert "(5 in this launch)" in again.shown
     assert f"run directory {again.run_dir}; {begin}" in again.shown
     assert "arguments differ" not in again.shown
-    third = Launch(tmp_path, "seed=3", "train.py", "--lr=2", script="--hub-token=hush")
-    assert third.wait() == 0, third.shown
+    third = run_launch(tmp_path, "seed=3", arguments=("--lr=2", "--hub-token=hush"))
     assert f"ftrain: already complete at step {steps} (total_steps); nothing to do;" in third.shown
     assert "nothing to do; to start a new run, give another --run-dir\n" in third.shown
     assert "the last launch: --lr=2 (new), --hub-token=... (new). This launch" in third.shown
     assert "hush" not in third.shown
     assert "seed=3 seeds nothing" in third.shown
     assert "goodput" not in third.shown
-
-
-@pytest.mark.slow
-def test_a_wrong_secret_is_one_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    endpoint = f"127.0.0.1:{free_port()}"
-    line = ["--nnodes", "2", "--rdzv-endpoint", endpoint, "--run-id", "pair"]
-    other = tmp_path / "b"
-    other.mkdir()
-    (other / "train.py").write_text("x = 1\n")
-    monkeypatch.setenv(SECRET_VARIABLE, "correct horse battery staple")
-    with launched(tmp_path, "x = 1\n", *line, "--node-rank", "0"):
-        monkeypatch.setenv(SECRET_VARIABLE, "incorrect horse")
-        second = Launch(other, *line, "--node-rank", "1")
-        assert second.wait() == 2, second.shown
-        assert "secret differs" in second.shown
-        assert "Traceback" not in second.shown
-        assert os.listdir(second.run_dir)

@@ -41,14 +41,14 @@ for step, _ in session.steps():
         log = pathlib.Path("run/events.jsonl")
         wait_until(lambda: f"/{{step // 5 * 5}}.json" in log.read_text())
         os.kill(os.getpid(), signal.SIGKILL)
-    if os.path.exists("slow"):
-        time.sleep(0.5)
+    if os.path.exists("slow") and step > 4:
+        time.sleep(0.01 * 2 ** (step - 4))
 if dist.get_rank() == 0:
     torch.save(model.module.state_dict(), "weights.pt")
 """
 TWO = ("--nproc-per-node", "2")
 NONE_FIT = "snapshot.memory_share_max=0.000001"
-EVERY_5 = ("checkpoint.durable_every_steps=5", "checkpoint.keep_last=9", "detection=off")
+EVERY_5 = ("checkpoint.durable_every_steps=5", "checkpoint.keep_last=9")
 WARNING = "snapshots do not fit in memory"
 
 
@@ -103,7 +103,6 @@ def test_checkpoints_go_on_when_the_optimizer_state_does_not_fit(tmp_path: Path)
 
 def test_two_nodes_without_any_snapshot_stop_and_resume(tmp_path: Path) -> None:
     options = ("--local-nodes=2", *EVERY_5, NONE_FIT, "launch.threads_per_rank=1")
-    options += ("detection.node_lease_s=60",)
     store = DurableStore(tmp_path / "run/checkpoints")
     (tmp_path / "slow").touch()
     with launched(tmp_path, TRAIN, *options) as launch:

@@ -7,12 +7,11 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import time
 import urllib.error
 
 import pytest
-from launching import launched, rows, wait_for
+from launching import FTRAIN, launched, rows, wait_for
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_server import MONITORING, get, promtool, scraping
 from s3_server import free_port
@@ -43,6 +42,7 @@ for step, _ in session.steps():
 
 
 def until(question):
+    """Each question costs a server CPU time, which ``wait_for`` does not see."""
     return wait_for(lambda: question() or time.sleep(0.1))
 
 
@@ -153,7 +153,9 @@ def test_prometheus_scrapes_a_fleet_on_one_port(tmp_path):
 @pytest.mark.slow
 def test_a_hang_is_lost_time_and_a_failing_exporter_does_not_disturb_training(tmp_path):
     port = free_port()
-    with launched(tmp_path, SCRIPT, "--local-nodes=2", f"metrics.port={port}") as launch:
+    options = ("--local-nodes=2", f"metrics.port={port}", "detection.hang_s=2")
+    options += ("snapshot.overhead_max=1e-4", "snapshot.every_steps=6")  # kept, with a warning
+    with launched(tmp_path, SCRIPT, *options) as launch:
         until(lambda: "metrics at" in launch.shown)
         until(lambda: scraped(port, "copy_step", level="parity") > [10])
         assert "back to the parity of step" in view(launch.run_dir)
@@ -178,7 +180,10 @@ def test_a_hang_is_lost_time_and_a_failing_exporter_does_not_disturb_training(tm
         until(crash_loop)
         with pytest.raises((urllib.error.URLError, ConnectionError)):
             get(port)
-        command = [sys.executable, "-m", "ftrain.launch.cli", "status", "--watch", launch.run_dir]
+        announced, *_ = until(lambda: launch.events("schedule"))
+        assert "more than snapshot.overhead_max=0.0001" in announced["text"]
+        assert announced["data"]["snapshot_steps"] == 6
+        command = [*FTRAIN, "status", "--watch", launch.run_dir]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watch:
             headline = watch.stdout.readline()
             launch.popen.terminate()
@@ -209,32 +214,34 @@ def test_the_schedule_and_its_cost_reach_the_user_once_across_a_coordinator_kill
     options = ("--local-nodes=2", f"metrics.port={port}", "snapshot.overhead_max=0.5")
     with launched(tmp_path, REPLICATED, *options) as launch:
         run_dir = launch.run_dir
-
-        def logged(kind):
-            return [row for row in rows(run_dir / "events.jsonl") if row["kind"] == kind]
-
         until(lambda: "snapshots every" in launch.shown and "snapshots take" in launch.shown)
-        until(lambda: logged("schedule") and scraped(port, "protection_overhead_ratio") > [0])
+        until(
+            lambda: launch.events("schedule") and scraped(port, "protection_overhead_ratio") > [0]
+        )
         until(lambda: scraped(port, "copy_interval_steps", level="memory") >= [1])
         until(lambda: re.search("losing a node .* back to the snapshot", view(run_dir)))
         main(["status", str(run_dir), "--json"])
         status = json.loads(capsys.readouterr().out)["protection"]
         assert status["rank_loss"]["source"] == "memory"
-        before = len(until(lambda: logged("overhead")))
+        before = len(until(lambda: launch.events("overhead")))
         launch.kill("ftrain.launch.coordinator")
-        until(lambda: len(logged("launch")) == 2 and len(logged("overhead")) > before + 1)
+        until(
+            lambda: (
+                len(launch.events("launch")) == 2 and len(launch.events("overhead")) > before + 1
+            )
+        )
         launch.popen.terminate()
         assert launch.wait() == 75
-    first, *later = logged("schedule")
+    first, *later = launch.events("schedule")
     assert all(event["wall_s"] >= first["wall_s"] + 59 for event in later)
     assert first["data"]["snapshot_s"] >= 0.05 * first["data"]["snapshot_steps"] > 0
     assert launch.shown.count("snapshots take") == 1
-    assert {event["data"]["node"] for event in logged("memory")} == {0, 1}
+    assert {event["data"]["node"] for event in launch.events("memory")} == {0, 1}
     assert main(["report", str(run_dir), "--json"]) == 0
     (time_s,) = (
         one["time_s"] for one in json.loads(capsys.readouterr().out)["jobs"][0]["launches"]
     )
-    assert time_s["protection"] == max(event["lost_s"] for event in logged("overhead")) > 0
+    assert time_s["protection"] == max(event["lost_s"] for event in launch.events("overhead")) > 0
 
 
 @pytest.mark.parametrize("options", [(), ("--replica-groups=2",)])
