@@ -1,10 +1,13 @@
 """The checkpoint that is under way when the ranks end."""
 
+from dataclasses import replace
+
 import pytest
 from coordinated_job import DONE, running
 
+from ftrain.comms.membership.protocol.effects import Discard
 from ftrain.comms.membership.protocol.transitions import Phase
-from ftrain.comms.protocol.messages import StopRequest, VersionId
+from ftrain.comms.protocol.messages import Repair, StopRequest, VersionId
 
 
 def training_at(step, committed):
@@ -53,3 +56,13 @@ def test_a_stop_whose_snapshot_is_not_committed_turns_to_a_handover():
     assert job.machine.phase is Phase.SAVING
     job.tick(110)
     assert job.order == "stop"
+
+
+@pytest.mark.parametrize(("repair", "through"), [(Repair.NONE, 40), (Repair.RECONNECT, 39)])
+def test_a_failed_attempt_is_deleted_unless_the_ranks_may_have_written_that_step(repair, through):
+    job = training_at(40, 40)
+    job.machine.request_flush(20)
+    job.say(updates=replace(job.reports[0].updates, repair=repair))
+    job.say(flush=VersionId(1, 40), fence=1, prepared=(VersionId(1, 40),))
+    job.machine.publish_failed("the disk is full")
+    assert Discard(1, through) in job.machine.ready().effects

@@ -110,6 +110,7 @@ from ftrain.comms.protocol.messages import (
     Notice,
     Order,
     Park,
+    Repair,
     Skip,
     StopRequest,
     VersionId,
@@ -1115,6 +1116,8 @@ class Membership:
         step = max((v.step for v in (failed, self._committed.newest) if v), default=0)
         if (retry := self._checkpoint.round) is not None:
             step = min(step, retry.target.step - 1)
+        if any(report.updates.repair is not Repair.NONE for report in self.member_reports()):
+            step = min(step, self._reached - 1)  # the ranks write their last step only once
         self._emit(Discard(self._hard.epoch, step))
 
     # ------------------------------------------------------------------ the handover
