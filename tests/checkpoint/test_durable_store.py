@@ -393,9 +393,10 @@ for step in range(first, first + 1000):
 
 
 @pytest.mark.slow
-def test_a_killed_writer_leaves_only_whole_versions(store: DurableStore) -> None:
+@pytest.mark.parametrize("kills", [2, pytest.param(8, marks=pytest.mark.soak)])
+def test_a_killed_writer_leaves_only_whole_versions(kills, store: DurableStore) -> None:
     rng = random.Random(7)
-    for attempt in range(8):
+    for attempt in range(kills):
         process = subprocess.Popen(
             [sys.executable, "-c", _WRITER, store.directory, str(attempt * 1000)],
             cwd=TESTS,

@@ -197,11 +197,12 @@ def test_writer_refusals() -> None:
 
 
 @pytest.mark.slow
-def test_every_flipped_byte_is_noticed() -> None:
+@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.soak)])
+def test_every_flipped_byte_is_noticed(stride) -> None:
     image = make_image(small=b"s" * 500)
     rng = random.Random(2)
     ImageReader(image).verify()
-    for at in range(len(image)):
+    for at in range(0, len(image), stride):
         flip = 1 << rng.randrange(8)
         image[at] ^= flip
         with pytest.raises(FtrainError):
@@ -229,13 +230,14 @@ def test_every_cut_is_noticed() -> None:
                     _read_sealed(image[:length])
 
 
-def test_garbage_is_refused_with_bounded_memory() -> None:
+@pytest.mark.parametrize("tries", [600, pytest.param(3000, marks=pytest.mark.soak)])
+def test_garbage_is_refused_with_bounded_memory(tries) -> None:
     rng = random.Random(3)
     good = Header(
         ImageState.WRITING, True, make_identity(), 0, make_plan().layout, 0, bytes(16), bytes(16)
     ).pack()
     tracemalloc.start()
-    for _ in range(3000):
+    for _ in range(tries):
         record = bytearray(good)
         for _ in range(rng.randrange(1, 8)):  # nonsense, but with the right digest
             at = rng.randrange(12, 300)

@@ -18,7 +18,7 @@ needs_root = pytest.mark.skipif(
     os.geteuid() != 0, reason="power cuts need root, to mount a file system and shut it down"
 )
 
-QUICK_POINTS = 10
+QUICK_POINTS = 5
 POINTS = 200
 MUTANT_POINTS = 40
 

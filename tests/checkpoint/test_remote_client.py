@@ -111,6 +111,7 @@ def test_a_version_goes_there_and_back(uri: str, local: DurableStore, tmp_path: 
     assert all(0 < news.done_bytes <= news.total_bytes for news in seen)
 
 
+@pytest.mark.slow
 def test_sweeping_by_order(local: DurableStore, tmp_path: Path) -> None:
     for step in (7, 8):
         save(local, 3, step)
@@ -126,6 +127,7 @@ def test_sweeping_by_order(local: DurableStore, tmp_path: Path) -> None:
     assert asyncio.run(run()) == ("3/7.json", "3/7/rank0.seg", "3/7/rank1.seg")
 
 
+@pytest.mark.slow
 def test_stop_signals_are_not_for_it(tmp_path: Path) -> None:
     async def run() -> None:
         client = StoreClient((tmp_path / "mounted").as_uri(), QUICK)

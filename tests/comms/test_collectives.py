@@ -81,7 +81,7 @@ def begin_all(rings: list[Ring], works: Callable[[int], Work]) -> list[Handle]:
     return [ring.begin(works(rank)) for rank, ring in enumerate(rings)]
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 3, 5])
+@pytest.mark.parametrize("ranks", [1, 2, pytest.param(3, marks=pytest.mark.soak), 5])
 @pytest.mark.parametrize(("links", "hosts"), LINKS_AND_HOSTS)
 def test_every_kind_gives_what_it_should(ranks: int, links: str, hosts: str) -> None:
     rng = random.Random(ranks)
@@ -254,13 +254,14 @@ def some_work(rng: random.Random, kind: Kind, root: int) -> list[Work]:
 
 
 @pytest.mark.slow
-def test_thousands_of_operations_at_once() -> None:
+@pytest.mark.parametrize("count", [500, pytest.param(1500, marks=pytest.mark.soak)])
+def test_hundreds_of_operations_at_once(count) -> None:
     how = Arithmetic(Reduction.SUM, torch.int32)
     with rings(2, LINKS["memory"]) as made:
-        tensors = [torch.ones(1500, dtype=torch.int32) for _ in range(2)]
+        tensors = [torch.ones(count, dtype=torch.int32) for _ in range(2)]
         handles = []
         for rank, ring in enumerate(made):
-            for n in range(1500):
+            for n in range(count):
                 part = memory(tensors[rank][n : n + 1])
                 handles.append(ring.begin(Work(Kind.ALL_REDUCE, 1, 4, part, part, how)))
         for handle in handles:

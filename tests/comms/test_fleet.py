@@ -120,6 +120,7 @@ def test_operations_wait_for_enough_members() -> None:
         agree(peers)
 
 
+@pytest.mark.slow
 def test_sums_go_on_without_a_coordinator_and_changes_wait_for_it() -> None:
     with fleet_of([0, 1, 2], 300_000, "tcp") as (coordinator, peers):
         coordinator.stop()

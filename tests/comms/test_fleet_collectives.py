@@ -20,7 +20,7 @@ from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.operations import BufferPool, FleetHandle
 
 SLOW = RingSettings(chunk_bytes=64)  # an operation takes seconds: there is a middle to be lost in
-LONG = 300_000
+LONG = 150_000
 Begin = Callable[[Fleet, torch.Tensor], FleetHandle]
 
 

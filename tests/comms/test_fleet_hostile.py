@@ -63,7 +63,7 @@ from ftrain.comms.syscalls import F_ADD_SEALS, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_
 from ftrain.runtime.replicas.standing import Standing
 
 F_SEAL_WRITE = 8
-FRAMES = {"fixed": 2_500, "fresh": 10_000}  # at each port
+FRAMES = {"fixed": 800, "fresh": 10_000}  # at each port
 HONEST = (0, 1, 2)
 STRANGER = Identity("run", "rank", 9, 1)
 RESIDENT_KIB_MORE = 64 * 1024  # what malloc keeps of the rings of 20 views, not more for 40

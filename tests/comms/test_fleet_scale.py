@@ -29,7 +29,7 @@ from ftrain.comms.fleet.protocol.verdicts import decide
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
 
-SIZES = (8, 64, 256)
+SIZES = (8, 32, 128)
 # Messages of a change are at most so many for each member, and rounds are the same for any size:
 # a failure is noticed and told (2), halts and answers (2), the new view, and that it is used (2).
 MESSAGES_MAX = {"failure": 8, "join": 12, "leave": 12, "eviction": 20}

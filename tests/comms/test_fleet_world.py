@@ -71,7 +71,8 @@ def ended_well(seed: int, **parts: Any) -> World:
 
 
 @pytest.mark.slow
-def test_every_schedule_ends_well() -> None:
+@pytest.mark.parametrize("seeds", [30, pytest.param(SEEDS, marks=pytest.mark.soak)])
+def test_every_schedule_ends_well(seeds) -> None:
     taken: dict[Phase, set[Phase]] = {phase: set() for phase in Phase}
 
     class Watched(FleetCoordinator):
@@ -81,15 +82,15 @@ def test_every_schedule_ends_well() -> None:
 
     faults: Counter[str] = Counter()
     undone = 0
-    for seed in range(SEEDS):
+    for seed in range(seeds):
         world = ended_well(seed, make_coordinator=Watched)
         faults += world.faults
         undone += world.ends_undone
     print(faults)
-    assert sum(faults.values()) > 5 * SEEDS
-    assert min(faults[kind] for kind in (*KINDS, "replay")) > SEEDS / 5, faults
+    assert sum(faults.values()) > 5 * seeds
+    assert min(faults[kind] for kind in (*KINDS, "replay")) > seeds / 5, faults
     assert taken == TRANSITIONS
-    assert undone > SEEDS
+    assert undone > seeds
 
 
 @pytest.mark.soak
@@ -148,20 +149,22 @@ def in_rounds(seed: int, **parts: Any) -> World:
     return world
 
 
-def test_who_comes_begins_with_a_round() -> None:
+@pytest.mark.parametrize("seeds", [6, pytest.param(20, marks=pytest.mark.soak)])
+def test_who_comes_begins_with_a_round(seeds) -> None:
     views = 0
-    for seed in range(SEEDS // 4):
+    for seed in range(seeds):
         world = in_rounds(seed)
         views += len(world.views)
         for peer in world.all_peers:
             numbers = {number % ROUND for _, number in peer.began or ()}
             assert len(numbers) < 2, f"{peer.peer} came in the middle, at {peer.began}"
-    assert views > SEEDS // 2
+    assert views > 2 * seeds
 
 
-def test_who_stands_still_for_a_moment_stays() -> None:
+@pytest.mark.parametrize("seeds", [2, pytest.param(6, marks=pytest.mark.soak)])
+def test_who_stands_still_for_a_moment_stays(seeds) -> None:
     """Short stops and nothing else: the first view is the last one."""
-    for seed in range(6):
+    for seed in range(seeds):
         world = World(seed, QUIET)
         for _ in range(400):
             world._tick()

@@ -89,7 +89,7 @@ def errors_and_bounds(
     return found
 
 
-@pytest.mark.parametrize("ranks", [2, 3, 4])
+@pytest.mark.parametrize("ranks", [2, 3, pytest.param(4, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("links", "hosts"), LINKS_AND_HOSTS)
 def test_all_have_the_same_bits_within_the_bound(ranks: int, links: str, hosts: str) -> None:
     rng = random.Random(ranks)
@@ -107,7 +107,9 @@ def test_all_have_the_same_bits_within_the_bound(ranks: int, links: str, hosts: 
 
 
 @pytest.mark.parametrize("reduction", [SUM, AVG], ids=lambda reduction: reduction.name)
-@pytest.mark.parametrize("ranks", [2, 3, 4])
+@pytest.mark.parametrize(
+    "ranks", [pytest.param(2, marks=pytest.mark.soak), 3, pytest.param(4, marks=pytest.mark.soak)]
+)
 def test_the_bound_is_near_what_is_measured(ranks: int, reduction: Reduction) -> None:
     """And what is promised is needed: one quantisation alone would be closer, hops count."""
     with rings(ranks, LINKS["memory"]) as made:

@@ -239,10 +239,10 @@ def test_bounds_are_bounds() -> None:
         ("hosts", 0.15),
     ],
 )
-def test_a_thousand_members(name: str, gap_max: float) -> None:
+@pytest.mark.parametrize("count", [400, pytest.param(1000, marks=pytest.mark.soak)])
+def test_many_members(count, name: str, gap_max: float) -> None:
     rng = random.Random(1)
     share = 0.5 if "unknown" in name else 0
-    count = 1000
     if name == "hosts":
         rows = host_rows(rng, count, 8, 200)
     else:
@@ -254,9 +254,9 @@ def test_a_thousand_members(name: str, gap_max: float) -> None:
     assert ring.slowest == RingLinks(rows).slowest(ring.order)
     assert ring.gap <= gap_max
     if name == "hosts":
-        print(f"{crossings(ring.order, 8)} ways between 125 hosts, {crossings(ring.order, 200)}")
-        assert crossings(ring.order, 200) <= 10  # 5 zones
-        assert crossings(ring.order, 8) <= 140
+        print(f"{crossings(ring.order, 8)} ways between hosts, {crossings(ring.order, 200)}")
+        assert crossings(ring.order, 200) <= count / 100  # two for each zone
+        assert crossings(ring.order, 8) <= 0.14 * count
 
 
 @pytest.mark.slow

@@ -374,6 +374,7 @@ def test_a_newcomer_gets_everything_from_all_at_once(lane: list[StatePeer]) -> N
     assert [one["bytes_received"] for one in again] == [0] * 4
 
 
+@pytest.mark.slow
 def test_of_four_one_with_a_flipped_bit_is_healed(equal_peers) -> None:
     peers = equal_peers(0, 1, 2, 5)
     peers[0].do("flip", key="half", at=12345)
@@ -384,6 +385,7 @@ def test_of_four_one_with_a_flipped_bit_is_healed(equal_peers) -> None:
     assert len({one["digest"] for one in healed}) == 1
 
 
+@pytest.mark.slow
 def test_a_donor_that_is_killed_in_the_middle_is_replaced(equal_peers) -> None:
     peers = equal_peers(0, 1, 2, 5)
     peers[2].do("halt_sending", blocks=5)
@@ -403,6 +405,7 @@ def test_a_donor_that_is_killed_in_the_middle_is_replaced(equal_peers) -> None:
     assert rest[2]["bytes_received"] == 64 * MIB + 8
 
 
+@pytest.mark.slow
 def test_when_the_only_donor_is_killed_the_rest_keeps_what_it_had(equal_peers) -> None:
     peers = equal_peers(0, 1, 5)
     newest = peers[0]

@@ -196,6 +196,7 @@ MUTANTS: list[tuple[str, Callable[..., Any]]] = [
 
 
 @pytest.mark.parametrize(("name", "mutant"), MUTANTS)
+@pytest.mark.slow
 def test_a_broken_variant_is_caught(
     name: str, mutant: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -147,10 +147,13 @@ def test_if_all_stand_still_nobody_is_to_blame() -> None:
 
 
 @pytest.mark.slow
-def test_one_good_path_is_enough_whatever_the_others_did(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("seeds", [6, pytest.param(25, marks=pytest.mark.soak)])
+def test_one_good_path_is_enough_whatever_the_others_did(
+    seeds, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The last one that was not doubted may stand still with what has arrived by another."""
     monkeypatch.setattr("test_striping.BUFFER", 32 * 1024)  # full with one piece
-    for seed in range(25):
+    for seed in range(seeds):
         world, rng = World([10 * MB] * 4), random.Random(seed)
         world.one_by_one, world.size = True, lambda rng=rng: rng.choice([0, 100_000])  # type: ignore[misc]
         world.run(0.3)
@@ -194,8 +197,9 @@ def one_schedule(seed: int, make: Callable[..., Striping] = Striping) -> None:
     assert not before & set(world.sizes), "something never arrived"
 
 
-def test_everything_arrives_while_one_path_works() -> None:
-    for seed in range(20):
+@pytest.mark.parametrize("seeds", [6, pytest.param(20, marks=pytest.mark.soak)])
+def test_everything_arrives_while_one_path_works(seeds) -> None:
+    for seed in range(seeds):
         one_schedule(seed)
 
 

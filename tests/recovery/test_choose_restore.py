@@ -6,6 +6,8 @@ import random
 from collections.abc import Mapping, Sequence
 from itertools import product
 
+import pytest
+
 from ftrain.comms.protocol.messages import Held, Share, VersionId
 from ftrain.recovery.protocol.plan import DurableVersion, choose_restore
 
@@ -60,10 +62,11 @@ def random_inventory(rng: random.Random, world_size: int) -> dict[int, list[Held
     return held
 
 
-def test_plan_equals_its_dumb_twin() -> None:
+@pytest.mark.parametrize("cases", [800, pytest.param(3000, marks=pytest.mark.soak)])
+def test_plan_equals_its_dumb_twin(cases) -> None:
     rng = random.Random(3)
     levels = set()
-    for _ in range(3000):
+    for _ in range(cases):
         world_size = rng.choice((1, 2, 3, 4))
         held = random_inventory(rng, world_size)
         versions = {h.version for records in held.values() for h in records}

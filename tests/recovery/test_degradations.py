@@ -62,6 +62,7 @@ def lasting(job, fault):
             loop.call_soon_threadsafe(task.cancel)
 
 
+@pytest.mark.slow
 def test_faults_in_turn_are_recorded_with_their_true_times_and_replayed(job, view):
     schedule = (
         FaultConfig(kind="slow_rank", at_step=20, rank=1, factor=3.0, duration_s=0.2),
@@ -103,6 +104,7 @@ def test_a_slowdown_returns_after_a_restart_and_stays_behind_when_the_rank_moves
     assert again.duration_s == (end["ended_ns"] - end["struck_ns"]) / 1e9
 
 
+@pytest.mark.slow
 def test_a_bad_node_fails_after_every_start_until_the_fault_ends(job, view):
     (job.run_dir / "await-fault").touch()
     with lasting(job, FaultConfig(kind="bad_node", at_step=5, node=1)):

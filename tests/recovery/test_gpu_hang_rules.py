@@ -224,6 +224,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.slow
 def test_a_broken_variant_is_caught(name, monkeypatch):
     monkeypatch.setattr(*BROKEN[name], raising=False)
     with pytest.raises(AssertionError):

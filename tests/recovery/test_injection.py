@@ -88,6 +88,7 @@ def test_rank_breaks_itself_in_the_phase_asked_for(job: FakeJob) -> None:
 
 
 @held
+@pytest.mark.slow
 def test_two_faults_on_one_page_take_turns(job: FakeJob) -> None:
     later, sooner = job.inject(
         FaultConfig(kind="exit", at_step=25, rank=0, delay_s=0.01),
@@ -100,6 +101,7 @@ def test_two_faults_on_one_page_take_turns(job: FakeJob) -> None:
 
 
 @held
+@pytest.mark.slow
 def test_armed_fault_outlives_the_process_it_was_meant_for(job: FakeJob) -> None:
     (job.run_dir / "slow-restore").touch()
     ends = job.inject(
@@ -219,6 +221,7 @@ def moved(tmp_path: Path) -> Iterator[FakeJob]:
         job.close()
 
 
+@pytest.mark.slow
 def test_a_rank_is_hit_where_it_is_when_the_fault_is_due(moved: FakeJob) -> None:
     by_rank, by_node = moved.inject(
         FaultConfig(kind="sigkill", at_step=5, rank=1),
@@ -230,6 +233,7 @@ def test_a_rank_is_hit_where_it_is_when_the_fault_is_due(moved: FakeJob) -> None
     assert moved.ends(1) == []
 
 
+@pytest.mark.slow
 def test_a_nodes_fault_hits_who_has_the_rank_or_the_node_that_is_named(moved: FakeJob) -> None:
     by_rank, by_node = moved.inject(
         FaultConfig(kind="smp", at_step=5, rank=1),
@@ -241,6 +245,7 @@ def test_a_nodes_fault_hits_who_has_the_rank_or_the_node_that_is_named(moved: Fa
     assert by_node["step"] >= 5  # of the job: the node has no rank
 
 
+@pytest.mark.slow
 def test_a_random_node_is_one_that_has_ranks(moved: FakeJob) -> None:
     fault = FaultConfig(kind="node", at_s=0.0)
     job = read_job(moved.run_dir / "job.json")
@@ -255,6 +260,7 @@ def test_a_random_node_is_one_that_has_ranks(moved: FakeJob) -> None:
     assert [drawn(seed) for seed in range(12)] == nodes
 
 
+@pytest.mark.slow
 def test_a_spare_can_be_named_and_no_node_beyond(moved: FakeJob) -> None:
     assert inject_now(moved.run_dir, FaultConfig(kind="smp", node=2))["node"] == 2
     with pytest.raises(ConfigError, match="nodes 0 to 2"):

@@ -245,9 +245,10 @@ def draw_world(seed: int) -> World:
     )
 
 
-def test_no_way_is_cheaper_than_the_plan() -> None:
+@pytest.mark.parametrize("seeds", [1500, pytest.param(6000, marks=pytest.mark.soak)])
+def test_no_way_is_cheaper_than_the_plan(seeds: int) -> None:
     levels: Counter[str] = Counter()
-    for seed in range(6000):
+    for seed in range(seeds):
         world = draw_world(seed)
         plan, found = world.plan(), list(ways(world))
         prices = {(level, version): price for price, level, version in found}
@@ -267,7 +268,7 @@ def test_no_way_is_cheaper_than_the_plan() -> None:
             assert not plan.rebuilds
         levels[plan.level] += 1
     print(dict(levels))
-    assert min(levels[level] for level in ("fresh", "memory", "parity", "durable")) >= 100
+    assert min(levels[level] for level in ("fresh", "memory", "parity", "durable")) >= seeds / 60
 
 
 # ---------------------------------------------------------------- in words

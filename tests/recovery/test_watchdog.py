@@ -60,6 +60,7 @@ BROKEN: list[tuple[str, object, str, object]] = [
 
 
 @pytest.mark.parametrize(("what", "owner", "name", "value"), BROKEN, ids=[row[0] for row in BROKEN])
+@pytest.mark.slow
 def test_broken_variant_is_caught(
     what: str, owner: object, name: str, value: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:

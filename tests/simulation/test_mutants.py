@@ -30,6 +30,15 @@ QUICK = (
 
 # Seeds that caught the rarest ones when last looked for, tried before all others.
 KNOWN = {
+    "epoch granted again": 4,
+    "seats not kept": 7,
+    "directive not resent": 5,
+    "stop at lowest boundary": 6,
+    "unsaved end called done": 5,
+    "publish on majority": 5,
+    "stale epoch accepted": 3,
+    "report not resent": 3,
+    "same identity after restart": 5,
     "announcement not resent": 211,
     "another incarnation's order": 16,
     "dropped version counts": 34,

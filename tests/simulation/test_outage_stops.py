@@ -86,7 +86,8 @@ def leaves_out_the_lost_ranks(request, durable, bad):
     ],
 )
 def test_mutants_are_caught(mutant, caught):
-    assert any(caught in failure(draw_outage(seed), mutant) for seed in range(100))
+    seeds = (14, *range(100))  # 14 catches the rarest one
+    assert any(caught in failure(draw_outage(seed), mutant) for seed in seeds)
 
 
 def story(*faults, ticks=250, **options):

@@ -121,14 +121,14 @@ def check(case, seed):
 
 @pytest.mark.parametrize("case", CASES)
 def test_kills_change_no_decision(case):
-    for seed in range(6):
+    for seed in range(2):
         check(case, seed)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("case", CASES)
 def test_many_seeds(case):
-    for seed in range(6, 200):
+    for seed in range(2, 200):
         check(case, seed)
 
 
@@ -158,6 +158,7 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.slow
 def test_every_mistake_is_caught(monkeypatch, name):
     case, *patch = MUTANTS[name]
     monkeypatch.setattr(*patch)

@@ -51,6 +51,7 @@ class WaitsForeverAfterAFullDisk(Membership):
         ("disk_full", lambda: Machines(membership=WaitsForeverAfterAFullDisk)),
     ],
 )
+@pytest.mark.slow
 def test_a_job_that_trains_on_without_saving_is_caught(kind, mutant):
     assert simulate(after_some_checkpoints(kind)).incidents == []
     said = failure(after_some_checkpoints(kind), mutant())

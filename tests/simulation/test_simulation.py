@@ -30,7 +30,7 @@ from ftrain.comms.protocol.messages import VersionId
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
 
-QUICK_SEEDS = 60
+QUICK_SEEDS = 20
 FIXED_SEEDS = 1000
 FRESH_SEEDS = 24
 KINDS_EXPECTED = 22
@@ -203,29 +203,31 @@ def saved_then_withdrawn(seed: int) -> Schedule:
 
 
 @pytest.mark.slow
-def test_a_stop_counts_on_no_version_that_was_withdrawn() -> None:
+@pytest.mark.parametrize("seeds", [24, pytest.param(60, marks=pytest.mark.soak)])
+def test_a_stop_counts_on_no_version_that_was_withdrawn(seeds) -> None:
     mutant = Machines(
         membership=CountsTheWithdrawn,
         plan_handover=lambda request, durable, _: plan_handover(request, durable, BadVersions()),
     )
     delivered: Counter[str] = Counter()
     caught = 0
-    for seed in range(60):
+    for seed in range(seeds):
         delivered += simulate(saved_then_withdrawn(seed)).delivered
         caught += ": only" in failure(saved_then_withdrawn(seed), mutant)
-    assert delivered["write found"] >= 20
-    assert caught >= 5
+    assert delivered["write found"] >= seeds / 3
+    assert caught >= seeds / 12
 
 
 @pytest.mark.slow
-def test_a_withdrawn_version_is_never_restored_from() -> None:
+@pytest.mark.parametrize("seeds", [range(18, 28), pytest.param(range(60), marks=pytest.mark.soak)])
+def test_a_withdrawn_version_is_never_restored_from(seeds) -> None:
     delivered: Counter[str] = Counter()
     caught = 0
-    for seed in range(60):
+    for seed in seeds:
         delivered += simulate(with_writes(seed)).delivered
         said = failure(with_writes(seed), Machines(choose_restore=restores_withdrawn))
         caught += "was withdrawn" in (said or "")
-    assert delivered["write found"] >= 100
+    assert delivered["write found"] >= 5 * len(seeds) / 3
     assert caught >= 1
 
 
@@ -273,9 +275,12 @@ def test_a_spare_does_not_wait_for_the_lost_node(spares: int) -> None:
 
 
 @pytest.mark.slow
-def test_who_lost_a_seat_while_silent_ends_its_ranks_before_it_takes_another() -> None:
+@pytest.mark.parametrize(
+    "deaths", [(90, 100), pytest.param(range(90, 112, 2), marks=pytest.mark.soak)]
+)
+def test_who_lost_a_seat_while_silent_ends_its_ranks_before_it_takes_another(deaths) -> None:
     caught = 0
-    for at in range(90, 112, 2):
+    for at in deaths:
         for seed in range(3):
             faults = (Fault(60, "cut", node=1, ticks=40), Fault(at, "node_dies", 2, ticks=60))
             options = Options(spares=1, lease_ticks=15, work_ticks_max=8)

@@ -64,8 +64,9 @@ def lasting(seed, kind, **options):
 
 
 @pytest.mark.parametrize("kind", ["bad_node", "stuck", "unhealthy"])
-def test_a_node_that_stays_broken_is_replaced_and_no_state_is_lost(kind):
-    for seed in range(4):
+@pytest.mark.parametrize("seeds", [2, pytest.param(4, marks=pytest.mark.soak)])
+def test_a_node_that_stays_broken_is_replaced_and_no_state_is_lost(seeds, kind):
+    for seed in range(seeds):
         cluster = simulate(lasting(seed, kind))
         assert cluster.exit_code is None
         assert [entry.node for entry in cluster.disk.quarantine.nodes] == [1]

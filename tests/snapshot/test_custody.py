@@ -260,14 +260,8 @@ class OldestIsAnchor(Custody):
     ],
 )
 def test_broken_rules_are_caught(mutant: type[Custody]) -> None:
-    caught = 0
-    for seed in range(140):
-        try:
-            walk(mutant, seed)
-        except (Violation, LocalProtocolError):
-            caught += 1
-    print(f"{mutant.__name__}: caught by {caught} of 140 seeds")
-    assert caught >= 1
+    with pytest.raises((Violation, LocalProtocolError)):
+        [walk(mutant, seed) for seed in range(140)]
 
 
 def test_a_withdrawn_version_is_neither_complete_nor_possible_and_its_readers_keep_its_slot() -> (

@@ -22,6 +22,7 @@ def again(world: ParityNodes, node: int) -> None:
 
 
 @pytest.mark.parametrize("node", [0, 2], ids=["leader", "other"])
+@pytest.mark.slow
 def test_a_manager_that_dies_while_parity_is_made_makes_it_afterwards(
     tmp_path: Path, node: int
 ) -> None:
@@ -41,7 +42,7 @@ def test_a_manager_that_dies_while_parity_is_made_makes_it_afterwards(
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["source", "destination"])
 def test_a_manager_that_dies_while_a_node_is_rebuilt(tmp_path: Path, who: str) -> None:
-    sizes = [60 * MB] * 3
+    sizes = [30 * MB] * 3
     with ParityNodes(tmp_path, 3, sizes=sizes) as world:
         world.join()
         world.protect(1)

@@ -14,7 +14,10 @@ from ftrain.comms.protocol.messages import Notice, VersionId
 from ftrain.snapshot.protocol.messages import PARITY
 
 
-@pytest.mark.parametrize(("nodes", "parity", "lost"), [(2, 1, 1), (4, 1, 0), (5, 2, 3)])
+@pytest.mark.parametrize(
+    ("nodes", "parity", "lost"),
+    [(2, 1, 1), pytest.param(4, 1, 0, marks=pytest.mark.soak), (5, 2, 3)],
+)
 def test_lost_nodes_are_rebuilt_on_spares(
     tmp_path: Path, nodes: int, parity: int, lost: int
 ) -> None:
@@ -113,6 +116,7 @@ def flip(manager: Manager, rank: int, at: int) -> int:
 @pytest.mark.parametrize(
     ("rank", "at"), [(1, -5000), (1, 3000), (1, 4100), (PARITY, -100)], ids=str
 )
+@pytest.mark.slow
 def test_damage_is_found_and_mended_in_the_background(tmp_path: Path, rank: int, at: int) -> None:
     """In an image's data, header and index, and in parity; so that it may be needed afterwards."""
     with ParityNodes(tmp_path, 4, scrub_every_s=0.2) as world:

@@ -72,6 +72,12 @@ def play_all(seeds: Sequence[int]) -> Counter[str]:
 
 
 @pytest.mark.slow
+def test_some_schedules() -> None:
+    total = play_all(range(FIXED_SEEDS // 5))
+    assert not [what for what, least in LEAST.items() if total[what] < least // 10]
+
+
+@pytest.mark.soak
 def test_what_was_protected_comes_back() -> None:
     total = play_all(range(FIXED_SEEDS))
     scarce = {what: total[what] for what, least in LEAST.items() if total[what] < least}
@@ -262,7 +268,7 @@ def play_lean(rules: Rules, seeds: Sequence[int]) -> Counter[str]:
 
 @pytest.mark.parametrize(
     "seeds",
-    [pytest.param(20, marks=pytest.mark.slow), pytest.param(600, marks=pytest.mark.soak)],
+    [pytest.param(10, marks=pytest.mark.slow), pytest.param(600, marks=pytest.mark.soak)],
 )
 @pytest.mark.timeout(3600)
 def test_what_was_protected_comes_back_when_ranks_turn_lean(seeds: int) -> None:

@@ -157,8 +157,9 @@ def play(kind: type[Protection], seed: int, acts: int = 400) -> World:
 
 
 @pytest.mark.slow
-def test_three_hundred_schedules() -> None:
-    assert sum(play(Protection, seed).rounds for seed in range(300)) > 2500
+@pytest.mark.parametrize("seeds", [60, pytest.param(300, marks=pytest.mark.soak)])
+def test_random_schedules(seeds) -> None:
+    assert sum(play(Protection, seed).rounds for seed in range(seeds)) > 25 * seeds / 3
 
 
 class SaysSoBeforeItIsTrue(Protection):

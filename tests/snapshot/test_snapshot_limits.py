@@ -22,6 +22,7 @@ def v(step: int, epoch: int = 1) -> VersionId:
     return VersionId(epoch, step)
 
 
+@pytest.mark.slow
 def test_a_node_of_many_ranks(tmp_path: Path) -> None:
     """More slots than descriptors fit into one packet, and more records than bytes do."""
     count = 128

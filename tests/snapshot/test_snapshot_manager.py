@@ -147,7 +147,8 @@ def test_writer_killed_in_mid_copy_leaves_the_older_version(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_writers_killed_at_random_never_leave_a_wrong_version(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kills", [4, pytest.param(12, marks=pytest.mark.soak)])
+def test_writers_killed_at_random_never_leave_a_wrong_version(kills, tmp_path: Path) -> None:
     rng = random.Random(5)
     body = (
         "step = int(input())\nwhile not rank.capture(step := step + 1): pass\n"
@@ -155,7 +156,7 @@ def test_writers_killed_at_random_never_leave_a_wrong_version(tmp_path: Path) ->
     )
     with Manager(tmp_path) as manager:
         base, step = None, 0
-        for epoch in range(1, 13):
+        for epoch in range(1, kills + 1):
             manager.group(epoch=epoch, base=base)
             process = child(manager, body, epoch=epoch)
             process.stdin.write(f"{step}\n")
