@@ -45,6 +45,7 @@ class Launch:
     Args:
         script: None if it is among the tokens.
         settings: ``()`` for the defaults that users get, ``PATIENT`` for their schedule.
+        run_dir: None for the default.
         prefix: a command that runs the launch, such as ``ip netns exec``.
         env: further environment variables.
         popen: further arguments of ``Popen``.
@@ -58,20 +59,20 @@ class Launch:
         script: str | Path | None = "train.py",
         arguments: Sequence[str] = (),
         settings: Sequence[str] = SETTINGS,
-        run_dir: str | Path = "run",
+        run_dir: str | Path | None = "run",
         prefix: Sequence[str] = (),
         env: dict[str, str] | None = None,
         popen: dict[str, Any] | None = None,
         **expected: Any,
     ) -> None:
         self.folder = folder
-        self.run_dir = folder / run_dir
+        self.run_dir = folder / (run_dir or "ftrain-runs")
         self.expected = Expected(**expected)
         self._began_s, self._checked = time.time(), False
         self._mark = f"{MARK}={uuid.uuid4()}"
         name, value = self._mark.split("=")
         self._log = folder / f"launch-{value}.err"
-        command = [*prefix, *FTRAIN, "launch", "--run-dir", run_dir]
+        command = [*prefix, *FTRAIN, "launch", *(["--run-dir", run_dir] if run_dir else [])]
         command += [*with_settings(tokens, settings), *([script] if script else []), *arguments]
         with self._log.open("wb") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": subprocess.STDOUT}

@@ -191,6 +191,7 @@ def test_a_donor_goes_dark_while_the_coordinator_stands_still(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
     hosts: list[Host], tmp_path: Path
 ) -> None:
@@ -205,7 +206,13 @@ def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
 
     script = [str(SCRIPT), "--small", "--steps=100000", "--pause=0.1", f"--out={tmp_path}/out"]
     for host in hosts:
-        host.start_group(tmp_path, "fleet.silence_s=2", "fleet.measure_links=false", *script)
+        host.start_group(
+            tmp_path,
+            "fleet.silence_s=2",
+            "fleet.idle_timeout_s=5",
+            "fleet.measure_links=false",
+            *script,
+        )
     wait_for(lambda: all(len(rows(tmp_path / f"out-{h.node}.jsonl")) > 3 for h in hosts), 120)
     ring = rows(tmp_path / "out-0.jsonl")[-1]["members"]
     link = next(pair for pair in itertools.pairwise([*ring, ring[0]]) if 0 not in pair)

@@ -12,7 +12,7 @@ TRAINS = """
 import os, signal, torch, torch.distributed as dist, ftrain
 REMOVE
 dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 8, bias=False))
 torch.nn.init.zeros_(model.module.weight)
 optimizer = torch.optim.SGD(model.parameters(), 1.0)
 for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=5).steps():
@@ -21,7 +21,7 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=5).s
         os.kill(os.getpid(), signal.SIGKILL)
     optimizer.step()
     optimizer.zero_grad()
-print("weight", model.module.weight.item())
+print("weight", model.module.weight.mean().item())
 """
 OPTIONAL = """
 del dist.Reducer._push_all_rebuilt_params, dist.ProcessGroup._get_sequence_number_for_group

@@ -151,7 +151,16 @@ KILL = "faults.kind=exit faults.rank=1 faults.at_step=25"
     ],
 )
 def test_uneven_inputs_train_as_without_a_session(tmp_path, batches, epochs, options):
-    with launched(tmp_path, uneven(batches, epochs), *TWO, *options.split()) as launch:
+    """Nothing is saved once a rank has joined. Without snapshots, only a logged loss is checked."""
+    checks = "unchecked" if "snapshot=off" in options else "exact"
+    with launched(
+        tmp_path,
+        uneven(batches, epochs),
+        *TWO,
+        *options.split(),
+        checks=checks,
+        lapses=("snapshot", "checkpoint", "final"),
+    ) as launch:
         assert launch.wait() == 0
         assert "different numbers of steps under join()" in launch.shown
         assert len(list(launch.run_dir.glob("logs/*/attempt_*"))) == 1 + (KILL in options)

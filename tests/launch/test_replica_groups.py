@@ -120,18 +120,9 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(
 
 @pytest.mark.slow
 def test_all_are_lost_at_once_and_go_on_from_their_last_snapshot(tmp_path: Path) -> None:
-    deaths = ["--die", "0:17:boundary", "--die", "1:17:boundary"]
-    fleet = Fleet(
-        tmp_path,
-        2,
-        "--small",
-        "--steps",
-        "24",
-        "--pause",
-        "0.02",
-        *deaths,
-        options=("snapshot.slots=8",),
-    )
+    """While others have the same state, snapshots are about replicated_every_s apart."""
+    script = "--small", "--steps=24", "--pause=0.04", "--die=0:17:boundary", "--die=1:17:boundary"
+    fleet = Fleet(tmp_path, 2, *script, options=("snapshot.replicated_every_s=0.2",))
     shown = fleet.finish()
     assert fleet.process.returncode == 0, shown
     fleet.require_agreement(24)  # what was trained again, alike
@@ -207,11 +198,11 @@ def test_a_group_of_another_launch_joins_and_leaves_and_misfits_disturb_nobody(
     assert "the fleet begins with replica group 0" in fleet.shown
     assert "is lost" not in fleet.shown
     assert {(row["pid"], *row["members"]) for row in fleet.rows(0)} == {(pid, 0)}
-    with joined(fleet, 7, *script) as guest:
+    with joined(fleet, 7, *script, run_dir=None) as guest:
         fleet.wait_for_step(7, fleet.wait_for_step(7, 0)["step"] + 5)
         guest.popen.terminate()
         assert guest.wait() == 75
-    assert (guest.run_dir / "job.json").exists()
+    assert Path(tmp_path, "ftrain-runs", "replicas_job", "group-7", "job.json").exists()
     last = fleet.rows(7)[-1]["step"]
     made = last + 1 - fleet.rows(7)[0]["step"]  # the others made those before
     assert f"{last + 1} ({made} in this launch)" in guest.shown
@@ -238,7 +229,7 @@ def test_a_group_that_comes_back_after_the_end_has_nothing_to_do(
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
     script = ["--small", "--steps", "40"]
     (slow := tmp_path / "out-slow").touch()
-    fleet = Fleet(tmp_path, 1, *script, "--after", "600")
+    fleet = Fleet(tmp_path, 1, *script, "--after", "600", options=("fleet.idle_timeout_s=4",))
     fleet.wait_for_step(0, 0)
     guest = joined(fleet, 7, *script)
     fleet.wait_for_step(7, fleet.wait_for_step(7, 0)["step"] + 1)
@@ -281,7 +272,7 @@ def test_a_group_that_gets_its_state_behind_the_last_step_saves_it(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after_s", [0.02, 0.5, pytest.param(2.0, marks=SOAK)])
+@pytest.mark.parametrize("after_s", [0.5, *(pytest.param(s, marks=SOAK) for s in (0.02, 2.0))])
 @pytest.mark.usefixtures("cold_start")
 def test_a_stop_while_groups_start_needs_no_words_of_pythons(
     tmp_path: Path, after_s: float

@@ -25,7 +25,7 @@ RELEASED = ROOT / "tests/compat/releases/b39c49d/session/run"
 MARKUP = '</script><img src=x onerror=alert(1)><a href="x">é</a>&lt;{{7*7}}%{x}'
 SCRIPT = f"""
 import os, time, torch, ftrain
-model = torch.nn.Linear(2, 1)
+model = torch.nn.Linear(2, 8)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6, replicas="sync")
 for step, _ in session.steps():

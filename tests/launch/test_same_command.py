@@ -29,7 +29,7 @@ TRAINS = """
 import os, sys, time, torch, torch.distributed as dist, ftrain
 dist.init_process_group("gloo")
 torch.manual_seed(0)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 8, bias=False))
 torch.nn.init.zeros_(model.module.weight)
 optimizer = torch.optim.SGD(model.parameters(), 1.0)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=int(os.environ["STEPS"]))
@@ -41,7 +41,7 @@ for step, _ in session.steps():
     while step == 3 and os.path.exists("hold"):
         print("holding")
         time.sleep(0.1)
-print("weight", model.module.weight.item())
+print("weight", model.module.weight.mean().item())
 """
 
 
@@ -82,19 +82,21 @@ def test_a_run_begins_with_the_slurm_line_for_torchrun_and_resumes_with_kubeflow
 
 
 @pytest.mark.slow
-@pytest.mark.waits
-def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tmp_path):
+@pytest.mark.parametrize("too_many", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tmp_path, too_many):
+    """A refusal takes 15 s, so CI tests it below, with a shorter timeout."""
     (tmp_path / "hold").touch()
     line = ["--nnodes=2", f"--rdzv-endpoint={free_endpoint()}", "--run-id=pair"]
     first, lost = (host(*line, JOB_COMPLETION_INDEX=index) for index in (0, 1))
     wait_for(lambda: "holding" in lost.shown)
-    elsewhere = ["launch.log_dir=surplus", "--node-rank=1"]
-    (tmp_path / "run/lock-1").unlink()  # as on a host with a run directory of its own
-    surplus, duplicate = host(*line), host(*line, *elsewhere)
-    assert (surplus.wait(), duplicate.wait()) == (2, 2)
-    assert "the job already has its 2 hosts" in surplus.shown
-    assert f"node 1 already runs on 127.0.0.1 (pid {lost.popen.pid})" in duplicate.shown
-    assert "lost" not in first.shown
+    if too_many:
+        elsewhere = ["launch.log_dir=surplus", "--node-rank=1"]
+        (tmp_path / "run/lock-1").unlink()  # as on a host with a run directory of its own
+        surplus, duplicate = host(*line), host(*line, *elsewhere)
+        assert (surplus.wait(), duplicate.wait()) == (2, 2)
+        assert "the job already has its 2 hosts" in surplus.shown
+        assert f"node 1 already runs on 127.0.0.1 (pid {lost.popen.pid})" in duplicate.shown
+        assert "lost" not in first.shown
     lost.popen.kill()
     assert lost.gone_after(10.0)
     (tmp_path / "hold").unlink()

@@ -27,7 +27,7 @@ if os.path.exists("only-set-up"):
     raise SystemExit
 
 dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 8))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 loader = DataLoader(training, batch_size=16, shuffle=True)
 session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=12)

@@ -147,11 +147,12 @@ def test_ranks_get_the_environment_and_the_logs_of_torchrun(tmp_path, monkeypatc
 TRAINS = """
 import os, time, torch, torch.distributed as dist, ftrain
 dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 8))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6).steps():
     model(torch.ones(2)).sum().backward()
     optimizer.step()
+    optimizer.zero_grad()
     time.sleep(0.01)
 """
 

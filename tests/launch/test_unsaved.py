@@ -30,7 +30,6 @@ for step, _ in session.steps():
     optimizer.step()
 print("trained to step", session.step)
 """
-UNSAVED = ("checkpoint", "final")  # the lapses that a full disk may cause
 TWO = ("--nproc-per-node", "2")
 
 
@@ -48,9 +47,7 @@ def saved(launch: Launch) -> list[int]:
 def test_an_end_that_no_disk_takes_is_no_success(tmp_path: Path, snapshot: str) -> None:
     with small_disk(tmp_path / "disk", "1m"):
         where = f"checkpoint.dir={tmp_path / 'disk'}"
-        with launched(
-            tmp_path, script(width=40_000), *TWO, snapshot, where, lapses=UNSAVED
-        ) as launch:
+        with launched(tmp_path, script(width=40_000), *TWO, snapshot, where) as launch:
             assert launch.wait() == 1, launch.shown
             assert launch.gone_after(0)
     assert launch.shown.count("trained to step 20") == 2
@@ -69,9 +66,7 @@ def test_an_end_that_found_no_memory_is_no_success(tmp_path: Path) -> None:
         import resource
         taken = int(open("/proc/self/statm").read().split()[0]) * 4096
         resource.setrlimit(resource.RLIMIT_AS, (taken + (84 << 20), resource.RLIM_INFINITY))"""
-    with launched(
-        tmp_path, script(body, width=1_000_000), "snapshot=off", lapses=("final",)
-    ) as launch:
+    with launched(tmp_path, script(body, width=1_000_000), "snapshot=off") as launch:
         assert launch.wait() == 1, launch.shown
     assert "trained to step 20" in launch.shown
     because = "step 20, the end of the run, is not saved: no memory for a copy"
@@ -137,7 +132,7 @@ def test_what_memory_holds_of_a_job_that_is_given_up_is_saved(tmp_path: Path, fa
     if step == 14 and RANK == 1 and not os.path.exists("mended"):
         {failure}"""
     options = "--max-restarts=1", "snapshot.finish_capture_s=10"  # the survivor may get no core
-    with launched(tmp_path, script(body), *TWO, *options, lapses=("final",)) as launch:
+    with launched(tmp_path, script(body), *TWO, *options) as launch:
         assert launch.wait() == 1, launch.shown
         assert launch.gone_after(0)
     assert saved(launch) == [12]
@@ -155,7 +150,7 @@ def test_giving_up_on_a_full_disk_says_both(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "1m"):
         where = f"checkpoint.dir={tmp_path / 'disk'}"
         options = ("--max-restarts", "0", where)
-        with launched(tmp_path, script(body, width=40_000), *options, lapses=UNSAVED) as launch:
+        with launched(tmp_path, script(body, width=40_000), *options) as launch:
             assert launch.wait() == 1, launch.shown
     assert "raised ValueError: boom" in launch.shown
     assert "but the last checkpoint could not be saved" in launch.shown
