@@ -69,7 +69,7 @@ class Pacer:
         every = self._config.fixed_steps
         if copied_step_s:
             # A power of two: ranks that measure differently still capture many versions together.
-            spared = int(self._config.replicated_every_s / copied_step_s)
+            spared = int(self._config.replicated_every_s / (every * copied_step_s))
             return every << max(0, spared.bit_length() - 1)
         return every * self._lag.lean_intervals if self.client.lean else every
 

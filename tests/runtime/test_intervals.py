@@ -34,6 +34,13 @@ def test_snapshots_fall_on_the_same_updates_wherever_a_rank_resumes(start, setti
     assert taken == [step for step in (13, 21, 33, 41) if step > start]
 
 
+@pytest.mark.parametrize(("every", "interval"), [(1, 32), (3, 48), (100, 100)])
+def test_a_replica_group_stretches_only_an_interval_of_less_than_a_second(every, interval):
+    pacer, steps = pacer_with(every), range(1, 400)
+    taken = [step for step in steps if pacer.at_boundary(step, last=False, copied_step_s=0.02)]
+    assert taken == list(range(interval, 400, interval))
+
+
 def test_a_lean_rank_waits_for_its_slot_before_the_update_that_needs_it():
     pacer = pacer_with(5, lean=True)
     for step in (13, 17):
