@@ -29,7 +29,7 @@ def waiting_for_checkpoints(total: str, due: str) -> str:
     """
     early = f"""while {due} and not glob.glob(f"run/checkpoints/*/{{step}}.json"):
         time.sleep(0.01)"""
-    return "import glob" + script(total, early)
+    return script(total, early)
 
 
 def test_versions_of_every_so_many_steps_are_multiples_and_some_stay_for_good(

@@ -85,6 +85,11 @@ def snapshots(fleet: Fleet) -> list[int]:
     return [read_status(group).nodes[0].ranks[0].snapshot_step for group in groups]
 
 
+def wait_until_recovered(fleet: Fleet) -> None:
+    """A group that is stopped during its restart may have nothing to save."""
+    wait_for(lambda: "Restarted" in fleet.shown)
+
+
 def pids(fleet: Fleet, *groups: int | str) -> set[int]:
     return {row["pid"] for group in groups for row in fleet.rows(group)}
 
@@ -156,6 +161,7 @@ def test_a_launch_takes_the_place_of_one_whose_host_is_gone(
     kill(victim)
     # Only a new leader can let it return, perhaps before the other has made a step alone.
     wait_for(lambda: again.rows(0)[-1]["pid"] != victim)
+    wait_until_recovered(again)
     again.process.send_signal(signal.SIGINT)
     print(again.finish())
     assert len(pids(second, 2)) == 1
@@ -241,6 +247,7 @@ def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
     kill(last["pid"])
     etcd.start()
     step_after(fleet, 0, time.monotonic(), members=2)
+    wait_until_recovered(fleet)
     fleet.process.send_signal(signal.SIGINT)
     shown = fleet.finish()
     assert fleet.process.returncode == 75, shown
@@ -270,6 +277,7 @@ def test_a_coordinator_with_certificates_and_a_password_is_replaced_at_once(
         fleet.wait_for_step(1, 10)
         fleet.kill(COORDINATOR)
         step_after(fleet, 0, kill(fleet.rows(0)[-1]["pid"]), members=2)
+        wait_until_recovered(fleet)
         fleet.process.send_signal(signal.SIGINT)
         shown = fleet.finish()
     assert fleet.process.returncode == 75, shown

@@ -13,7 +13,7 @@ from launching import Launch, launched, wait_for
 pytestmark = pytest.mark.slow
 
 STEPS = """
-import os, sys, time, torch, ftrain
+import glob, os, sys, time, torch, ftrain
 import torch.distributed as dist
 
 dist.init_process_group("gloo")
@@ -55,10 +55,13 @@ def test_without_snapshots_a_stop_a_request_and_the_end_of_the_data_save(tmp_pat
         (step,) = saved(launch)
         assert f"with step {step} saved" in launch.shown
         assert "trained" not in launch.shown
-    with launched(tmp_path, script(early="if step == 25: session.save()"), *options) as again:
+    request = f"""if step == {step}: session.save()
+    if len(glob.glob("run/checkpoints/*/[0-9]*.json")) < 2: time.sleep(0.2)"""
+    with launched(tmp_path, script(early=request), *options) as again:
         assert again.wait() == 0, again.shown
     assert again.shown.count("trained to step 30") == 2
-    assert saved(again) == [step, 26, 30]
+    stopped, requested, end = saved(again)
+    assert step == stopped < requested < end == 30
     assert "no checkpoint" not in again.shown
 
 

@@ -34,7 +34,9 @@ optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=20)
 for step, _ in session.steps():
     optimizer.zero_grad()
-    model(torch.rand(1, {WIDTH})).square().mean().backward()
+    loss = model(torch.rand(1, {WIDTH})).square().mean()
+    loss.backward()
+    session.log(loss=loss)
     optimizer.step()
     if dist.get_rank() == 1 and os.path.exists(f"kill{{step}}"):
         os.unlink(f"kill{{step}}")
@@ -90,7 +92,7 @@ def test_checkpoints_go_on_when_the_optimizer_state_does_not_fit(tmp_path: Path)
     # Room for three copies of the weights, but not for two with Adam's moments.
     share = 4.5 * WIDTH * 8 * 4 / available_memory_bytes()
     options = (*TWO, *EVERY_5, f"snapshot.memory_share_max={share:.9f}", "--max-restarts=1")
-    for step in (7, 16):
+    for step in (7, 17):
         (tmp_path / f"kill{step}").touch()
     with launched(tmp_path, TRAIN, *options, "launch.threads_per_rank=1") as launch:
         assert launch.wait() == 0, launch.shown
