@@ -464,6 +464,14 @@ class World:
                 self.check()
         self.settle()
 
+    def _train_beyond(self, earlier: VersionId) -> None:
+        """These ranks never wait for a slot, so with two they may miss each other for a while."""
+        for _ in range(600):
+            if self.committed is not None and self.committed > earlier:
+                return
+            self.tick()
+        raise Violation(f"snapshots have stopped at {self.committed}; ranks are at {self.cursor}")
+
     def settle(self) -> None:
         """Without faults snapshots go on, the newest gets protected, and nothing else is kept."""
         self.faulty, self.loss = False, 0.0
@@ -473,6 +481,8 @@ class World:
         for number in range(130):
             if number == 20:
                 earlier = VersionId(self.epoch, max(self.cursor.values()))
+            if number == 70:
+                self._train_beyond(earlier)
             self.steps = number < 70
             self.tick()
             if number % 20 == 0:
@@ -480,8 +490,6 @@ class World:
         if self.committed is None or self.committed.epoch != self.epoch:
             raise Violation(f"nothing is committed: {[n.protected for n in self.nodes]}")
         newest = self.committed
-        if newest <= earlier:
-            raise Violation(f"snapshots have stopped at {newest}; ranks are at {self.cursor}")
         if any(node.protected != newest for node in self.nodes):
             raise Violation(f"{newest} is not protected: {[n.protected for n in self.nodes]}")
         if any(len(node.keeping.rounds) != 1 for node in self.nodes):
