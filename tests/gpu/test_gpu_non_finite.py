@@ -36,9 +36,9 @@ def test_detection_adds_no_synchronisation_and_finds_the_step(tmp_path, request)
         assert launch.wait(TIMEOUT_S) == 0
         assert "finite: True" in launch.shown
     failures = [one for incident in launch.events("incident") for one in incident["failures"]]
-    # The snapshot after step 104 shows it, and the replay finds the step.
+    # The snapshot after step 104 shows it. One replay finds the step, and one confirms it.
     found = [(one["kind"], one["step"], one["origin"]) for one in failures]
-    assert found == [("non_finite", 104, False), ("non_finite", 103, True)]
+    assert found == [("non_finite", 104, False), *[("non_finite", 103, True)] * 2]
     counts = [row["count"] for row in rows(tmp_path / "counts.jsonl")]
     assert len(set(counts[5:104])) == 1  # across the check of the buffers at step 100
 

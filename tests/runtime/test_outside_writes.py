@@ -10,7 +10,6 @@ from launching import run_launch
 from ftrain.checkpoint.storage.durable import DurableStore
 
 JOB = Path(__file__).with_name("writes_job.py")
-LAUNCH = ("-m", "ftrain.launch.cli", "launch", "--run-dir=run", "detection.hang_s=120")
 
 
 def run(folder, *command):
