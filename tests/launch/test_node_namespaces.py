@@ -209,7 +209,6 @@ def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
         host.start_group(
             tmp_path,
             "fleet.silence_s=2",
-            "fleet.idle_timeout_s=5",
             "fleet.measure_links=false",
             *script,
         )

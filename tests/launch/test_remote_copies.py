@@ -36,6 +36,7 @@ from ftrain.launch.reporting.status import RunStatus, read_status
 
 pytestmark = pytest.mark.slow
 
+KEEP_ALL = "checkpoint.remote_keep_last=100"  # after a deletion, the test server lists nothing
 TRAINING = """
 import os, time, torch, ftrain
 
@@ -78,7 +79,7 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
     with launched(undisturbed, TRAINING) as launch:
         assert launch.wait() == 0, launch.shown
         wanted = losses(launch.run_dir)
-    tokens = [f"checkpoint.remote={uri}"]
+    tokens = [f"checkpoint.remote={uri}", KEEP_ALL]
     (tmp_path / "wait").touch()
     more = ["checkpoint.every_steps=2", "checkpoint.remote_every_steps=6"]
     with launched(tmp_path, TRAINING, *tokens, *more) as launch:
@@ -154,11 +155,13 @@ def flip(file: Path) -> None:
     file.write_bytes(content)
 
 
-@pytest.mark.parametrize("cut", [True, pytest.param(False, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    ("cut", "down"), [(True, False), pytest.param(False, True, marks=pytest.mark.soak)]
+)
 def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
-    s3: S3Server, tmp_path: Path, cut: bool
+    s3: S3Server, tmp_path: Path, cut: bool, down: bool
 ) -> None:
-    tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.keep_last=1"]
+    tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.keep_last=1", KEEP_ALL]
     (tmp_path / "wait").touch()
     with launched(tmp_path, TRAINING, *tokens) as launch:
         file = stop(launch)
@@ -181,9 +184,11 @@ def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
         assert file.read_bytes() == whole
         file = stop(launch)
 
-    s3.kill()
+    if down:  # which is retried for longer than a refusal
+        s3.kill()
+    env = {"AWS_SECRET_ACCESS_KEY": "outdated"}
     (tmp_path / "wait").unlink()
-    with launched(tmp_path, TRAINING, *tokens, "checkpoint.remote_end_s=0") as launch:
+    with launched(tmp_path, TRAINING, *tokens, "checkpoint.remote_end_s=0", env=env) as launch:
         assert launch.wait() == 0, launch.shown
     assert f"resuming from the local checkpoint, step {file.parent.name}" in launch.shown
     assert f"resumes at step {file.parent.name} from the checkpoint" in launch.shown

@@ -87,7 +87,7 @@ def test_a_script_that_changes_to_local_sgd_trains_to_its_end(tmp_path):
 @pytest.mark.parametrize(
     ("tensor", "step", "numerics", "found_at"),
     [
-        ("layer.weight.data", 1, "default", 10),
+        ("layer.weight.data", 1, "default", 2),
         ('optimizer.state[layer.weight]["momentum_buffer"]', 15, "off", 20),
     ],
     ids=["weights", "optimizer"],

@@ -219,7 +219,7 @@ def test_a_group_of_another_launch_joins_and_leaves_and_misfits_disturb_nobody(
     assert sorted(rows[last + 3]["members"]) == [0]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.waits
 def test_a_group_that_comes_back_after_the_end_has_nothing_to_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -229,7 +229,7 @@ def test_a_group_that_comes_back_after_the_end_has_nothing_to_do(
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of all launches")
     script = ["--small", "--steps", "40"]
     (slow := tmp_path / "out-slow").touch()
-    fleet = Fleet(tmp_path, 1, *script, "--after", "600", options=("fleet.idle_timeout_s=4",))
+    fleet = Fleet(tmp_path, 1, *script, "--after", "600")
     fleet.wait_for_step(0, 0)
     guest = joined(fleet, 7, *script)
     fleet.wait_for_step(7, fleet.wait_for_step(7, 0)["step"] + 1)

@@ -153,7 +153,7 @@ def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
     assert fleet.process.returncode == 1, fleet.shown
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

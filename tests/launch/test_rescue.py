@@ -58,7 +58,7 @@ def test_the_next_launch_resumes_from_the_survivors_snapshot(hosts, tmp_path, ki
         resume(job, step)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.waits
 def test_survivors_save_on_sigterm_while_node_0_is_only_cut_off(hosts, tmp_path):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, kind="ddp", steps=30, step_s=0.3) as job:

@@ -65,6 +65,7 @@ def run(folder, *tokens):
     return launch
 
 
+@pytest.mark.slow
 def test_attempts_and_launches_of_a_run_agree_and_runs_differ(tmp_path):
     options = ("--nproc-per-node", "2", "--run-id", "same")
     launch = run(tmp_path, *options)
@@ -85,7 +86,6 @@ def test_attempts_and_launches_of_a_run_agree_and_runs_differ(tmp_path):
     assert_all_differ(draws)
 
 
-@pytest.mark.slow
 def test_a_spare_keeps_the_numbers(tmp_path):
     (tmp_path / "wait").touch()
     options = ("--local-nodes", "2", "--spares", "1", "checkpoint=off")

@@ -183,7 +183,7 @@ def test_a_helper_finds_no_work_while_the_claims_are_removed(tmp_path, monkeypat
     assert os.listdir(tmp_path) == ["transfer.json"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.waits
 def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
     s3: S3Server, tmp_path: Path

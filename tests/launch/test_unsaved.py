@@ -107,6 +107,7 @@ os.kill(node["smp_pid"], signal.SIGSTOP)
     assert saved(launch) == [20]
 
 
+@pytest.mark.soak
 @pytest.mark.waits
 def test_a_manager_that_hangs_before_the_end_does_not_cost_the_end(tmp_path: Path) -> None:
     """The steps meanwhile are not captured; the last boundary waits for the next manager."""
