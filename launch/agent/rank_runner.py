@@ -175,7 +175,10 @@ class RankRunner:
             self._manager.set_group(formation)
         place = place_of(formation, self._node)
         group = RankGroup.plan(formation, rank_placements(self._job, formation, place), self._pages)
-        group.noticed_ns, group.stopped_ns = self._failed_ns, self._stopped_ns
+        group.stopped_ns = self._stopped_ns
+        # If the node has been idle since, its failure belongs to an earlier incident.
+        if self.group is not None and self.group.epoch == formation.epoch - 1:
+            group.noticed_ns = self._failed_ns
         self.group, self._killing, self._failed_ns = group, False, 0
         self._reaper.forget_strays()
         if formation.in_place and before is not None:
