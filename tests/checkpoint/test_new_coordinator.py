@@ -17,6 +17,7 @@ from launching import rows
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.addresses import bound_address, listen_tcp
 from ftrain.comms.job import JobSpec, write_job
+from ftrain.comms.membership.protocol.flush import CheckpointCommit
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.roster import places_of
 from ftrain.comms.protocol.messages import (
@@ -163,3 +164,23 @@ def test_fences_uploads_requested_saves_and_the_total_outlive_a_coordinator(job)
     job.run(story)
     assert [version.key for version in job.store.versions()] == [(3, 52), (1, 20)]
     assert len(job.events("total_steps")) == 2
+
+
+@pytest.mark.parametrize("both_wrote", [True, False])
+def test_a_checkpoint_that_the_last_coordinator_published_is_no_failure(both_wrote):
+    effects, version = [], VersionId(3, 50)
+    commit = CheckpointCommit(100, 2, effects.append)
+    commit.attempt(version, 3, (0, 1), 0, 0)
+
+    def refuse(node, *prepared):
+        report = NodeReport(node, 1, 1, 3, NodeState.DONE, 1, "127.0.0.1", "", prepared=prepared)
+        answer = replace(report, flush=version, flush_attempt=1, fence=3)
+        commit.hear(replace(answer, refused="published already", write_failed=True))
+        return commit.advance(3, (0, 1), keep_round=False)
+
+    assert (refuse(0, version), effects) == ("", [])
+    if both_wrote:
+        assert refuse(1, version) == ""
+        assert [effect.version for effect in effects] == [version]
+    else:
+        assert "node 1: published already" in refuse(1)

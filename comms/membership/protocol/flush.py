@@ -97,6 +97,9 @@ class FlushRound:
         """Why no version can come of this round, in words; empty while one still may."""
         if self.prepared() is not None:
             return ""
+        # A node refuses to write again what the last coordinator has published, but still votes.
+        if self._refusals.keys() <= self._prepared < self._tally.members:
+            return ""
         if self._refusals:
             return "; ".join(f"node {n}: {why}" for n, why in sorted(self._refusals.items()))
         if self._tally.members <= self._prepared:
