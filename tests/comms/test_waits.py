@@ -21,6 +21,8 @@ from ftrain.launch.cli.commands import main
 from ftrain.launch.common import waits
 from ftrain.launch.common.waits import WaitTracker, read_waits, recorded
 from ftrain.launch.supervisor.waits import HostWaits, waiting
+from ftrain.recovery.protocol.numerics import NumericsRules
+from ftrain.runtime.config.resolve import resolve
 
 
 def wait_of(job):
@@ -90,6 +92,18 @@ def test_each_part_of_a_start_and_a_restart_names_its_nodes():
     job.say(0, state=STOPPED, failures=(RankFailure(0, "signal", "SIGKILL", 5),))
     what = "the ranks on node 1 to exit and free their memory"
     assert wait_of(job) == Wait("ranks_exit", what, 30, "detection.stop_timeout_s")
+
+
+def test_a_replay_names_the_spare_that_a_new_coordinator_has_not_heard_of():
+    job = Job(spares=1, replays=NumericsRules(resolve([]).numerics))
+    job.say(0, 1, 2)
+    job.run(0)
+    job.start()
+    job.say(0, 1)
+    job.say(0, state=STOPPED, failures=(RankFailure(0, "non_finite", "NaN", 5, step=3),))
+    job.say(1, state=STOPPED)
+    what = "node 2 to report to the new coordinator"
+    assert wait_of(job) == Wait("nodes", what, LEASE, "detection.node_lease_s")
 
 
 def test_a_stop_and_the_last_save_name_their_limits():

@@ -465,6 +465,10 @@ class Membership:
         self._awaited = what, left_ticks, key
         self._explain(f"waiting for {what}")
 
+    def _await_reports(self, unheard: Collection[int]) -> None:
+        what = f"{name_nodes(unheard)} to report to the new coordinator"
+        self._awaited = what, self._roster.return_ticks(unheard), "detection.node_lease_s"
+
     def _emit(self, effect: object) -> None:
         self._effects.append(effect)
 
@@ -501,8 +505,7 @@ class Membership:
     def _recovering(self) -> None:
         """A new coordinator process learns where the nodes stand."""
         if unheard := set(self._roster.unheard()) & set(self.members):
-            what = f"{name_nodes(unheard)} to report to the new coordinator"
-            self._awaited = what, self._roster.return_ticks(unheard), "detection.node_lease_s"
+            self._await_reports(unheard)
             self._explain("the coordinator is new and waits for the nodes' reports")
             return
         trouble = self._trouble(started=False)
@@ -673,7 +676,9 @@ class Membership:
         # A new coordinator must know its spares before it judges a replay.
         unheard = self._hard.replay.heard is not None and self._roster.unheard()
         self._follow_parking()
-        if self._stopped() and not unheard:
+        if unheard:
+            self._await_reports(unheard)
+        elif self._stopped():
             self._judge()
             if self._phase is Phase.STOPPING:
                 self._enter(
@@ -1232,7 +1237,7 @@ class Membership:
     def waits(self, tick_s: float) -> Iterator[Wait]:
         """Why the job neither trains nor ends at this moment.  Changes nothing."""
         phase, epoch = self._phase, self._hard.epoch
-        if self._awaited is not None and phase in (Phase.RECOVERING, Phase.GATHERING):
+        if self._awaited and phase in (Phase.RECOVERING, Phase.GATHERING, Phase.STOPPING):
             what, ticks, key = self._awaited
             starting = not self._hard.formations and bool(self._roster.unheard())
             yield Wait("nodes", what, ticks * tick_s, key, routine=starting)
