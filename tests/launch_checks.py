@@ -73,9 +73,15 @@ def verdicts_for(incident, formations, update_steps):
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
     # The newest update's fingerprint may have been lost with the ranks.
     comparable = before & after and incident["steps_recomputed"] > update_steps
+    if comparable:  # the ranks may have no fingerprints from before their own first step
+        comparable = _restored_step(formations[incident["epoch"]]) <= _restored_step(incident)
     if comparable and incident["check_reason"] not in _INTERRUPTED:
         return {"exact"}
     return {"exact", "unchecked"}
+
+
+def _restored_step(record):
+    return (record.get("restore", {}).get("version") or {"step": 0})["step"]
 
 
 def _ranks(formation):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import os
 import random
-import subprocess
-import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from launching import rows, run_launch
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "llama" / "train.py"
 STEPS = 48
@@ -40,7 +37,7 @@ class Schedule:
         return f"seed {self.seed}: {self.nodes} node(s) x {self.local_world}: {faults}"
 
 
-def draw(seed: int, *, oom: bool, down_s: float = 3.0) -> Schedule:
+def draw(seed: int, *, oom: bool, down_s: float) -> Schedule:
     """The schedule of ``seed``: 1 to 5 faults, far enough apart to be told apart, some during the
     recovery from another."""
     chance = random.Random(seed)
@@ -87,33 +84,19 @@ def launch(run_dir: Path, schedule: Schedule, timeout_s: float = 240) -> str:
         "{" + ",".join(f"{key}:{value}" for key, value in fault.items()) + "}"
         for fault in schedule.faults
     )
-    command = [
-        sys.executable,
-        "-m",
-        "ftrain.launch.cli",
-        "launch",
-        "--run-dir",
-        str(run_dir),
-        "--nproc-per-node",
-        str(schedule.local_world),
-        *(["--local-nodes", str(schedule.nodes)] if schedule.nodes > 1 else []),
+    return run_launch(
+        run_dir.parent,
+        f"--nproc-per-node={schedule.local_world}",
+        *([f"--local-nodes={schedule.nodes}"] if schedule.nodes > 1 else []),
         f"faults.schedule=[{entries}]",
         "launch.max_restarts=10",
-        str(EXAMPLE),
-        *("--preset", "0.5m", "--steps", str(STEPS), "--batch-size", "2", "--seq", "64"),
-    ]
-    found = subprocess.run(
-        command,
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-        cwd=run_dir.parent,
-        env=os.environ,
-    )
-    output = found.stdout + found.stderr
-    assert found.returncode == 0, f"{schedule}\nexit code {found.returncode}\n{output[-6000:]}"
-    return output
+        "detection.hang_s=3",
+        "snapshot.every_steps=1",  # the bound on recomputed steps is what these runs check
+        script=EXAMPLE,
+        arguments=("--preset", "0.5m", "--steps", str(STEPS), "--batch-size", "2", "--seq", "64"),
+        run_dir=run_dir,
+        timeout_s=timeout_s,
+    ).shown
 
 
 @dataclass(frozen=True)
@@ -125,14 +108,6 @@ class History:
     repeated: int  # steps done more than once
 
 
-def lines(path: Path) -> Iterator[dict[str, Any]]:
-    for line in path.read_text().splitlines():
-        try:
-            yield json.loads(line)
-        except ValueError:
-            continue  # torn by a SIGKILL
-
-
 def histories(run_dir: Path, world_size: int) -> list[History]:
     """One history per rank; a step done twice has to have the same loss and batch twice."""
     found = []
@@ -140,7 +115,7 @@ def histories(run_dir: Path, world_size: int) -> list[History]:
         losses: dict[int, float] = {}
         batches: dict[int, tuple[int, int, str]] = {}
         repeated = 0
-        for record in lines(run_dir / "steps" / f"rank{rank}.jsonl"):
+        for record in rows(run_dir / "steps" / f"rank{rank}.jsonl"):
             if record.get("kind") != "step":
                 continue
             step, batch = record["step"], record["batch"]
@@ -154,12 +129,11 @@ def histories(run_dir: Path, world_size: int) -> list[History]:
 
 def check(run_dir: Path, schedule: Schedule, undisturbed: list[History]) -> dict[str, Any]:
     """Everything that must hold; returns figures for the table."""
-    events = list(lines(run_dir / "events.jsonl"))
+    events = rows(run_dir / "events.jsonl")
     incidents = [event for event in events if event["kind"] == "incident"]
-    struck = [e for e in lines(run_dir / "faults.jsonl") if e["kind"] == "fault_end"]
+    struck = [e for e in rows(run_dir / "faults.jsonl") if e["kind"] == "fault_end"]
     found = histories(run_dir, schedule.world_size)
     for_checks = [incident["restore"]["check_steps"] for incident in incidents]
-    assert {incident["check"] for incident in incidents} <= {"exact", "unchecked"}, incidents
     for rank, (mine, reference) in enumerate(zip(found, undisturbed, strict=True)):
         assert mine.losses == reference.losses, f"{schedule}\nlosses of rank {rank} differ"
         assert mine.batches == reference.batches, f"{schedule}\nsamples of rank {rank} differ"

@@ -42,9 +42,12 @@ def leave(step: int, args: argparse.Namespace) -> None:
         dist.new_group([0, 1])  # waits for rank 1 in the store, where no connection breaks
 
 
-def hold() -> None:
-    """Never go on: somebody outside is about to kill this process."""
-    Path(f"held{dist.get_rank()}").touch()
+def hold(step: int) -> None:
+    """The first time at this step, never go on: somebody outside is about to kill this process."""
+    held = Path(f"held{dist.get_rank()}-{step}")
+    if held.exists():
+        return
+    held.touch()
     while True:
         time.sleep(1)
 
@@ -66,7 +69,8 @@ def main() -> None:
     parser.add_argument("--leave-at", type=int, default=-1)
     parser.add_argument("--leave-again", action="store_true")
     parser.add_argument("--alone-in-store", action="store_true")
-    parser.add_argument("--hold-at", type=int, default=-1)
+    parser.add_argument("--hold-at", type=int, default=-1, help="in the first attempt")
+    parser.add_argument("--hold-once-at", type=int, nargs="*", default=[])
     parser.add_argument("--await-checkpoint-at", type=int, default=-1)
     parser.add_argument("--pause-s", type=float, default=0.0)
     args = parser.parse_args()
@@ -91,7 +95,9 @@ def main() -> None:
         optimizer.zero_grad()
         session.log(loss=loss)
         if step == args.hold_at and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-            hold()
+            hold(step)
+        if step in args.hold_once_at:
+            hold(step)
         if step % args.every == args.every - 1 and dist.get_rank() == 0:
             busy(args.evaluate_s)  # undeclared, on one rank: the other waits in its next all-reduce
             save(model, args.save_s)

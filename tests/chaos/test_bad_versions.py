@@ -5,13 +5,13 @@ from __future__ import annotations
 import mmap
 import os
 import signal
-import subprocess
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
-from small_runs import command, events, losses, node_file, run, slots, wait_for
+from launching import INTERVAL, run_launch, wait_for
+from small_runs import events, losses, node_file, run, slots, start
 
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.storage.durable import DurableStore
@@ -19,25 +19,33 @@ from ftrain.comms.protocol.messages import VersionId
 from ftrain.comms.telemetry import Word
 from ftrain.launch.coordinator.state import RecoveryStore
 from ftrain.recovery.injection.job_view import JobView
-from ftrain.recovery.node_file import NodeFile
 
 pytestmark = pytest.mark.slow
 
-HELD_AT = 20
-NEWEST = "recovery.check=off"  # so that the newest snapshot is restored
+
+def holding(*snapshots: int) -> list[str]:
+    """The arguments of a job whose ranks hold two updates after each of these snapshots."""
+    return ["--steps=40", "--hold-once-at", *(str(step + 2) for step in snapshots)]
 
 
-@contextmanager
-def held(run_dir: Path, *options: str) -> Iterator[tuple[subprocess.Popen[bytes], NodeFile]]:
-    """A launch whose ranks hold in step ``HELD_AT``; killed at the end if it still runs."""
-    arguments = ["--steps", "40", "--hold-at", str(HELD_AT)]
-    line = command(run_dir, ["--nproc-per-node", "2", NEWEST, *options], arguments)
-    with subprocess.Popen(line, cwd=run_dir.parent) as process:
-        try:
-            wait_for(lambda: all((run_dir.parent / f"held{rank}").exists() for rank in range(2)))
-            yield process, node_file(run_dir)
-        finally:
-            process.kill()
+def await_hold(run_dir: Path, step: int, nodes: int) -> VersionId:
+    """Wait until the ranks hold, and all nodes have committed the snapshot of ``step``."""
+
+    def is_committed() -> bool:
+        with closing(JobView(run_dir, nodes)) as view:
+            view.look()
+            return [seen.page[Word.COMMITTED_STEP] for seen in view.ranks()] == [step + 1] * 2
+
+    wait_for(lambda: len(list(run_dir.parent.glob(f"held?-{step + 2}"))) == 2, 120)
+    wait_for(is_committed)
+    return VersionId(node_file(run_dir).epoch, step)
+
+
+def kill_last_rank(run_dir: Path) -> dict[str, Any]:
+    """Kill the last rank of node 0; returns the incident."""
+    before = len(events(run_dir, "incident"))
+    os.kill(node_file(run_dir).ranks[-1].pid, signal.SIGKILL)
+    return wait_for(lambda: events(run_dir, "incident")[before:])[0]
 
 
 def damage(path: Path, what: str = "data", chunk: int = 0) -> None:
@@ -53,116 +61,76 @@ def damage(path: Path, what: str = "data", chunk: int = 0) -> None:
         image[places[what]] ^= 1
 
 
-def test_a_version_damaged_in_memory_gives_way_to_an_older_one(
+def test_a_damaged_snapshot_gives_way_to_an_older_one_and_then_to_a_checkpoint(
     tmp_path: Path, undisturbed: list[dict[int, float]]
 ) -> None:
     run_dir = tmp_path / "run"
-    with held(run_dir) as (process, node):
-        newest = VersionId(1, HELD_AT)
-        wait_for(lambda: all(newest in slots(node, rank) for rank in range(2)))
-        damage(slots(node, 0)[newest])
-        os.kill(node.ranks[1].pid, signal.SIGKILL)
-        assert process.wait(60) == 0
-    (incident,) = events(run_dir, "incident")
-    kinds = [failure["kind"] for failure in incident["failures"]]
-    assert kinds[0] == "signal"
-    assert set(kinds[1:]) == {"restore"}  # of one rank or of both
-    assert incident["restore"]["level"] == "memory"
-    assert incident["restore"]["version"] == {"epoch": 1, "step": HELD_AT - 1}
-    assert f"step {HELD_AT} of generation 1 was found bad" in incident["restore"]["reason"]
-    assert losses(run_dir) == undisturbed
+    options = ["--nproc-per-node=2", "checkpoint.every_steps=21", "launch.max_restarts=5"]
+    with start(run_dir, options, holding(9, 21), checks=["exact"] * 2) as launch:
+        newest = await_hold(run_dir, 9, 1)
+        damage(slots(node_file(run_dir), 0)[newest])
+        incident = kill_last_rank(run_dir)
+        kinds = [failure["kind"] for failure in incident["failures"]]
+        assert kinds[0] == "signal"
+        assert set(kinds[1:]) == {"restore"}  # of one rank or of both
+        assert incident["restore"]["level"] == "memory"
+        assert incident["restore"]["version"] == {"epoch": 1, "step": 9 - INTERVAL}
+        assert "step 9 of generation 1 was found bad" in incident["restore"]["reason"]
 
-
-TWO_NODES = ("--local-nodes", "2", "--nproc-per-node", "1", "snapshot.chunk_bytes=1048576")
-TWO_NODES += ("snapshot.slots=4",)  # so that a late commit does not cost the newest snapshot
-
-
-def is_committed(run_dir: Path) -> bool:
-    """Whether both nodes have committed ``HELD_AT``, and so hold each other's small sections."""
-    with closing(JobView(run_dir, 2)) as view:
-        view.look()
-        return [seen.page[Word.COMMITTED_STEP] for seen in view.ranks()] == [HELD_AT + 1] * 2
-
-
-def check_repaired(run_dir: Path, damaged: list[str], sources: list[str]) -> None:
-    """The one incident went back to the newest version, and the repair was told once."""
-    (incident,) = events(run_dir, "incident")
-    assert incident["restore"]["level"] == "memory"
-    assert incident["restore"]["version"] == {"epoch": 1, "step": HELD_AT}
-    assert [failure["kind"] for failure in incident["failures"]] == ["signal"]
-    (repair,) = events(run_dir, "repair")
-    assert len(repair["data"]["damage"]) == len(damaged)
-    for text, found in zip(damaged, repair["data"]["damage"], strict=True):
-        assert found.startswith(text)
-        assert text in repair["text"]
-    assert repair["data"]["sources"] == sources
-
-
-def share(rank: int, node: int) -> str:
-    return f"rank {rank}'s share of step {HELD_AT} in the memory of node {node}"
-
-
-@pytest.mark.parametrize("what", ["data", "index", pytest.param("small", marks=pytest.mark.soak)])
-def test_a_damaged_copy_is_repaired_from_another_nodes(
-    tmp_path: Path, undisturbed: list[dict[int, float]], what: str
-) -> None:
-    run_dir = tmp_path / "run"
-    newest = VersionId(1, HELD_AT)
-    with held(run_dir, *TWO_NODES) as (process, node):
-        wait_for(lambda: is_committed(run_dir))
-        damage(slots(node, 0)[newest], what)
-        os.kill(node.ranks[0].pid, signal.SIGKILL)
-        assert process.wait(60) == 0
-    small = f"rank 0's share of step {HELD_AT} in the memory of node 1"
-    whole = share(1, 1)
-    sources = {"data": [whole], "small": [small], "index": [small, whole]}
-    check_repaired(run_dir, [share(0, 0)], sources[what])
-    assert losses(run_dir) == undisturbed
-
-
-def test_copies_that_are_all_damaged_in_other_places_repair_each_other(
-    tmp_path: Path, undisturbed: list[dict[int, float]]
-) -> None:
-    run_dir = tmp_path / "run"
-    newest = VersionId(1, HELD_AT)
-    with held(run_dir, *TWO_NODES) as (process, node):
-        other = node_file(run_dir, 1)
-        wait_for(lambda: newest in slots(node, 0) and newest in slots(other, 1))
-        damage(slots(node, 0)[newest], chunk=0)
-        damage(slots(other, 1)[newest], chunk=1)
-        os.kill(node.ranks[0].pid, signal.SIGKILL)
-        assert process.wait(60) == 0
-    repairs = events(run_dir, "repair")
-    told = {(r["data"]["damage"][0].split(":")[0], *r["data"]["sources"]) for r in repairs}
-    assert told == {(share(0, 0), share(1, 1)), (share(1, 1), share(0, 0))}
-    (incident,) = events(run_dir, "incident")
-    assert incident["restore"]["version"] == {"epoch": 1, "step": HELD_AT}
-    assert losses(run_dir) == undisturbed
-
-
-def test_memory_that_is_all_damaged_gives_way_to_a_durable_version(
-    tmp_path: Path, undisturbed: list[dict[int, float]]
-) -> None:
-    run_dir = tmp_path / "run"
-    durable = f"checkpoint.durable_every_steps={HELD_AT}"  # a timer may aim beyond the held step
-    with held(run_dir, durable, "launch.max_restarts=5") as (process, node):
-        wait_for(lambda: all(VersionId(1, HELD_AT) in slots(node, rank) for rank in range(2)))
+        newest = await_hold(run_dir, 21, 1)
         wait_for(lambda: events(run_dir, "published"))
-        for path in slots(node, 0).values():
+        for path in slots(node_file(run_dir), 0).values():
             damage(path)
-        os.kill(node.ranks[1].pid, signal.SIGKILL)
-        assert process.wait(60) == 0
-    (incident,) = events(run_dir, "incident")
-    assert incident["restore"]["level"] == "durable"
-    assert f"step {HELD_AT} of generation 1 was found bad" in incident["restore"]["reason"]
+        restore = kill_last_rank(run_dir)["restore"]
+        assert restore["level"] == "durable"
+        assert f"step 21 of generation {newest.epoch} was found bad" in restore["reason"]
+        assert launch.wait() == 0
+    assert losses(run_dir) == undisturbed
+
+
+# By step: the damage (node, section, chunk), and for each damaged node the (rank, node) of the
+# copies that repair it.
+REPAIRS = {
+    6: ([(0, "data", 0)], {0: [(1, 1)]}),
+    15: ([(0, "index", 0)], {0: [(0, 1), (1, 1)]}),
+    24: ([(0, "small", 0)], {0: [(0, 1)]}),
+    33: ([(0, "data", 0), (1, "data", 1)], {0: [(1, 1)], 1: [(0, 0)]}),
+}
+
+
+def test_damaged_copies_are_repaired_from_other_nodes(
+    tmp_path: Path, undisturbed: list[dict[int, float]]
+) -> None:
+    run_dir = tmp_path / "run"
+    options = ["--local-nodes=2", "snapshot.chunk_bytes=1048576"]
+    options.append("snapshot.slots=4")  # so that a late commit does not cost the newest snapshot
+    expected = []
+    with start(run_dir, options, holding(*REPAIRS), checks=["exact"] * len(REPAIRS)) as launch:
+        for step, (damages, sources) in REPAIRS.items():
+            newest = await_hold(run_dir, step, 2)
+            for node, section, chunk in damages:
+                damage(slots(node_file(run_dir, node), node)[newest], section, chunk)
+            incident = kill_last_rank(run_dir)
+            assert incident["restore"]["level"] == "memory"
+            assert VersionId(**incident["restore"]["version"]) == newest
+            assert [failure["kind"] for failure in incident["failures"]] == ["signal"]
+            share = f"rank {{}}'s share of step {step} in the memory of node {{}}".format
+            expected += [(share(n, n), [share(*one) for one in sources[n]]) for n in sources]
+        assert launch.wait() == 0
+    reported = []
+    for repair in events(run_dir, "repair"):
+        (damaged,) = (text.split(":")[0] for text in repair["data"]["damage"])
+        assert damaged in repair["text"]
+        reported.append((damaged, repair["data"]["sources"]))
+    assert sorted(reported) == sorted(expected)
     assert losses(run_dir) == undisturbed
 
 
 def test_a_damaged_durable_version_gives_way_and_another_model_does_not(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     options = ["--nproc-per-node", "2"]
-    periodic = [*options, "checkpoint.durable_every_steps=80"]
-    run(run_dir, periodic, ["--steps", "120", "--await-checkpoint-at", "80"])
+    periodic = [*options, "checkpoint.durable_every_steps=12"]
+    run(run_dir, periodic, ["--steps", "18", "--await-checkpoint-at", "12"])
     newest, older = DurableStore(run_dir / "checkpoints").versions()
     before = losses(run_dir)
 
@@ -172,7 +140,7 @@ def test_a_damaged_durable_version_gives_way_and_another_model_does_not(tmp_path
 
     with newest.file(1).open("r+b") as file, mmap.mmap(file.fileno(), 0) as content:
         content[4096] ^= 1  # of its first chunk
-    output = run(run_dir, options, ["--steps", "120"])
+    output = run(run_dir, options, ["--steps", "18"])
     assert "a damaged snapshot or checkpoint is skipped" in output
     restore = events(run_dir, "formation")[-1]["formation"]["restore"]
     assert (restore["level"], restore["version"]["step"]) == ("durable", older.step)
@@ -190,12 +158,13 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=30)
 first = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and sys.argv[1:] != ["again"]
 for step, _ in session.steps():
+    time.sleep(0.01)
     model(torch.ones(4, 64)).square().mean().backward()
-    if first and step == 20:
+    if first and step == 21:
         while STOP and b'"published"' not in open("run/events.jsonl", "rb").read():
             time.sleep(0.02)
-        while session.statistics().captured < 21:
-            pass
+        while session.statistics().captured < 8:
+            time.sleep(0.01)
         backend = session._lifecycle.generation.backend
         backend.drain()
         snapshot = backend._engine._live
@@ -203,7 +172,7 @@ for step, _ in session.steps():
         backend._client.withdraw(snapshot.version)
     optimizer.step()
     optimizer.zero_grad()
-    if first and step == 20:
+    if first and step == 21:
         if STOP:
             if "coordinator" in sys.argv:
                 os.kill(int(open("run/state/coordinator.pid").read()), signal.SIGKILL)
@@ -217,14 +186,13 @@ for step, _ in session.steps():
 def test_a_snapshot_that_its_rank_withdraws_is_not_restored(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     (tmp_path / "writer.py").write_text(WRITER)
-    line = [*command(run_dir, [NEWEST], [])[:-1], str(tmp_path / "writer.py")]
-    subprocess.run(line, cwd=tmp_path, check=True, timeout=90)
+    run_launch(tmp_path, script="writer.py", checks=["exact"])
     _, second = [event["formation"] for event in events(run_dir, "formation")]
-    assert second["restore"]["version"]["step"] == 19
+    assert second["restore"]["version"]["step"] == 18
     (withdrawn,) = events(run_dir, "withdrawn")
-    assert withdrawn["data"]["step"] == 20
+    assert withdrawn["data"]["step"] == 21
     state = RecoveryStore(run_dir / "state").state
-    assert ([version.step for version in state.withdrawn], state.published) == ([20], (2, 30))
+    assert ([version.step for version in state.withdrawn], state.published) == ([21], (2, 30))
 
 
 @pytest.mark.parametrize(
@@ -237,17 +205,11 @@ def test_a_stop_saves_what_is_left_when_the_durable_version_was_withdrawn(
 ) -> None:
     run_dir = tmp_path / "run"
     (tmp_path / "writer.py").write_text(WRITER)
-    durable = "checkpoint.durable_every_steps=20"
-    line = [*command(run_dir, [durable], [])[:-1], str(tmp_path / "writer.py")]
-    done = subprocess.run(
-        [*line, "stop", *also], cwd=tmp_path, capture_output=True, text=True, timeout=90
-    )
-    assert done.returncode == 75, done.stderr
-    assert "with step 19 saved" in done.stderr + done.stdout
-    assert [event["version"]["step"] for event in events(run_dir, "published")] == [20, 19]
-    assert [v.step for v in DurableStore(run_dir / "checkpoints").versions()] == [19]
-    again = subprocess.run(
-        [*line, "again"], cwd=tmp_path, capture_output=True, text=True, timeout=90
-    )
-    assert again.returncode == 0, again.stderr
-    assert events(run_dir, "formation")[-1]["formation"]["restore"]["version"]["step"] == 19
+    durable = "checkpoint.durable_every_steps=21"
+    options = {"script": "writer.py", "lapses": ("final",)}
+    stopped = run_launch(tmp_path, durable, arguments=["stop", *also], code=75, **options)
+    assert "with step 18 saved" in stopped.shown
+    assert [event["version"]["step"] for event in events(run_dir, "published")] == [21, 18]
+    assert [v.step for v in DurableStore(run_dir / "checkpoints").versions()] == [18]
+    run_launch(tmp_path, durable, script="writer.py", arguments=["again"])
+    assert events(run_dir, "formation")[-1]["formation"]["restore"]["version"]["step"] == 18

@@ -1,4 +1,4 @@
-"""Random faults in a real job: the same numbers, at most one step recomputed per incident."""
+"""Random injected faults with a snapshot at every step: at most one is recomputed per incident."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from chaos_runs import STEPS, History, Schedule, check, draw, histories, launch
 from ftrain.comms.errors import FtrainError
 from ftrain.recovery.injection.targets import check_memory_trap
 
-QUICK = (4,)
 ALL = range(40)
 FRESH = int(os.environ.get("FTRAIN_CHAOS_SEED", time.time_ns() % 10**6))
 FRESH_COUNT = int(os.environ.get("FTRAIN_CHAOS_COUNT", "40"))
@@ -48,13 +47,6 @@ def survive(tmp_path: Path, schedule: Schedule, undisturbed: dict[int, list[Hist
     print(f"\n{schedule}")
     launch(tmp_path / "run", schedule)
     print(check(tmp_path / "run", schedule, reference))
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", QUICK)
-def test_a_few_schedules(tmp_path: Path, undisturbed: dict[int, list[History]], seed: int) -> None:
-    survive(tmp_path, draw(seed, oom=can_trap_memory()), undisturbed)
 
 
 @pytest.mark.soak

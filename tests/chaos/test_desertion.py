@@ -17,9 +17,14 @@ def test_a_collective_skipped_on_another_node_is_a_desync_and_is_undone(
     tmp_path: Path, undisturbed: list[dict[int, float]], rank: int
 ) -> None:
     faults = ["faults.kind=skip_collective", "faults.at_step=10", f"faults.rank={rank}"]
-    layout = ["--local-nodes=2", "--nproc-per-node=1"]
+    layout = ["--local-nodes=2", "--nproc-per-node=1", "detection.hang_s=3"]
     # The counts are compared periodically, so the first attempt must not reach its end.
-    run(tmp_path / "run", [*layout, *faults], ["--steps", "100", "--hold-at", "99"])
+    run(
+        tmp_path / "run",
+        [*layout, *faults],
+        ["--steps", "100", "--hold-at", "99"],
+        checks=["unchecked"],
+    )
     (incident,) = events(tmp_path / "run", "incident")
     assert [(f["rank"], f["kind"]) for f in incident["failures"]] == [(rank, "desync")]
     assert "collectives up to step" in incident["cause"]
@@ -29,19 +34,10 @@ def test_a_collective_skipped_on_another_node_is_a_desync_and_is_undone(
 @pytest.mark.waits
 def test_a_rank_that_leaves_is_named_when_connections_break(tmp_path: Path) -> None:
     """Each time anew: the job ends, and says why."""
-    leaving = ["--steps", "60", "--leave-at", "10", "--leave-again"]
-    options = ["--nproc-per-node", "2", "launch.max_restarts=1"]
+    leaving = ["--steps", "60", "--leave-at", "11", "--leave-again"]
+    options = ["--nproc-per-node", "2", "launch.max_restarts=1", "detection.hang_s=3"]
     output = run(tmp_path / "run", options, leaving, code=1)
     assert f"rank 1 (node 0) failed: {SENTENCE}" in output
     (end,) = events(tmp_path / "run", "error")
     assert SENTENCE in end["text"]
     assert "2 failures in a row" in end["text"]
-
-
-def test_a_rank_that_leaves_is_named_when_nothing_breaks(tmp_path: Path) -> None:
-    """The other one waits for ever: only the watchdog can know."""
-    leaving = ["--steps", "20", "--leave-at", "10", "--alone-in-store"]
-    run(tmp_path / "run", ["--nproc-per-node", "2"], leaving)
-    (incident,) = events(tmp_path / "run", "incident")
-    assert [f["rank"] for f in incident["failures"]] == [1]
-    assert SENTENCE in incident["cause"]

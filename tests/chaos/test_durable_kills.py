@@ -9,49 +9,37 @@ import contextlib
 import os
 import random
 import signal
-import subprocess
 import time
 from collections import Counter
 from pathlib import Path
 
 import pytest
-from small_runs import command, events, losses, node_file, wait_for
+from launching import Launch, wait_for
+from small_runs import events, losses, node_file, start
 
 from ftrain.checkpoint.formats.manifest import DurableVersion, open_files
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError
-from ftrain.comms.process import stat_fields
-from ftrain.launch.common.children import children_of
 
 KEEP = 3
 OPTIONS = [
     *("--nproc-per-node", "2", "--max-restarts", "1000"),
     *("checkpoint.durable_every_s=0.2", f"checkpoint.keep_last={KEEP}"),
 ]
-VICTIMS = ("manager", "manager", "rank", "ranks", "coordinator", "manager and ranks", "everything")
+VICTIMS = ("manager", "rank", "ranks", "coordinator", "manager and ranks", "everything")
 Key = tuple[int, int]
-
-
-def is_running(pid: int) -> bool:
-    """An orphan stays a zombie if an earlier test has made this process a subreaper."""
-    try:
-        return stat_fields(pid)[0] != "Z" or len(os.listdir(f"/proc/{pid}/task")) > 1
-    except OSError:
-        return False
 
 
 class Job:
     """A launch that saves all the time, and is launched again when all of it was killed."""
 
-    def __init__(self, run_dir: Path) -> None:
-        self.run_dir = run_dir
+    def __init__(self, run_dir: Path, stack: contextlib.ExitStack) -> None:
+        self.run_dir, self._stack = run_dir, stack
         self.store = DurableStore(run_dir / "checkpoints")
-        self.process = self._launch()
+        self.launch = self._launch()
 
     def published(self) -> list[Key]:
         """What was told to be published, in order."""
-        if not (self.run_dir / "events.jsonl").exists():
-            return []
         return [(e["fence"], e["version"]["step"]) for e in events(self.run_dir, "published")]
 
     def progress(self, more: int = 1) -> None:
@@ -68,21 +56,21 @@ class Job:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         if victim == "everything":
-            self.process.wait()
-            wait_for(lambda: not any(map(is_running, pids)), 60)
+            self.launch.wait()
+            assert self.launch.gone_after(60)
             survey = self.store.survey()
             assert survey.problems == ()
             assert survey.versions[0].key >= told
             for version in survey.versions:
                 verify(version)
-            self.process = self._launch()
+            self.launch = self._launch()
         else:
             wait_for(lambda: self._holds(told), 20)
 
     def stop(self) -> None:
         """A graceful end, after which nothing but whole versions is left."""
-        self.process.send_signal(signal.SIGTERM)  # a background job ignores SIGINT
-        assert self.process.wait(60) == 75
+        self.launch.popen.terminate()
+        assert self.launch.wait() == 75
         survey = self.store.survey()
         assert survey.problems == ()
         assert survey.hidden == ()
@@ -94,43 +82,27 @@ class Job:
         files = {path for path in self.store.directory.rglob("*") if path.is_file()}
         assert files == expected | records
 
-    def kill(self) -> None:
-        """Whatever happened before: nothing of it stays."""
-        pids = self._pids("everything", random.Random())
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        self.process.wait()
-
-    def _launch(self) -> subprocess.Popen[bytes]:
-        line = command(self.run_dir, OPTIONS, ["--steps", "1000000", "--pause-s", "0.05"])
-        with (self.run_dir.parent / "output").open("ab") as output:
-            return subprocess.Popen(
-                line, cwd=self.run_dir.parent, stdout=output, stderr=output, stdin=output
-            )
+    def _launch(self) -> Launch:
+        arguments = ["--steps", "1000000", "--pause-s", "0.03"]
+        return self._stack.enter_context(start(self.run_dir, OPTIONS, arguments))
 
     def _alive(self) -> bool:
-        assert self.process.poll() is None, (self.run_dir.parent / "output").read_text()[-3000:]
+        assert self.launch.popen.poll() is None
         return True
 
     def _pids(self, victim: str, chance: random.Random) -> list[int]:
-        below, new = [], [self.process.pid]
-        while new:
-            new = [child for pid in new for child in children_of(pid)]
-            below += new
         if victim == "everything":
-            return [self.process.pid, *below]
+            return [self.launch.popen.pid, *self.launch.processes()]
         # The file is written in the background, and lists a manager that is being replaced as 0.
         wait_for(lambda: (node := node_file(self.run_dir)).smp_pid and node.ranks)
         node = node_file(self.run_dir)
         ranks = [rank.pid for rank in node.ranks]
-        coordinator = [pid for pid in below if b"launch.coordinator" in _command_line(pid)]
         return {
             "manager": [node.smp_pid],
             "rank": [chance.choice(ranks)],
             "ranks": ranks,
             "manager and ranks": [node.smp_pid, *ranks],
-            "coordinator": coordinator,
+            "coordinator": [self.launch.pid_of("ftrain.launch.coordinator")],
         }[victim]
 
     def _holds(self, told: Key) -> bool:
@@ -146,12 +118,6 @@ class Job:
         return survey.problems == ()
 
 
-def _command_line(pid: int) -> bytes:
-    with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/cmdline").read_bytes()
-    return b""
-
-
 def verify(version: DurableVersion) -> None:
     """Every byte of it."""
     with open_files(version) as files:
@@ -165,8 +131,8 @@ def kill_at_points(run_dir: Path, points: int, seed: int) -> None:
     """One job, killed in part or as a whole again and again, at any moment of its saving."""
     chance = random.Random(seed)
     struck: Counter[str] = Counter()
-    job = Job(run_dir)
-    try:
+    with contextlib.ExitStack() as stack:
+        job = Job(run_dir, stack)
         for number in range(points):
             job.progress(2)
             time.sleep(chance.random() * 0.25)  # any moment between two versions
@@ -178,8 +144,6 @@ def kill_at_points(run_dir: Path, points: int, seed: int) -> None:
             struck[victim] += 1
         job.progress(KEEP + 1)
         job.stop()
-    finally:
-        job.kill()
     losses(run_dir)  # a step that was done again had the same loss again: what was loaded is right
     print(f"\n{points} SIGKILLs ({dict(struck)}): {len(job.published())} versions published")
 

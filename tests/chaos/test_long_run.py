@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import median
 
 import pytest
+from launching import Launch
 
 from ftrain.comms.events import read_events
 from ftrain.recovery.node_file import read_node_files
@@ -99,24 +100,22 @@ def test_mixed_faults_for_half_an_hour(tmp_path):
     (tmp_path / "train.py").write_text(SOURCE)
     run_dir, faults = tmp_path / "run", schedule()
     common = {"cwd": tmp_path, "env": {**os.environ, "OMP_NUM_THREADS": "1"}}
-    command = [sys.executable, "-m", "ftrain.launch.cli", "launch", f"--run-dir={run_dir}"]
-    command += ["--local-nodes=4", "--spares=1", "checkpoint.durable_every_s=15"]
-    command += [f"faults.schedule=[{','.join(faults)}]", "train.py", str(STEPS), str(time.time())]
+    options = ["--local-nodes=4", "--spares=1", "checkpoint.every_s=15"]
     samples = defaultdict(list)
-    with (
-        (tmp_path / "output").open("w") as output,
-        subprocess.Popen(
-            [*command, str(STEP_S), "disturbed"], stdout=output, stderr=output, **common
-        ) as launch,
-    ):
-        try:
-            while launch.poll() is None:
-                time.sleep(1)
-                for name, *values in usage(run_dir, launch.pid):
-                    samples[name].append(values)
-        finally:
-            launch.terminate()
-    assert launch.returncode == 0, (tmp_path / "output").read_text()[-4000:]
+    with Launch(
+        tmp_path,
+        *options,
+        f"faults.schedule=[{','.join(faults)}]",
+        arguments=[STEPS, time.time(), STEP_S, "disturbed"],
+        settings=(),
+        env=common["env"],
+        lapses=("snapshot", "parity", "checkpoint"),
+    ) as launch:
+        while launch.popen.poll() is None:
+            time.sleep(1)
+            for name, *values in usage(run_dir, launch.popen.pid):
+                samples[name].append(values)
+        assert launch.wait() == 0
 
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=4"]
     subprocess.run([*torchrun, "train.py", str(STEPS), "0", "0", "plain"], check=True, **common)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chaos_runs import lines
+from launching import rows
 from small_runs import events, last_losses, run
 
 LIMIT_S = 3.0  # detection.hang_s; ten steps of this job are shorter
@@ -25,25 +25,30 @@ def incidents(run_dir: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_slow_user_code_is_left_alone(tmp_path: Path) -> None:
-    """Each slow part exceeds the hang timeout, and none is declared."""
-    slow = ["--first-s", "2.5", "--evaluate-s", "2.5", "--save-s", "2.5"]
-    arguments = [*slow, "--steps", "24", "--every", "20"]
-    assert incidents(launch(tmp_path, ["detection.hang_s=1.5"], arguments, 100)) == []
+def test_slow_user_code_is_left_alone_and_a_rank_that_leaves_is_named(tmp_path: Path) -> None:
+    """Each slow part exceeds the hang timeout, and none is declared.
+
+    Later rank 1 leaves and no connection breaks, so only the watchdog can know.
+    """
+    slow = ["--first-s", "2.5", "--evaluate-s", "2.5", "--save-s", "2.5", "--every", "20"]
+    leaving = ["--steps", "30", "--leave-at", "26", "--alone-in-store"]
+    (incident,) = incidents(launch(tmp_path, ["detection.hang_s=1.5"], [*slow, *leaving], 100))
+    assert [failure["rank"] for failure in incident["failures"]] == [1]
+    assert "it ended with code 0 while others wait for it in a collective" in incident["cause"]
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_minutes_of_undeclared_slowness_are_left_alone(tmp_path: Path) -> None:
     arguments = ["--first-s", "15", "--evaluate-s", "20", "--save-s", "10", "--steps", "160"]
-    assert incidents(launch(tmp_path, [], arguments, 280)) == []
+    assert incidents(launch(tmp_path, [f"detection.hang_s={LIMIT_S}"], arguments, 280)) == []
 
 
 def noticed_after(run_dir: Path) -> list[float]:
     """Seconds from each fault to the moment the watchdog noticed it."""
     struck = sorted(
         event["monotonic_ns"]
-        for event in lines(run_dir / "faults.jsonl")
+        for event in rows(run_dir / "faults.jsonl")
         if event["kind"] == "fault_end"
     )
     noticed = sorted(incident["noticed_ns"] for incident in incidents(run_dir))
@@ -66,7 +71,8 @@ def test_a_skipped_collective_is_noticed_without_waiting_for_the_hang_timeout(
 @pytest.mark.parametrize("kind", ["sigstop", "gil_hang", "skip_collective"])
 def test_ten_hangs_are_noticed_within_their_limit(tmp_path: Path, kind: str) -> None:
     schedule = ",".join(f"{{kind:{kind},at_step:{step}}}" for step in range(20, 220, 20))
-    run_dir = launch(tmp_path, [f"faults.schedule=[{schedule}]"], ["--steps", "240"], 280)
+    options = [f"faults.schedule=[{schedule}]", f"detection.hang_s={LIMIT_S}"]
+    run_dir = launch(tmp_path, options, ["--steps", "240"], 280)
     found = noticed_after(run_dir)
     print(f"{kind}: noticed after {sorted(round(seconds, 2) for seconds in found)} s")
     assert len(found) == 10
