@@ -145,6 +145,10 @@ class TrainingState:
 
     def saves(self, optimizer: torch.optim.Optimizer) -> bool:
         """Whether its state is that of a registered optimizer, or of one inside of it."""
+        for name, one in self.objects.items():  # torchtitan's EMA is an Optimizer
+            is_optimizer = isinstance(one, torch.optim.Optimizer)
+            if is_optimizer and optimizer in (one, *inner_optimizers(name, one).values()):
+                return True
         return any(kept_by(optimizer) is kept_by(one) for one in self._with_inner().values())
 
     def optimizer_parameters(self) -> list[torch.Tensor]:

@@ -92,7 +92,13 @@ def finish(launch):
     assert launch.wait(TIMEOUT_S) == 0
     (incident,) = launch.events("incident")
     assert (incident["restore"]["level"], incident["check"]) == ("memory", "exact")
-    for complaint in ("carry over", "may differ", "is not saved", "may keep different state"):
+    for complaint in (
+        "carry over",
+        "may differ",
+        "is not saved",
+        "not registered",
+        "may keep different state",
+    ):
         assert complaint not in launch.shown
 
 

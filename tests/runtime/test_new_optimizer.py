@@ -149,6 +149,18 @@ def test_a_probe_does_not_split_the_accumulation_but_takes_over_in_the_end(net, 
     assert saved_steps(tmp_path) == [150]
 
 
+def test_an_optimizer_among_the_other_objects_raises_no_alarm(net, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    optimizer, other = SGD(net.parameters()), AdamW(net.parameters())
+    with ftrain.Session(model=net, optimizer=optimizer, other=other, total_steps=2) as session:
+        for _ in session.steps():
+            net(torch.ones(2)).backward()
+            optimizer.step()
+            other.step()
+    assert session.updates == 2
+    assert WARNING not in capsys.readouterr().err
+
+
 class Wrapper(Optimizer):
     def __init__(self, inner):
         super().__init__(inner.param_groups, {})
