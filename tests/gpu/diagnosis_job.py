@@ -68,8 +68,8 @@ for step in steps:
     if step == options.get("evaluation_at") and rank == 0:
         with session.phase("evaluate"):
             gpu_controls.busy(options["evaluation_s"])
-    if gpu_controls.EMULATED:
-        synchronizations.append(gpu_controls.synchronizations())
+    if gpu_controls.EMULATED and "uneven" in options:  # elsewhere the host is to run far ahead
+        synchronizations.append(gpu_controls.synchronizations_in_step())
     loss = model(torch.randn(4, 8, device=device) + rank).square().mean()
     gpu_controls.busy(kernel_s(step))
     if options.get("item"):

@@ -6,6 +6,7 @@ They work on emulated and on real GPUs, unless a docstring says otherwise.
 import ctypes
 import functools
 import os
+import time
 from contextlib import contextmanager
 
 import torch
@@ -117,6 +118,21 @@ def random_delays(seed, at_most_s=0.02):
         yield
     finally:
         _driver().emulator_exchange_random_delays(*values)
+
+
+_step_events = []
+
+
+def synchronizations_in_step():
+    """:func:`synchronizations`, for one call in each step.
+
+    It keeps the host within three steps of the GPU, by polling, which is not counted. The spike
+    detector would wait if the host got more than four updates ahead.
+    """
+    _step_events.append(torch.cuda.current_stream().record_event())
+    while len(_step_events) > 2 and not _step_events[-3].query():
+        time.sleep(0.001)
+    return synchronizations()
 
 
 def synchronizations():

@@ -82,7 +82,7 @@ class Probe:
 
     def in_step(self, step):
         """Call it at the same point of every step, before the update."""
-        count = gpu_controls.synchronizations() if gpu_controls.EMULATED else self._warned
+        count = gpu_controls.synchronizations_in_step() if gpu_controls.EMULATED else self._warned
         self._synchronizations[step], self._counted = count - self._counted, count
         if step != OPTIONS.get("fault_at") or Path(f"waiting-{RANK}").exists():
             return

@@ -18,8 +18,9 @@ optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.5)
 inputs = torch.ones(2, 4, device="cuda", dtype=torch.bfloat16)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=108)
 for step, _ in session.steps():
+    count = gpu_controls.synchronizations_in_step()
     with open("counts.jsonl", "a") as file:
-        print(json.dumps({{"step": step, "count": gpu_controls.synchronizations()}}), file=file)
+        print(json.dumps({{"step": step, "count": count}}), file=file)
     model(inputs).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()

@@ -15,8 +15,9 @@ optimizer = torch.optim.SGD(model.parameters(), 0.01)
 inputs = torch.ones(2, 4, device="cuda")
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=70)
 for step, _ in session.steps():
+    count = gpu_controls.synchronizations_in_step()
     with open("counts.jsonl", "a") as file:
-        print(json.dumps({{"step": step, "count": gpu_controls.synchronizations()}}), file=file)
+        print(json.dumps({{"step": step, "count": count}}), file=file)
     if step == 44 and not os.path.exists("killed"):  # the onset has not been read yet
         open("killed", "w").close()
         os.kill(os.getpid(), 9)
