@@ -54,6 +54,7 @@ class Summaries:
             if not self.holds_state(kind):
                 return None
             value = attributes(value)
+            value.pop("_opt_called", None)  # a scheduler's mark on a framework's wrapped optimizer
         count, shown = items(value, _ITEMS_MAX * (depth < _DEPTH_MAX))
         return count, [self.of(item, depth + 1) for item in shown]
 
