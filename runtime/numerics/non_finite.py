@@ -140,9 +140,13 @@ class NonFiniteObserver(StepObserver):
             return None
         if (kept := self._page[Word.KEPT_STEP]) == step:
             self._false_alarms = 0
-        elif self._lifecycle.stepped and not in_cuda_graph():
-            self._suspects.add(step, [*self._updates[-1].values, loss])
-        suspect = self._suspects.first_after(max(kept, self._verified))
+        if self._lifecycle.stepped and not in_cuda_graph():
+            update = self._updates[-1]
+            # Each rank scans only its share of a snapshot.  One that finds nothing there would
+            # blame its own next update, before a rank that can't name the step has reported.
+            if kept != step or update.sound < update.start:
+                self._suspects.add(step, [*update.values, loss])
+        suspect = self._suspects.first_after(max(kept - 1, self._verified))
         if suspect is None or self._false_alarms >= _FALSE_ALARMS_MAX:
             return None
         if (found := self._find(step, together=False)) is None:
