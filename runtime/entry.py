@@ -15,6 +15,7 @@ from ftrain.comms.handoff import run_handoff
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.spikes import Spike
+from ftrain.runtime.stop_signals import STOPS
 
 
 class Launcher(Protocol):
@@ -51,6 +52,8 @@ def before_script(context: RankContext | None, link: Launcher | None = None) -> 
     """Monitor a script that has no Session yet, and protect its DataLoader workers."""
     global _launcher
     _launcher = os.getpid(), link
+    if link is not None:
+        STOPS.before_script()
     if _loaded:
         from ftrain.runtime.compiler.caches import share_compile_caches
         from ftrain.runtime.data.worker_signals import protect_forked_workers
@@ -91,6 +94,11 @@ def stop_requested() -> bool:
     from ftrain.runtime.monitor import step_counter
 
     return step_counter.stop_requested()
+
+
+def after_success() -> None:
+    """The script has ended with code 0, which may be its reaction to a stop signal."""
+    STOPS.after_script()
 
 
 def after_error(error: BaseException) -> None:

@@ -48,6 +48,7 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.state.unregistered import UnregisteredOptimizers
+from ftrain.runtime.stop_signals import STOPS
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
 _ORIGIN_TIMEOUT_S = 3.0
@@ -191,6 +192,7 @@ class StepLifecycle:
         self.generation.flush()
         self._close_observers()
         self._on = self._observers = Events(())
+        STOPS.forget_loop()
         self.generation.close()
 
     def discard_steps(self) -> None:
@@ -584,8 +586,11 @@ class StepLifecycle:
         self.set_phase(Phase.BOUNDARY)
         return True
 
-    def finish(self, *, complete: bool = True) -> None:
-        """End the run after its last step; ``complete``: all replica groups end here."""
+    def finish(self, *, complete: bool = True, paused: bool = False) -> None:
+        """End the run after its last step.
+
+        ``complete``: all replica groups end here.  ``paused``: the next launch continues anyway.
+        """
         if self.stage is not Stage.BETWEEN_STEPS:
             return
         if self._steps_done == self.run.step < _UNSTEPPED_WARNING:
@@ -602,6 +607,9 @@ class StepLifecycle:
             self.stage = Stage.FINISHED
             self.leave()
             KEPT.clear()
+            if complete and not paused:
+                STOPS.forget_loop()
+            STOPS.forward()
 
     def leave(self) -> None:
         """The loop was left: complete the snapshot in progress, and leave the fleet."""
@@ -642,6 +650,7 @@ class StepLifecycle:
         self.strategy.close()
         self.generation.flush()
         self.set_phase(phase)
+        STOPS.forget_loop()
         if self.on_stop is not None:
             self.on_stop()
 

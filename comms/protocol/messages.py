@@ -426,6 +426,7 @@ class Formation:
     new_ranks: tuple[int, ...] = ()  # regroup: these have new processes, whose set-up runs alone
     standby: bool = False  # it is only expected: `new_ranks` park after their set-up
     fallback: str = ""  # why it is not in place despite recovery.in_place
+    launch: str = ""  # the `ftrain launch` that it belongs to
 
     @property
     def world_size(self) -> int:

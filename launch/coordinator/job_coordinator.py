@@ -527,6 +527,7 @@ class Coordinator:
             snapshots=self._machine.hard.snapshots,
             seed=self._checkpoints.seed,
             cause=self._failed_starts.newest_cause(self._machine.hard),
+            launch=self._launch,
         )
         formation = effect.in_place(formation)
         self._log(FormationEvent(formation=formation))

@@ -90,6 +90,8 @@ def run(program: Program, error_file: str) -> NoReturn:
         code = _run_attached(program, link)
     else:
         code = _run_guarded(program, link)
+    if code == 0:
+        entry.after_success()
     if context is not None and context.config.launch.preload:
         gc.unfreeze()  # so that the files which those modules opened are found
     show_caught_usage()

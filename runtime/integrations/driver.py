@@ -19,10 +19,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from copy import deepcopy
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 
+from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
@@ -32,8 +33,10 @@ from ftrain.runtime.data.dataset_watch import difference
 from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
+from ftrain.runtime.integrations.pauses import is_later_launch, launch_of, small_parts
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
+from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
@@ -48,6 +51,17 @@ class FrameworkState(Protocol):
     def load(self, saved: dict[str, Any]) -> None: ...
 
     def objects(self) -> list[Any]: ...
+
+
+@runtime_checkable
+class PausableState(Protocol):
+    """What a :class:`FrameworkState` may add, to tell early stopping from a pause."""
+
+    def stop_criteria(self) -> list[bool]:
+        """For each callback that can end the run for good, whether it has.  May be a collective."""
+
+    def rewound(self, saved: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
+        """``saved`` with the entries from ``before`` a pause, but for what tracks files."""
 
 
 class RolledBack(BaseException):
@@ -75,6 +89,8 @@ class StepDriver:
         self.environment = environment = environment_with(config)
         self.group = group_for(replicas, shard_data, environment)  # None outside a fleet
         self.ftrain_replica_terms: dict[str, object] = {}  # must be equal in all groups
+        self.ftrain_continues = False  # the fleet's saved request to end has expired
+        self._fleet_pauses = False  # no callback can end the fleet's run for good
         self.arguments = {"config": config, "override_hyperparameters": override, **objects}
         self.accumulation = accumulation_of(environment)  # 0: the trainer's own setting applies
         self._position: WrappedPosition | None = None
@@ -88,6 +104,7 @@ class StepDriver:
         self._rewind: Rewind | None = None
         self._stateless: set[int] = set()
         self._ended: dict[str, Any] | None = None
+        self._before_pause: dict[str, Any] | None = None
         self._loss: Any = None
         self.batches = 0  # that the current step has drawn
         self._earlier_batches: deque[tuple[int, int]] = deque(maxlen=_STEPS_KEPT)  # by step
@@ -165,6 +182,7 @@ class StepDriver:
             self.attributes = TrainerAttributes(subclass, registered, self._report)
         if self.group is not None:
             held |= self.group.session_arguments()
+            self._fleet_pauses = not self._stop_criteria()  # met or not: groups may disagree
             self.ftrain_replica_terms = {
                 **self.group.layout,
                 "the trainer's limit": self.limits,
@@ -185,9 +203,38 @@ class StepDriver:
             lifecycle.start_counting_at(step)
         else:
             require_same_layout(self.saved.get("group"), self.group)
-            self._rewind = Rewind(lifecycle.run)
-            self._load(last=False)
+            self._begin_resume()
         self._first_step = lifecycle.run.step
+
+    def _begin_resume(self) -> None:
+        saved, run = self.saved, self.lifecycle.run
+        assert saved is not None
+        self._rewind = Rewind(run)
+        self._load(last=False)
+        if (ended := saved["ended"]) and not run.finished and self._continues(saved):
+            self.saved = saved = {**saved, "ended": {**ended, "limits": None, "before": None}}
+            if before := ended.get("before"):
+                self._undo_epoch_end(saved, before)
+            self._rewind = Rewind(run)  # it holds a copy of self.saved
+
+    def _continues(self, saved: dict[str, Any]) -> bool:
+        if saved["ended"]["limits"] != self.limits:
+            return True
+        if "paused" not in saved["ended"]:  # saved by 0.2.0 or earlier
+            return self.group is None and not any(self._stop_criteria())
+        return saved["ended"]["paused"] and is_later_launch(self.environment, saved["launch"])
+
+    def _stop_criteria(self) -> list[bool]:
+        return self._state.stop_criteria() if isinstance(self._state, PausableState) else []
+
+    def _undo_epoch_end(self, saved: dict[str, Any], before: dict[str, Any]) -> None:
+        assert isinstance(self._state, PausableState)
+        run = self.lifecycle.run
+        parts = {k: decode_tree(one, run.training.device) for k, one in before["framework"].items()}
+        saved["framework"] = self._state.rewound(saved["framework"], parts)
+        if before["rank"] == self.environment.rank:  # an added rank has derived its own
+            run.random = decode_tree(before["random"], run.training.device)
+        self._load(last=False)
 
     def _require_current_state(self) -> None:
         """DiLoCo's groups share their first state before any trainer has started."""
@@ -214,6 +261,7 @@ class StepDriver:
         if self.saved is not None:
             return self.saved
         assert self._state is not None
+        may_pause = self.group is not None or (self._ended and self._ended["paused"])
         return {
             "step": self._lifecycle.run.step if self._lifecycle else None,
             "group": self.group and self.group.layout,
@@ -223,6 +271,7 @@ class StepDriver:
             "dataset": self._dataset,
             "offset": self.position and self.position.offset,
             "ended": self._ended,
+            "launch": launch_of(self.environment) if may_pause else None,
             "training": bytes(module.training for module in self._modules),
             "trainable": bytes(parameter.requires_grad for parameter in self._parameters),
             # DDP broadcasts buffers unless its previous forward pass was an evaluation.
@@ -241,6 +290,8 @@ class StepDriver:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Keep it until the framework is ready for it."""
         self.saved = state
+        later = is_later_launch(self.environment, state.get("launch"))
+        self.ftrain_continues = self._fleet_pauses and later
 
     def watched(self) -> list[tuple[Any, bool]]:
         """The trainer and its callbacks, each with whether its methods for saving are called."""
@@ -251,7 +302,7 @@ class StepDriver:
 
     @property
     def complete(self) -> bool:
-        """Whether the restored run has ended, and its limits have not been changed since."""
+        """Whether the restored run has ended under the same limits, or paused in this launch."""
         ended = self.saved and self.saved["ended"]
         return bool(self.saved) and (
             self.lifecycle.run.finished or bool(ended and ended["limits"] == self.limits)
@@ -350,8 +401,8 @@ class StepDriver:
         assert self.position is not None
         self.position.discard(same_epoch=True)
         self.position, self._checked = None, 0
-        self._rewind = Rewind(self.lifecycle.run)
-        self._load(last=False)
+        self._before_pause = None
+        self._begin_resume()
         raise RolledBack
 
     # ---- steps
@@ -372,6 +423,7 @@ class StepDriver:
             self.pause()
             raise
         self.batches += 1
+        self._before_pause = None  # a callback has withdrawn its stop
         if self.group is None:
             lifecycle.run.data.epoch, lifecycle.run.data.index = position.epoch, position.offset
         return batch
@@ -450,15 +502,42 @@ class StepDriver:
         self.lifecycle.generation.backend.drain()
         self._after_update.enter_context(self.lifecycle.in_phase(Phase.DECLARED))
 
-    def finish(self, *, epoch_done: bool) -> None:
+    def interrupt_epoch(self) -> None:
+        """The trainer was told to stop, and is about to treat its unfinished epoch as ended."""
+        assert self._state is not None
+        if self._before_pause is None and self.group is None:
+            self._before_pause = {
+                "framework": small_parts(self._state.save()),
+                "random": encode_tree(random_state()),
+                "rank": self.environment.rank,
+                "final": any(self._stop_criteria()),  # the evaluation that follows doesn't count
+            }
+
+    def finish(self, *, epoch_done: bool, below_limit: bool = False) -> None:
         """Training has ended: save the last step, before the framework changes the weights."""
-        self._ended = {"limits": self.limits, "epoch_done": epoch_done}
         lifecycle = self.lifecycle
+        if self.group is not None:
+            paused = below_limit and self._fleet_pauses
+        elif self._before_pause is not None:
+            paused = below_limit and not self._before_pause["final"]
+        else:
+            paused = below_limit and not any(self._stop_criteria())
+        self._ended = {
+            "limits": self.limits,
+            "epoch_done": epoch_done,
+            "paused": paused,
+            "before": self._before_pause,
+        }
         if self._step_done:
             self._end_step()
         self._proceed()
         lifecycle.abandon_step()
-        lifecycle.finish()
+        lifecycle.finish(paused=paused)
+        if paused:
+            lifecycle.warn(
+                f"the trainer has stopped at step {lifecycle.run.step}, below its limit: the same "
+                "command continues the run"
+            )
         self._session.close()
 
     def close(self) -> None:

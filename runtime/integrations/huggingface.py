@@ -48,6 +48,7 @@ class HuggingFaceAdapter:
         self._progress = TrainerProgress(trainer)
         self._epoch_offset = 0  # Trainer's loop counts from 0 in a resumed run too
         self._steps_in_epoch = 0
+        self._told_to_stop = False  # and not out of epochs
         self._patches = Patches()
         self._no_update = Patches()  # at the end of a skipped step
         _require_supported(trainer, self._module.Trainer)
@@ -73,6 +74,7 @@ class HuggingFaceAdapter:
                 join_trainer(trainer, driver.group, patches)
             patches.wrap(trainer.callback_handler, "on_train_begin", self._on_train_begin)
             patches.wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
+            patches.wrap(trainer.callback_handler, "on_epoch_end", self._on_epoch_end)
             if driver.environment.config.recovery.in_place:
                 patches.wrap(trainer.callback_handler, "call_event", self._call_event)
             patches.wrap(trainer, "training_step", self._training_step)
@@ -155,6 +157,9 @@ class HuggingFaceAdapter:
         epoch, loader = given["epoch"] + self._epoch_offset, given["train_dataloader"]
         self._steps_in_epoch = given["steps_in_epoch"]
         if driver.complete:
+            assert driver.saved is not None
+            ended = driver.saved["ended"]
+            self._told_to_stop = not ended or bool(ended.get("paused"))
             driver.resume()
             trainer.control.should_training_stop = True
             return
@@ -182,7 +187,9 @@ class HuggingFaceAdapter:
             if done:
                 self._leave_skipping_to_us(patches)
             run_epoch(**given)
+        self._told_to_stop = trainer.control.should_training_stop
         if epoch + 1 >= trainer.state.num_train_epochs:
+            self._told_to_stop &= not self._epoch_done()
             trainer.control.should_training_stop = True
 
     def _leave_skipping_to_us(self, patches: Patches) -> None:
@@ -289,10 +296,21 @@ class HuggingFaceAdapter:
             self._driver.pause()
         return hook(*arguments, **named)
 
+    def _on_epoch_end(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
+        stops = control.should_training_stop and state.global_step < state.max_steps
+        if stops and not self._epoch_done():
+            self._driver.interrupt_epoch()
+        return hook(args, state, control, **more)
+
+    def _epoch_done(self) -> bool:
+        position = self._driver.position
+        exhausted = position is not None and position.exhausted
+        return exhausted or self._batches_done() >= self._steps_in_epoch
+
     def _finalize_training(self, finalize: _Call, trial: Any, samples: int, start: float) -> Any:
-        driver = self._driver
-        exhausted = driver.position is not None and driver.position.exhausted
-        driver.finish(epoch_done=exhausted or self._batches_done() >= self._steps_in_epoch)
+        state = self._trainer.state
+        below_limit = self._told_to_stop and state.global_step < state.max_steps
+        self._driver.finish(epoch_done=self._epoch_done(), below_limit=below_limit)
         self._patches.close()  # callbacks may save the arguments
         self._progress.correct_total_loss()
         return finalize(trial, samples, self._progress.start_time(start))

@@ -89,6 +89,18 @@ class TrainerProgress:
         """Those whose attributes the script's hooks may use."""
         return [self._trainer, *self._trainer.callback_handler.callbacks]
 
+    def stop_criteria(self) -> list[bool]:
+        """For each ``EarlyStoppingCallback``, whether its patience is used up."""
+        return [
+            one.early_stopping_patience_counter >= one.early_stopping_patience
+            for one in self._trainer.callback_handler.callbacks
+            if {"early_stopping_patience_counter", "early_stopping_patience"} <= {*dir(one)}
+        ]
+
+    def rewound(self, saved: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
+        """The log and the best checkpoint stay as the pause has left them."""
+        return saved | {k: before[k] for k in ("callbacks", "evaluation_workers") if k in before}
+
     def leave_out_step(self) -> None:
         """Keep the newest step out of the means that Trainer reports as its loss."""
         self._trainer._globalstep_last_logged += 1

@@ -21,7 +21,7 @@ from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.accumulation import set_up_lightning
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_fit
-from ftrain.runtime.integrations.lightning_state import FitProgress, stateless_objects
+from ftrain.runtime.integrations.lightning_state import FitProgress, callbacks_of, stateless_objects
 from ftrain.runtime.integrations.patching import Patches
 
 _Call = Callable[..., Any]
@@ -63,7 +63,10 @@ class LightningAdapter:
             if driver.accumulation:
                 set_up_lightning(trainer, self._package, driver.accumulation, patches)
                 self._progress.constant_batch = True
+            signals = trainer._signal_connector
+            patches.wrap(signals, "register_signal_handlers", self._register_signal_handlers)
             patches.wrap(loop, "run", self._run)
+            patches.wrap(loop, "on_advance_end", self._on_epoch_end)
             patches.wrap(loop, "on_run_start", self._on_run_start)
             patches.wrap(loop, "on_run_end", self._on_run_end)
             patches.wrap(trainer, "save_checkpoint", driver.checked)
@@ -99,9 +102,8 @@ class LightningAdapter:
             raise SessionError(
                 "ftrain.attach() needs configure_optimizers() to return an optimizer"
             )
-        self._release_sigterm()
         automatic = trainer.lightning_module.automatic_optimization
-        durations = [getattr(one, "_duration", None) for one in _callbacks_of(trainer, "Timer")]
+        durations = [getattr(one, "_duration", None) for one in callbacks_of(trainer, "Timer")]
         driver.limits = [trainer.max_epochs, trainer.max_steps, *durations]
         averages: dict[str, Any] = {
             f"{type(callback).__name__}.{name}": value
@@ -126,11 +128,13 @@ class LightningAdapter:
         )
         driver.lifecycle.overlap_closures = True
 
-    def _release_sigterm(self) -> None:
-        """Under plain python the Session saves on SIGTERM, unless somebody else handles it."""
+    def _register_signal_handlers(self, register: _Call) -> None:
+        """Except under torchrun, SIGTERM is left to ftrain and the script.  Lightning's handler
+        starts a collective wherever the rank is, and then exits without saving the last step."""
+        register()
         environment, connector = self._driver.environment, self._trainer._signal_connector
         before = connector._original_handlers.get(signal.SIGTERM)
-        if environment.context is None and not environment.run_id and before is not None:
+        if (environment.context is not None or not environment.run_id) and before is not None:
             connector._register_signal(signal.SIGTERM, before)
 
     def _run_resumed(self, run: _Call) -> None:
@@ -153,9 +157,30 @@ class LightningAdapter:
             self._progress.stand_before_epoch(self._progress.epoch + 1)
 
     def _on_run_end(self, on_run_end: _Call) -> None:
-        epoch_loop = self._trainer.fit_loop.epoch_loop
-        self._driver.finish(epoch_done=epoch_loop._num_ready_batches_reached())
+        trainer, saved = self._trainer, self._driver.saved
+        epoch_done = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+        if saved is not None:  # nothing was trained
+            below_limit = bool(saved["ended"] and saved["ended"].get("paused"))
+        else:
+            out_of_epochs = epoch_done and 0 <= trainer.max_epochs <= trainer.current_epoch
+            below_limit = self._stops_early() and not out_of_epochs
+        self._driver.finish(epoch_done=epoch_done, below_limit=below_limit)
         on_run_end()
+
+    def _stops_early(self) -> bool:
+        trainer = self._trainer
+        out_of_steps = 0 <= trainer.max_steps <= trainer.global_step
+        return bool(trainer.should_stop and trainer.fit_loop._can_stop_early and not out_of_steps)
+
+    def _interrupts_epoch(self) -> bool:
+        epoch_loop = self._trainer.fit_loop.epoch_loop
+        return self._stops_early() and not epoch_loop._num_ready_batches_reached()
+
+    def _on_epoch_end(self, on_advance_end: _Call) -> None:
+        if self._interrupts_epoch():
+            self._progress.epoch = self._trainer.current_epoch  # it may have had no batch
+            self._driver.interrupt_epoch()
+        on_advance_end()
 
     def _advance(self, advance: _Call, fetcher: Any) -> None:
         with suppress(_SkippedBatch):
@@ -191,7 +216,17 @@ class LightningAdapter:
         if self._trainer.sanity_checking:
             return validate()
         self._driver.pause()
+        if self._interrupts_epoch() and not self._validation_is_due():
+            self._driver.interrupt_epoch()
         return self._driver.checked(validate)
+
+    def _validation_is_due(self) -> bool:
+        """Lightning also validates because it is about to stop."""
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        trainer.should_stop = False
+        due = loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
+        trainer.should_stop = True
+        return bool(due)
 
     # ---- data
 
@@ -267,14 +302,6 @@ class _Fetches:
                 yield self._next()[0]  # without its index, which a replay with a gap would change
 
 
-def _callbacks_of(trainer: Any, name: str) -> list[Any]:
-    return [
-        callback
-        for callback in trainer.callbacks
-        if any(kind.__name__ == name for kind in type(callback).__mro__)
-    ]
-
-
 def _require_supported(trainer: Any, package: str) -> None:
     strategy = trainer.strategy
     # A subclass is judged by the class of Lightning's that it extends.
@@ -295,7 +322,7 @@ def _require_supported(trainer: Any, package: str) -> None:
             "model_averaging_period is not supported by ftrain.attach(): leave it out"
         )
     for refused in _REFUSED_CALLBACKS:
-        if _callbacks_of(trainer, refused):
+        if callbacks_of(trainer, refused):
             raise SessionError(
                 f"Lightning's {refused} is not supported by ftrain.attach(): remove the callback, "
                 "or run it with another Trainer"

@@ -87,6 +87,23 @@ class FitProgress:
         trainer = self._trainer
         return [trainer, trainer.lightning_module, trainer.datamodule, *trainer.callbacks]
 
+    def stop_criteria(self) -> list[bool]:
+        """Whether each ``EarlyStopping`` has stopped, and each time limit of the run is reached."""
+        trainer = self._trainer
+        met = [_has_stopped(one) for one in callbacks_of(trainer, "EarlyStopping")]
+        for timer in callbacks_of(trainer, "Timer"):
+            # A subclass that does not restore the elapsed time limits one launch only.
+            own = (_overrides(timer, f"{verb}state_dict", self._package) for verb in ("", "load_"))
+            if (left_s := timer.time_remaining()) is not None and not any(own):
+                met.append(left_s <= 0)
+        return [trainer.strategy.reduce_boolean_decision(one, all=False) for one in met]
+
+    def rewound(self, saved: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
+        """Checkpoint callbacks keep the files that they have written since ``before``."""
+        state = saved | before | {k: saved[k] for k in ("checkpoints", "batches_that_stepped")}
+        writers = {key: saved["callbacks"][key] for key in saved["checkpoints"]}
+        return state | {"callbacks": state["callbacks"] | writers}
+
     def stand_before_epoch(self, epoch: int) -> None:
         """Set the counters so that Lightning begins ``epoch`` next."""
         loop = self._trainer.fit_loop
@@ -161,6 +178,21 @@ class FitProgress:
             "optimizer_states": [],
             "lr_schedulers": [],
         }
+
+
+def callbacks_of(trainer: Any, name: str) -> list[Any]:
+    """The callbacks of the class ``name``, or of a subclass."""
+    return [
+        callback
+        for callback in trainer.callbacks
+        if any(kind.__name__ == name for kind in type(callback).__mro__)
+    ]
+
+
+def _has_stopped(early_stopping: Any) -> bool:
+    reason = getattr(early_stopping, "stopping_reason", None)  # not in all supported versions
+    impatient = early_stopping.wait_count >= max(1, early_stopping.patience)
+    return bool(impatient or early_stopping.stopped_epoch or (reason and reason.value))
 
 
 def stateless_objects(trainer: Any, package: str) -> list[Any]:

@@ -96,7 +96,7 @@ class TitanAdapter:
         try:
             self._end_step(lifecycle)
             if not original():
-                self._finish()
+                self._finish(paused=not lifecycle.run.finished)
                 return False
             if lifecycle.run.finished:  # a subclass trains beyond training.steps
                 lifecycle.run.total_steps = None
@@ -139,12 +139,12 @@ class TitanAdapter:
             lifecycle.end_step()
         lifecycle.abandon_step()
 
-    def _finish(self) -> None:
+    def _finish(self, *, paused: bool = False) -> None:
         if (lifecycle := self._lifecycle) is None:
             raise _bypassed()
         self._end_step(lifecycle)
         lifecycle.start()  # a restart after the last step begins none
-        lifecycle.finish()
+        lifecycle.finish(paused=paused)
 
 
 class _LoaderState:

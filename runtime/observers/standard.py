@@ -32,6 +32,7 @@ from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.state.replica_comparison import ReplicaObserver
 from ftrain.runtime.state.resizing import ResizeObserver
+from ftrain.runtime.stop_signals import STOPS
 from ftrain.runtime.trackers.hooks import tracker_history
 from ftrain.runtime.trackers.observer import TrackerObserver
 from ftrain.runtime.unsaved.check import UnsavedObserver
@@ -187,6 +188,7 @@ class _ProgressObserver(StepObserver):
 
     def loop_started(self) -> None:
         stop_counting()  # its global hooks would prevent the trial step that sizes optimizer state
+        STOPS.loop_started(self._page)
 
     def before_batch(self) -> None:
         self._page[Word.LOADING_SINCE_NS] = time.monotonic_ns()
@@ -196,6 +198,7 @@ class _ProgressObserver(StepObserver):
 
     def step_began(self, now_ns: int) -> None:
         self._page[Word.STEP_BEGAN_NS] = now_ns
+        STOPS.step_began(self._generation.environment.config.launch.stop_grace_s)
         self._lifecycle.set_phase(Phase.STEP)
 
     def before_optimizer(self) -> None:
@@ -220,6 +223,8 @@ class _ProgressObserver(StepObserver):
         page[Word.STEP] = self._run.step
         page.record_boundary(self._run.step, collectives, now_ns)
         page[Word.FIRST_STEP_NS] = page[Word.FIRST_STEP_NS] or now_ns
+        if self._run.finished:
+            STOPS.forget_loop()
 
 
 class _VerifyObserver(StepObserver):

@@ -104,6 +104,12 @@ class ReplicaStrategy:
         ended = self._context.run.total_steps != self._run_terms["total_steps"]
         return {"end": [str(self._run_terms), ended]} if ended or self._end_requested else {}
 
+    def _load_own_end(self, saved: Mapping[str, Any]) -> None:
+        """A trainer that has paused in an earlier launch continues."""
+        objects = self._context.run.training.objects.values()
+        if not any(getattr(one, "__dict__", {}).get("ftrain_continues") for one in objects):
+            self._load_end(saved)
+
     def _load_end(self, saved: Mapping[str, Any]) -> None:
         """A run whose limits have changed since continues."""
         terms, ended = saved.get("end", ("", False))

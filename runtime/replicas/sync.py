@@ -69,7 +69,7 @@ class SyncStrategy(ReplicaStrategy):
         """Join the fleet, and take its state unless this group's own is as new."""
         context, run, place = self._context, self._run, self._place
         self._last_groups = tuple(saved.get("members", ()))
-        self._load_end(saved)
+        self._load_own_end(saved)
         if run.finished:
             place = replace(place, join_timeout_s=_LAST_JOIN_S, patient=False)
         member = fleet_member(

@@ -113,7 +113,7 @@ class DilocoStrategy(ReplicaStrategy):
 
     def join(self, saved: Mapping[str, Any]) -> None:
         """Continue from this group's own state if it has missed no exchange, else from theirs."""
-        self._load_end(saved)
+        self._load_own_end(saved)
         self._load(saved)
         run, place, done = self._run, self._place, self._synced
         if done:

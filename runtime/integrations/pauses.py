@@ -1,0 +1,49 @@
+"""A trainer that stops below its limit has paused, and continues at the next launch.
+
+On its way out, the framework evaluates and runs the hooks for the end of the interrupted epoch.
+A restart in the same launch needs the state after that, and the next launch the state before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from ftrain.checkpoint.formats.codec import encode_tree
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.errors import StateError
+
+_COPIED_ELEMENTS_MAX = 2**20  # a callback may hold a whole model
+
+
+def launch_of(environment: RankEnvironment) -> str:
+    """A name that all restarts of a launch share."""
+    context = environment.context
+    return context.formation.launch if context is not None else environment.run_id
+
+
+def is_later_launch(environment: RankEnvironment, saved_in: str | None) -> bool:
+    """Whether this is no restart of the launch ``saved_in``.  torchrun's names may repeat."""
+    first_start = environment.context is None and not environment.restart_count
+    return first_start or saved_in != launch_of(environment)
+
+
+def small_parts(state: Mapping[str, Any]) -> dict[str, bytes]:
+    """Encoded copies of the entries that hold no large or sharded tensors."""
+    copies = {}
+    for name, part in state.items():
+        if _elements(part) <= _COPIED_ELEMENTS_MAX:
+            with suppress(StateError):
+                copies[name] = encode_tree(part)
+    return copies
+
+
+def _elements(tree: object) -> int:
+    if isinstance(tree, torch.Tensor):
+        return tree.numel()
+    if isinstance(tree, Mapping):
+        tree = list(tree.values())
+    return sum(map(_elements, tree)) if isinstance(tree, list | tuple) else 0

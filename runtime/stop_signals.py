@@ -1,0 +1,76 @@
+"""Makes a launch exit with code 75 if the script reacts to a stop signal by ending its training.
+
+Such a script leaves its loop before the ranks agree on a step to stop at, and exits with code 0.
+The launcher would take that for the end of the run, and the scheduler would not requeue it.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from types import FrameType
+
+from ftrain.comms.process import STOP_SIGNALS
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import TelemetryPage, Word
+
+
+class StopSignals:
+    """One for each process, because it outlives the Session.  Idle without ``ftrain launch``."""
+
+    def __init__(self) -> None:
+        self._rank_pid = 0
+        self._ours: list[object] = []  # handlers
+        self._page: TelemetryPage | None = None  # while steps are left to train
+        self._handled_s: float | None = None  # when a handler of the script last ran
+
+    def before_script(self) -> None:
+        """This process is a rank, and its parent is the agent."""
+        self._rank_pid = os.getpid()
+        self._ours = [signal.getsignal(number) for number in STOP_SIGNALS]
+
+    def loop_started(self, page: TelemetryPage) -> None:
+        """Wrap the script's handlers, since the signal may reach only the ranks."""
+        if os.getpid() != self._rank_pid:
+            return
+        self._page = page
+        for number in STOP_SIGNALS if threading.current_thread() is threading.main_thread() else ():
+            if callable(handler := signal.getsignal(number)) and handler not in self._ours:
+                self._ours.append(wrapper := partial(self._handle, handler))
+                signal.signal(number, wrapper)
+
+    def _handle(self, handler: Callable[..., object], number: int, frame: FrameType | None) -> None:
+        self._handled_s = time.monotonic()
+        handler(number, frame)
+
+    def step_began(self, grace_s: float) -> None:
+        """A signal after which the script trains on for ``grace_s`` has meant something else."""
+        if self._handled_s is not None and time.monotonic() - self._handled_s > grace_s:
+            self._handled_s = None
+
+    def forget_loop(self) -> None:
+        """Training is complete, or its generation has ended."""
+        self._page = None
+
+    def forward(self) -> bool:
+        """The loop was left: have the job stop if a signal was the cause.  Whether it stops."""
+        page = self._page
+        if page is None or os.getpid() != self._rank_pid:
+            return False
+        if (page[Word.PAUSE] or page[Word.STOP_AT]) and not page[Word.PARK]:
+            return True
+        if self._handled_s is not None:
+            os.kill(os.getppid(), signal.SIGUSR1)  # SIGTERM may only drain this node
+        return self._handled_s is not None
+
+    def after_script(self) -> None:
+        """The script has ended with code 0: tell the agent if it has only stopped."""
+        if self._page is not None and self.forward():
+            self._page.set_phase(Phase.STOPPED, time.monotonic_ns())
+
+
+STOPS = StopSignals()
