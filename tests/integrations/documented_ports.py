@@ -5,7 +5,7 @@ import re
 import subprocess
 import sys
 
-from framework_runs import _RUN_SCRIPT, HERE, _prepare, _results, launched, rows
+from framework_runs import _RUN_SCRIPT, HERE, _prepare, _results, as_a_user, preempted
 from s3_server import free_port
 
 from ftrain.launch.agent.rank_environment import server_environment
@@ -44,16 +44,8 @@ def under_torchrun(folder, script, **options):
     return _results(folder)
 
 
-def with_kills(folder, script, kills, *tokens):
-    """The results of two ranks under ``ftrain launch``, which must have nothing to warn of."""
-    _prepare(folder, script, {"kills": kills})
-    tokens = ("--nproc-per-node=2", "--max-restarts=9", "launch.threads_per_rank=1", *tokens)
-    with launched(folder, script.read_text(), *tokens) as launch:
-        assert launch.wait(280) == 0
-        assert len(list(folder.glob("reached-*"))) == len(kills)
-        events = rows(launch.run_dir / "events.jsonl")
-        plans = [one["formation"]["restore"] for one in events if one["kind"] == "formation"]
-        assert [plan["level"] for plan in plans[1:]] == ["memory"] * len(kills)
-        for complaint in ("could not reproduce", "may differ", "not saved", "in no snapshot"):
-            assert complaint not in launch.shown
-    return _results(folder)
+def with_kills(request, folder, script, kills, *tokens):
+    """The results after kills, a stop within an update and a new launch, with no warning."""
+    options = {"snapshots": ["snapshot.every_steps=9"], "saves_all": True}
+    preempted(folder, script, kills, ["batch", 27], **options)
+    return as_a_user(request, folder, script, [], *tokens, saves_all=True)

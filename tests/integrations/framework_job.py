@@ -36,12 +36,22 @@ def drain():
             time.sleep(0.01)
 
 
+def wait_for_stop():
+    from ftrain.runtime.session import _current
+
+    Path("waits").touch()
+    while not _current().stopping:
+        time.sleep(0.01)
+
+
 def at(place, number):
     """Rank 1 is killed the first time that it reaches a place in the option ``kills``, and raises
     every time at one in ``raises``."""
     marker = Path(f"reached-{place}-{number}")
     if not WITH_FTRAIN or RANK != 1 or marker.exists():
         return
+    if [place, number] == OPTIONS.get("preempted"):
+        wait_for_stop()
     if [place, number] in OPTIONS.get("raises", ()):
         raise ValueError("label out of range")
     if [place, number] in OPTIONS.get("kills", ()):

@@ -3,21 +3,22 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from unittest import mock
 
 from forked_script import DEEPSPEED
+from launching import SETTINGS, Launch, launched, rows, wait_for
 from s3_server import free_port
 
 from ftrain.launch.agent.rank_environment import server_environment
 
 HERE = Path(__file__).parent
-sys.path.append(str(HERE.parent / "launch"))
-
-from launching import launched, rows  # noqa: E402
+# With 7 steps in an epoch, a restart goes back to step 0, 5, 7 (between epochs), 10, 14 or 15.
+SNAPSHOTS = ("snapshot.every_steps=5", "checkpoint.every_steps=7")
+TRAINED = ["trained", 0]  # a kill after the last step, which leaves none to repeat
 
 # For ``warm_imports``. Accelerate and Trainer import DeepSpeed whenever it is installed.
 FRAMEWORKS = (
@@ -69,41 +70,65 @@ def plain(folder, script, **options):
     return _results(folder)
 
 
-def killed(folder, script, kills, *tokens, ranks=2, **options):
-    """The ranks' results under ftrain.  Every kill must have happened, and cost no more than the
-    step before it and the check's, restored from memory."""
+def killed(
+    folder, script, kills, *tokens, ranks=2, code=0, checks=None, snapshots=SNAPSHOTS, **options
+):
+    """The ranks' results under ftrain.  Every kill must have happened, and be recovered exactly
+    from memory.  ``snapshots=()``: default settings.  At the place in the option ``preempted``,
+    every process gets SIGTERM."""
     _prepare(folder, script, {**options, "kills": kills})
-    for marker in folder.glob("reached-*"):
-        marker.unlink()
-    before = len(rows(folder / "run" / "events.jsonl"))
+    for stale in (*folder.glob("reached-*"), *folder.glob("result?.json")):
+        stale.unlink()
     tokens = (f"--nproc-per-node={ranks}", "--max-restarts=9", "launch.threads_per_rank=1", *tokens)
-    tokens += ("snapshot.finish_capture_s=10",)  # on a busy machine the survivor is late
-    with launched(folder, (HERE / script).read_text(), *tokens) as launch:
-        assert launch.wait(280) == 0
-        events = rows(launch.run_dir / "events.jsonl")[before:]
-        plans = [one["formation"]["restore"] for one in events if one["kind"] == "formation"]
+    settings = (*SETTINGS, "snapshot.finish_capture_s=10") if snapshots else ()
+    checks = checks or ["unchecked" if kill == TRAINED else "exact" for kill in kills]
+    with Launch(folder, *tokens, *snapshots, settings=settings, checks=checks) as launch:
+        if "preempted" in options:
+            wait_for(lambda: (folder / "waits").exists() or launch.popen.poll() is not None, 280)
+            launch.popen.terminate()
+            for pid in launch.processes():
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+        assert launch.wait(280) == code
         assert len(list(folder.glob("reached-*"))) == len(kills)
-        assert [plan["level"] for plan in plans[1:]] == ["memory"] * len(kills)
-        steps = [one["step"] for one in rows(launch.run_dir / "steps" / "rank0.jsonl")]
-        assert len(steps) <= len(set(steps)) + len(kills) + sum(p["check_steps"] for p in plans)
-        checks = {one["check"] for one in events if one["kind"] == "incident"}
-        assert checks <= {"exact", "unchecked"}
-        for complaint in ("could not reproduce", "may differ", "is not saved", "outside a step"):
+        start = launch.events("formation")[0]["formation"]["restore"]["version"]
+        for incident in launch.events("incident"):
+            plan = incident["restore"]
+            assert plan["level"] == "memory" or (start and plan["version"] == start)
+            assert not snapshots or incident["steps_recomputed"] <= int(snapshots[0].split("=")[1])
+        complaints = "could not reproduce", "may differ", "not saved", "gets no snapshot"
+        for complaint in (*complaints, "outside a step", "is not preloaded"):
             assert complaint not in launch.shown
-        return _results(folder, ranks)
+        assert "in no snapshot" not in launch.shown or not options.get("saves_all")
+        return None if code else _results(folder, ranks)
 
 
-def with_bad_batches(folder, script, *tokens, faults=(), code=0, **options):
-    """The decisions about failed steps in one launch, and what it showed."""
+def preempted(folder, script, kills, place, *tokens, **options):
+    """As :func:`killed`, until a scheduler stops the launch with rank 1 at ``place``."""
+    killed(folder, script, kills, *tokens, code=75, preempted=place, **options)
+    assert not list(folder.glob("result?.json"))  # the code after the loop has not run
+
+
+def as_a_user(request, *arguments, **options):
+    """As :func:`killed`, with a cold start and default settings.  Later launches start cold too."""
+    request.getfixturevalue("cold_start")
+    return killed(*arguments, snapshots=(), **options)
+
+
+def with_bad_batches(folder, script, *tokens, faults=(), code=0, checks="unchecked", **options):
+    """The decisions about failed steps in one launch, and what it showed.
+
+    The restart check compares neither a replay nor steps that are skipped.
+    """
     _prepare(folder, script, options)
-    before = len(rows(folder / "run" / "events.jsonl"))
     schedule = ",".join(f"{{kind:{kind},at_step:{step},rank:1}}" for kind, step in faults)
     tokens = ("--nproc-per-node=2", "launch.threads_per_rank=1", *tokens)
     source = (HERE / script).read_text()
-    with launched(folder, source, *tokens, f"faults.schedule=[{schedule}]") as launch:
+    with launched(
+        folder, source, *tokens, f"faults.schedule=[{schedule}]", checks=checks
+    ) as launch:
         assert launch.wait(280) == code
-        events = rows(launch.run_dir / "events.jsonl")[before:]
-        return [one["data"] for one in events if one["kind"] == "numerics"], launch.shown
+        return [one["data"] for one in launch.events("numerics")], launch.shown
 
 
 def actions(decisions):
@@ -120,15 +145,6 @@ def assert_same_but(folder, expected, *keys):
     for found, wanted in zip(_results(folder), expected, strict=True):
         assert found | dict.fromkeys(keys) == wanted | dict.fromkeys(keys), (found, wanted)
     return found
-
-
-def preloaded(folder, script, kills, *tokens, **options):
-    """As :func:`killed`, but the fork server imports the framework itself."""
-    only_torch = os.environ.get("WARM_START_LIBRARIES", "").partition(";")[0]
-    with mock.patch.dict(os.environ, WARM_START_LIBRARIES=only_torch):
-        results = killed(folder, script, kills, *tokens, **options)
-    assert "is not preloaded" not in (folder / "run" / "events.jsonl").read_text()
-    return results
 
 
 def samples(folder):

@@ -42,7 +42,7 @@ def stops_after(step, rate):
         while not session._current().stopping:
             time.sleep(0.05)
     if not OPTIONS.get("kill"):
-        return False
+        return WITH_FTRAIN and step == OPTIONS.get("pause_at")
     if GROUP == 0 and step == 3 and not RESTARTED and RANK == 0:
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)

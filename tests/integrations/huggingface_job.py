@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 
 import torch
 import transformers
@@ -33,6 +34,8 @@ class Temperature(TrainerCallback, ExportableState):
         at("step_end", state.global_step)
         if state.global_step == OPTIONS.get("stop_at"):
             control.should_training_stop = True
+        if state.global_step == OPTIONS.get("signal_at"):
+            signal.raise_signal(signal.SIGUSR1)
 
     def on_evaluate(self, args, state, control, metrics, **_):
         self.value += metrics["eval_loss"] / 100
@@ -151,6 +154,7 @@ if OPTIONS.get("overflows"):  # as under fp16 on a GPU
             scaler.unscale_(trainer.optimizer.optimizer)
 
     trainer.accelerator.unscale_gradients = unscale
+signal.signal(signal.SIGUSR1, lambda *_: setattr(trainer.control, "should_training_stop", True))
 if WITH_FTRAIN:
     ftrain.attach(trainer)
 resume = OPTIONS.get("resume")

@@ -135,6 +135,9 @@ class Temperature(lightning.Callback):
         self.value *= 1.1
         at("epoch_start", trainer.current_epoch)
 
+    def on_train_batch_end(self, trainer, *_):
+        trainer.should_stop |= trainer.global_step == OPTIONS.get("stop_at")
+
     def on_validation_end(self, trainer, module):
         if not trainer.sanity_checking:
             self.value += trainer.callback_metrics["val_loss"].item() / 100

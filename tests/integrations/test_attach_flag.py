@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 from acme_package import install_acme
-from framework_runs import FRAMEWORKS, launched, rows
-from launching import Launch
+from framework_runs import FRAMEWORKS
+from launching import launched, run_launch
 
 import ftrain
 from ftrain.launch.cli.verify import _compare
@@ -19,7 +19,6 @@ from ftrain.recovery.protocol.divergence import TraceRecord
 from ftrain.runtime.config.resolve import resolve
 from ftrain.testing import verify
 
-EVERY_STEP = "snapshot.every_steps=1"
 # It imports its trainer late, overrides fit() twice, and trains a second trainer.
 PROGRAM = """
 import os, signal, sys
@@ -47,7 +46,7 @@ def main():
             return super().fit()
 
         def before_update(self, optimizer, *_):
-            if any(state["step"] == 7 for state in optimizer.state.values()):
+            if any(state["step"] == 8 for state in optimizer.state.values()):
                 kill_once("killed")
 
     first, second = acme_trainer.build(Killed), acme_trainer.build(Mixed)
@@ -64,8 +63,7 @@ def main():
 
 
 def restores(launch):
-    events = rows(launch.run_dir / "events.jsonl")
-    return [one["formation"]["restore"]["level"] for one in events if one["kind"] == "formation"]
+    return [one["formation"]["restore"]["level"] for one in launch.events("formation")]
 
 
 @pytest.mark.slow
@@ -76,10 +74,11 @@ def test_a_command_on_two_nodes_ends_as_without_kills(tmp_path, monkeypatch):
     (folder / "acme-train").write_text(f"#!{sys.executable}\n{PROGRAM}\nmain()\n")
     (folder / "acme-train").chmod(0o755)
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
-    plain = Launch(folder, "--nproc-per-node=2", script="acme-train")
-    assert plain.wait() == 0, plain.shown
-    options = "--attach", "--local-nodes=2", "launch.preload_imports=false", EVERY_STEP
-    with launched(tmp_path, "", *options, "acme-train", "kills") as launch:
+    run_launch(folder, "--nproc-per-node=2", script="acme-train")
+    options = "--attach", "--local-nodes=2", "launch.preload_imports=false"
+    with launched(
+        tmp_path, "", *options, "acme-train", "kills", checks=["exact", "unchecked"]
+    ) as launch:
         assert launch.wait() == 0
         assert [level == "fresh" for level in restores(launch)] == [True, False, False]
         for name in ("result0", "result1"):
@@ -99,7 +98,7 @@ class Updates:
 
 def count(*_):
     updates.count += 1
-    if updates.count == 7 and not os.path.exists("output"):
+    if updates.count == 9 and not os.path.exists("output"):
         os.mkdir("output")
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -115,7 +114,7 @@ print("updates:", updates.count)
 @pytest.mark.slow
 def test_a_script_that_attaches_by_itself_and_refuses_its_output_directory(tmp_path):
     install_acme(tmp_path)
-    with launched(tmp_path, OWN_CALL, "--attach", "--max-restarts=1", EVERY_STEP) as launch:
+    with launched(tmp_path, OWN_CALL, "--attach", "--max-restarts=1") as launch:
         assert launch.wait() == 1
         assert launch.shown.count("has failed before its trainer could resume") == 1
         assert "arguments differ" not in launch.shown

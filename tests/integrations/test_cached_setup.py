@@ -48,10 +48,10 @@ assert torch.equal(trained, train(enumerate(range(12)), *set_up(tokenize)))
 @pytest.mark.slow
 def test_a_restart_does_not_tokenize_again(tmp_path, warm_imports):
     (tmp_path / "text").write_text("a b\nc d a b\nd\nb b c\na c")
-    fault = "faults.kind=sigkill", "faults.rank=1", "faults.at_step=6"
+    fault = "faults.kind=sigkill", "faults.rank=1", "faults.at_step=8"
     with (
         warm_imports(*FRAMEWORKS),
-        launched(tmp_path, SCRIPT, "--nproc-per-node=2", *fault) as launch,
+        launched(tmp_path, SCRIPT, "--nproc-per-node=2", *fault, checks=["exact"]) as launch,
     ):
         assert launch.wait() == 0
         assert "runs again" not in launch.shown

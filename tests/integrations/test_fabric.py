@@ -32,14 +32,13 @@ def _warm(warm_imports):
         yield
 
 
-def test_the_documented_port_ends_as_the_unported_script(tmp_path):
+def test_the_documented_port_ends_as_the_unported_script(tmp_path, request):
     unported, ported = scripts(tmp_path, "Lightning Fabric", FABRIC, "step_count")
     expected = under_torchrun(tmp_path / "torchrun", unported)
     assert [updates for updates, _ in expected[0]["validations"]] == [4, 8, 12]
     assert expected[0]["adam_steps"] < expected[0]["updates"] == 12  # some have overflowed
-    # In the update that spans two epochs, in a later one, and after the last.
-    kills = [["batch", 14], ["batch", 31], ["validation", 12]]
-    assert with_kills(tmp_path / "killed", ported, kills) == expected
+    kills = [["batch", 17], ["batch", 25]]  # the first repeats the update that spans two epochs
+    assert with_kills(request, tmp_path / "killed", ported, kills) == expected
 
     weights = tmp_path / "weights.pt"
     assert (
@@ -56,9 +55,14 @@ def test_the_documented_port_ends_as_the_unported_script(tmp_path):
 def test_fsdp2_with_two_optimizers_skips_an_update_and_survives_a_kill(tmp_path):
     run, faults = tmp_path / "ftrain", [("nan_batch", 8)]
     decisions, shown = with_bad_batches(
-        run, "fabric_job.py", "numerics=skip", faults=faults, kills=[["batch", 15]]
+        run,
+        "fabric_job.py",
+        "numerics=skip",
+        faults=faults,
+        kills=[["batch", 14]],
+        checks=["unchecked", "unchecked", "exact"],
     )
-    assert (run / "reached-batch-15").exists()
+    assert (run / "reached-batch-14").exists()
     assert [action for action, _ in actions(decisions)] == ["replay", "skip"]
     for complaint in ("can't be rewound", "changes the variable", "in no snapshot", "may differ"):
         assert complaint not in shown

@@ -72,7 +72,7 @@ def test_trainer_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):
 )
 def test_trainer_skips_a_batch_that_raises(tmp_path, options):
     run, raises = tmp_path / "ftrain", [["accumulation", 6]]
-    decisions, _ = with_bad_batches(run, TRAINER, SKIP, raises=raises, **options)
+    decisions, _ = with_bad_batches(run, TRAINER, SKIP, raises=raises, checks=None, **options)
     assert actions(decisions) == [("replay", 6), ("skip", 6)]
     expected = plain(tmp_path / "plain", TRAINER, left_out=[6], **options)
     found = assert_same_but(run, expected, *TRAINERS_LOG)
@@ -90,8 +90,8 @@ def test_lightning_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):
     for path in saved:
         assert all_finite(torch.load(path, weights_only=True)["state_dict"])
 
-    roll_back(run, 13, "13:16")
-    options = {"kills": [["batch", 25]]}  # the first after those steps
+    roll_back(run, 12, "13:16")
+    options = {"kills": [["batch", 25]], "checks": None}  # the first after those steps
     decisions, _ = with_bad_batches(run, LIGHTNING, SKIP, faults=[("nan_batch", 18)], **options)
     assert lost(decisions) == {18: 8}
     expected = plain(tmp_path / "plain", LIGHTNING, left_out=[13, 14, 15, 18])
@@ -108,7 +108,9 @@ def test_lightning_stops_before_it_saves_bad_weights_and_then_skips(tmp_path):
 )
 def test_lightning_skips_a_batch_that_raises(tmp_path, options, step, steps):
     run = tmp_path / "ftrain"
-    decisions, _ = with_bad_batches(run, LIGHTNING, SKIP, raises=[["step", step]], **options)
+    decisions, _ = with_bad_batches(
+        run, LIGHTNING, SKIP, raises=[["step", step]], checks=None, **options
+    )
     assert actions(decisions) == [("replay", step), ("skip", step)]
     expected = plain(tmp_path / "plain", LIGHTNING, left_out=[step], **options)
     found = assert_same_but(run, expected, "steps")

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from framework_runs import FRAMEWORKS, killed, plain, rows, start_python
+from framework_runs import FRAMEWORKS, killed, plain, start_python
 from stream_cases import SIZE, build, numbers, write_files
 from stream_positions_job import CASES, SEEDED_FROM_THE_CLOCK
 
@@ -117,8 +117,8 @@ def test_shards_that_are_taken_from_a_directory_draw_a_warning(tmp_path):
         open_data(stream, None, os.getpid())
 
 
-# An epoch has 6 to 8 steps: in the first, after its last batch, and in the third.
-KILLS = [["step", 2], ["epoch_end", 0], ["step", 16]]
+# An epoch has 6 to 8 steps: back to the end of the first, and into a later one.
+KILLS = [["step", 9], ["step", 17]]
 # Beyond reloaded_max batches, a restart has only the loader's own position.
 LOOPS = {
     "huggingface": {"loader": {"workers": 2}},
@@ -128,31 +128,29 @@ LOOPS = {
 }
 
 
-def assert_kills_change_nothing(folder, kills, library, **options):
+def assert_kills_change_nothing(folder, library, **options):
     read_positions(folder, library)
     options |= {"library": library, "files": str(folder)}
     expected = plain(folder / "plain", JOB, **options)
-    assert killed(folder / "killed", JOB, kills, **options) == expected
-    events = rows(folder / "killed" / "run" / "events.jsonl")
-    checks = {one["check"] for one in events if one["kind"] == "incident"}
-    assert checks <= {"exact", "unchecked"}
+    assert (
+        killed(folder / "killed", JOB, KILLS, snapshots=["snapshot.every_steps=5"], **options)
+        == expected
+    )
     return expected[0]
 
 
 @pytest.mark.parametrize("library", LOOPS)
 def test_kills_change_nothing(tmp_path, library):
-    found = assert_kills_change_nothing(tmp_path, KILLS, library, loop="own_loop", **LOOPS[library])
+    found = assert_kills_change_nothing(tmp_path, library, loop="own_loop", **LOOPS[library])
     epochs = epochs_of(found["seen"])
     assert epochs[0] != epochs[1] != epochs[2]
 
 
 def test_trainer_on_a_shuffled_datasets_stream(tmp_path):
-    kills = [["step", 4], ["step", 8], ["step", 12]]
-    found = assert_kills_change_nothing(tmp_path, kills, "huggingface", loop="trainer")
+    found = assert_kills_change_nothing(tmp_path, "huggingface", loop="trainer")
     assert found["steps"] == 18
 
 
 def test_lightning_on_litdata(tmp_path):
     options = {"loop": "lightning", "loader": {"workers": 1}, "reloaded_max": 0}
-    kills = [["step", 4], ["step", 7], ["step", 16]]
-    assert assert_kills_change_nothing(tmp_path, kills, "litdata", **options)["steps"] == 18
+    assert assert_kills_change_nothing(tmp_path, "litdata", **options)["steps"] == 18

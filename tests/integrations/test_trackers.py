@@ -1,7 +1,8 @@
 """W&B, MLflow, TensorBoard and Hydra show one run over all restarts, with each step once."""
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, launched
+from framework_runs import FRAMEWORKS, HERE
+from launching import launched
 from tracker_readers import mlflow_rows, mlflow_values, tensorboard_values, wandb_runs
 
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, Skip, VersionId

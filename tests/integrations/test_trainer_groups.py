@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import groups_model
 import pytest
 import torch
-from framework_runs import FRAMEWORKS, HERE, _prepare, launched, plain, rows
-from launching import wait_for
+from framework_runs import FRAMEWORKS, HERE, _prepare, plain
+from launching import launched, rows, wait_for
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader, WeightedRandomSampler
 
@@ -94,6 +94,10 @@ def in_groups(folder, *tokens, **options):
             launch.popen.terminate()
             assert launch.wait(280) == 75
         (folder / "resumed").touch()
+    if options.get("pause_at"):
+        with launched(folder, source, *tokens) as launch:
+            assert launch.wait(280) == 0
+            assert "below its limit" in launch.shown
     with launched(folder, source, *tokens) as launch:
         assert launch.wait(280) == 0
         assert not re.search("could not reproduce|may differ|is not saved|outside a", launch.shown)
@@ -131,7 +135,7 @@ def final_model(folder, trainer, group):
 @pytest.mark.parametrize("trainer", ["huggingface", "lightning"])
 def test_two_unchanged_groups_train_as_two_ranks_do(tmp_path, warm, trainer):
     options = {"trainer": trainer, "scaler": trainer == "lightning"}
-    options["stop_at"] = 4 if trainer == "huggingface" else None
+    options |= {"stop_at": 2, "pause_at": 6} if trainer == "huggingface" else {}
     (tmp_path / "plain").mkdir()
     shutil.copy(HERE / "groups_model.py", tmp_path / "plain")
     expected = plain(tmp_path / "plain", "groups_job.py", **options)[0]
@@ -151,7 +155,7 @@ def test_two_unchanged_groups_train_as_two_ranks_do(tmp_path, warm, trainer):
 def test_diloco_follows_plain_pytorch_and_saves_the_final_average(
     tmp_path, warm, trainer, own_data
 ):
-    options = {"replicas": "diloco", "own_data": True, "stop_at": 4} if own_data else {}
+    options = {"replicas": "diloco", "own_data": True, "pause_at": 3} if own_data else {}
     found, _ = in_groups(tmp_path, "--attach", *DILOCO, trainer=trainer, **options)
     batches = [batches_by_step(tmp_path, group) for group in (0, 1)]
     for first in (0, 3, 6):  # each epoch is one pass of both groups together
@@ -167,8 +171,8 @@ def test_diloco_follows_plain_pytorch_and_saves_the_final_average(
     ("trainer", "replicas", "ranks", "stream"),
     [
         ("huggingface", "sync", 2, False),
-        ("lightning", "sync", 2, True),
-        ("lightning", "diloco", 1, False),
+        ("lightning", "diloco", 1, True),
+        pytest.param("lightning", "sync", 2, True, marks=pytest.mark.soak),
         pytest.param("huggingface", "diloco", 2, True, marks=pytest.mark.soak),
     ],
 )

@@ -2,12 +2,16 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
+from contextlib import suppress
+from pathlib import Path
 from unittest import mock
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, launched, rows, start_python
+from framework_runs import FRAMEWORKS, HERE, start_python
+from launching import Launch, run_launch, wait_for
 
 from ftrain.launch.agent.rank_environment import server_environment
 
@@ -23,7 +27,7 @@ EVALUATION = "--eval_strategy steps --eval_steps 5"
 LORA = "--use_peft --lora_r 2 --lora_dropout 0.1"
 SYNC = "--sync_ref_model --ref_model_sync_steps 3"
 GENERATION = "--reward_funcs rewards.letters --num_generations 2 --max_completion_length 3"
-# GRPO and RLOO train for four steps on each generation, and the kills come in the last of them.
+# GRPO and RLOO train for four steps on each generation, and a restart begins in the third.
 OPTIONS = {
     "sft": f"{LORA} {EVALUATION} --packing --max_length 24 --gradient_accumulation_steps 2",
     "dpo": f"{SYNC} {EVALUATION} --gradient_accumulation_steps 2",
@@ -32,7 +36,6 @@ OPTIONS = {
         --gradient_accumulation_steps 2 --logging_steps 3 --log_completions""",
     "rloo": f"{GENERATION} {EVALUATION} --beta 0.1 --num_iterations 2 --steps_per_generation 2",
 }
-KILLS = {"grpo": (7, 11)}  # the second is in the next epoch
 REWARDS = """
 def letters(completions, **_):
     return [float(sum(text.encode())) for text in completions]
@@ -80,6 +83,14 @@ def result(folder):
     return weights.read_bytes(), log
 
 
+def frozen_rank(launch):
+    for pid in launch.processes():
+        with suppress(OSError):
+            if "(stopped)" in Path(f"/proc/{pid}/status").read_text():
+                return pid
+    return None
+
+
 def under_torchrun(folder, command):
     (folder / "run_module.py").write_text(RUN_MODULE)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
@@ -95,35 +106,47 @@ def under_torchrun(folder, command):
     return result(folder)
 
 
-@pytest.mark.parametrize("name", OPTIONS)
-def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name):
+@pytest.mark.parametrize(
+    "name", ["sft", "dpo", "kto", "grpo", pytest.param("rloo", marks=pytest.mark.soak)]
+)
+def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name, request):
     command = [f"trl.scripts.{name}", *COMMON.split(), *OPTIONS[name].split()]
     command += [f"--model_name_or_path={inputs / 'model'}", f"--dataset_name={inputs / name}"]
     weights, log = under_torchrun(prepared(tmp_path / "plain"), command)
     tokens = [entry["num_tokens"] for entry in log if "num_tokens" in entry]
     assert 0 < tokens[0] < tokens[-1]
 
-    kills = KILLS.get(name, (7,))
-    schedule = ",".join(f"{{kind:sigkill,at_step:{step},rank:1}}" for step in kills)
-    options = ["--attach", "--nproc-per-node=2", THREADS]
-    options += ["snapshot.every_steps=1", f"faults.schedule=[{schedule}]"]
-    command.append("--run_name")  # takes the name of a script, which launched() appends
-    with launched(prepared(tmp_path / "killed"), "", *options, "-m", *command) as launch:
-        assert launch.wait(280) == 0
-        incidents = [e for e in rows(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
-        assert [one["restore"]["level"] for one in incidents] == ["memory"] * len(kills)
-        assert {one["check"] for one in incidents} <= {"exact", "unchecked"}
+    run, stops = prepared(tmp_path / "killed"), name == "sft"
+    faults = "{kind:sigkill,at_step:8,rank:1}"
+    if stops:  # it stays frozen until the launcher has its signal
+        faults += ",{kind:sigstop,at_step:9,rank:1}"
+    options, program = (
+        ["--attach", "--nproc-per-node=2", THREADS],
+        {"script": "-m", "arguments": command},
+    )
+    with Launch(
+        run, *options, f"faults.schedule=[{faults}]", **program, checks=["exact"]
+    ) as launch:
+        if stops:
+            pid = wait_for(lambda: frozen_rank(launch), 280)
+            launch.popen.terminate()
+            wait_for(lambda: '"phase":"pausing"' in (run / "run/events.jsonl").read_text())
+            os.kill(pid, signal.SIGCONT)
+        assert launch.wait(280) == (75 if stops else 0)
+        assert launch.events("incident")[0]["restore"]["level"] == "memory"
         for complaint in ("no snapshot", "may differ"):
             assert complaint not in launch.shown
-        found_weights, found_log = result(tmp_path / "killed")
-        assert found_log == log
-        assert found_weights == weights
-        files = [one for one in (launch.run_dir / "checkpoints").rglob("*") if one.is_file()]
-        has_reference = any(b"ref_model.transformer" in one.read_bytes() for one in files)
-        assert has_reference == (SYNC in OPTIONS[name])  # RLOO's is constant
+    if stops:
+        request.getfixturevalue("cold_start")
+        preload = "launch.preload=[trl.trainer.sft_trainer,deepspeed]"
+        run_launch(run, *options, preload, **program, settings=(), checks=[])
+    found_weights, found_log = result(run)
+    assert found_log == log
+    assert found_weights == weights
+    files = [one for one in (launch.run_dir / "checkpoints").rglob("*") if one.is_file()]
+    has_reference = any(b"ref_model.transformer" in one.read_bytes() for one in files)
+    assert has_reference == (SYNC in OPTIONS[name])  # RLOO's is constant
     if name == "grpo":
-        one_rank = ["--attach", "--nproc-per-node=1", THREADS]
-        command[-1:-1] = [f"--max_steps={STEPS + 2}"]
-        with launched(tmp_path / "killed", "", *one_rank, "-m", *command) as launch:
-            assert launch.wait(280) == 0
-            assert "GRPOTrainer._buffered_inputs held each rank's batches" in launch.shown
+        command.append(f"--max_steps={STEPS + 2}")
+        launch = run_launch(run, "--attach", "--nproc-per-node=1", THREADS, **program)
+        assert "GRPOTrainer._buffered_inputs held each rank's batches" in launch.shown

@@ -4,7 +4,8 @@ import re
 from subprocess import PIPE, STDOUT
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, launched, rows, start_python
+from framework_runs import FRAMEWORKS, HERE, start_python
+from launching import launched
 from s3_server import free_port
 
 JOB = (HERE / "unsaved_job.py").read_text()
@@ -57,10 +58,12 @@ def test_the_advice_makes_a_restart_exact(tmp_path, framework):
         assert f"# ADVICE {where}\n" in JOB
         advised = advised.replace(f"# ADVICE {where}\n", f"{line}\n")
     (prepare(killed := tmp_path / "killed", framework) / "kill").touch()
-    with launched(killed, advised, "launch.threads_per_rank=1") as launch:
+    lapses = ("final",) if framework == "accelerate" else ()  # it breaks after an update
+    with launched(
+        killed, advised, "launch.threads_per_rank=1", checks=["exact"], lapses=lapses
+    ) as launch:
         assert launch.wait(280) == 0
         assert "are in no snapshot" not in launch.shown
-        (incident,) = [e for e in rows(launch.run_dir / "events.jsonl") if e["kind"] == "incident"]
+        (incident,) = launch.events("incident")
         assert incident["restore"]["level"] == "memory"
-        assert incident["check"] != "differs"
         assert (killed / "weights.json").read_text() == (undisturbed / "weights.json").read_text()

@@ -16,7 +16,7 @@ STEPS = 10
 
 
 def kill_at(step):
-    if step == 7 and Path("kill").exists():
+    if step == 8 and Path("kill").exists():
         Path("kill").unlink()
         os.kill(os.getpid(), signal.SIGKILL)
 
