@@ -128,7 +128,7 @@ def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
         assert rough.wait() == 0
     assert seats(rough) == [[0, 1], [0, 2], [0, 1]]
     incidents = rough.events("incident")
-    assert [incident["steps_recomputed"] for incident in incidents] == [2, 2]
+    assert [incident["restore"]["version"]["step"] for incident in incidents] == [3, 9]
     assert "node 2 takes the place of node 1" in rough.shown
     struck = read_events(rough.run_dir / "faults.jsonl")
     assert [each["node"] for each in struck if each["kind"] == "fault_end"] == [2, 1, 2]
