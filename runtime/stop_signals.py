@@ -10,13 +10,17 @@ import os
 import signal
 import threading
 import time
+import weakref
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from types import FrameType
 
 from ftrain.comms.process import STOP_SIGNALS
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage, Word
+
+_Context = Callable[[], AbstractContextManager[None]]
 
 
 class StopSignals:
@@ -27,6 +31,8 @@ class StopSignals:
         self._ours: list[object] = []  # handlers
         self._page: TelemetryPage | None = None  # while steps are left to train
         self._handled_s: float | None = None  # when a handler of the script last ran
+        # Makes a context in which those handlers run.
+        self.around_handler: weakref.WeakMethod[_Context] | None = None
 
     def before_script(self) -> None:
         """This process is a rank, and its parent is the agent."""
@@ -45,7 +51,9 @@ class StopSignals:
 
     def _handle(self, handler: Callable[..., object], number: int, frame: FrameType | None) -> None:
         self._handled_s = time.monotonic()
-        handler(number, frame)
+        context = self.around_handler() if self.around_handler is not None else None
+        with context() if context is not None else nullcontext():
+            handler(number, frame)
 
     def step_began(self, grace_s: float) -> None:
         """A signal after which the script trains on for ``grace_s`` has meant something else."""

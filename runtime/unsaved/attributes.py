@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 import time
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +26,7 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.nested import Captured
 from ftrain.runtime.state.tensor_parts import parts_of, shard_of, storage_of
 from ftrain.runtime.state.user_state import ValueCheck
+from ftrain.runtime.stop_signals import STOPS
 from ftrain.runtime.unsaved.changes import ChangeWatch, sample_digest
 from ftrain.runtime.unsaved.places import Kind, Place, Search
 from ftrain.runtime.unsaved.storable import Storable, UnstorableError, holds_arrays, rebuilt
@@ -78,6 +80,8 @@ class TrainerAttributes:
         self._changing: set[str] = set()
         self._unsaved: set[str] = set()  # named in a warning
         self._set_up_flags: set[str] = set()
+        self._stop_flags: set[str] = set()  # names of the trainer's attributes
+        STOPS.around_handler = weakref.WeakMethod(self._in_signal_handler)
         self._is_new = True  # nothing was loaded
         self._synced = self._find_synced()
         # An optimizer may write without a trace, and a GPU's sample would come a step late.
@@ -99,6 +103,15 @@ class TrainerAttributes:
         for one in self._places:
             in_place = one.path in self._first and self._first[one.path].value is one.value
             yield one.holder, one.key, one.value if in_place else None
+
+    @contextmanager
+    def _in_signal_handler(self) -> Iterator[None]:
+        """A flag that a stop signal sets is not saved, because it would stop the next launch."""
+        live = getattr(self._subclass.owner, "__dict__", {})
+        before = dict(live)
+        yield
+        flags = (name for name, value in live.items() if isinstance(value, int))
+        self._stop_flags.update(name for name in flags if before.get(name) is not live[name])
 
     def _find_synced(self) -> dict[str, bool]:
         """The paths of those modules, each with whether it is the same on all ranks."""
@@ -139,6 +152,8 @@ class TrainerAttributes:
         for place in self._places:
             path = place.path
             if place.kind is Kind.HOLDER or path in self._unsaved or _is_clock(place):
+                continue
+            if place.holder is self._subclass.owner and place.key in self._stop_flags:
                 continue
             try:
                 room -= self._add(state, place, updates, room, replicas_equal)

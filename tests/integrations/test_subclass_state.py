@@ -1,6 +1,7 @@
 """The attributes that a Trainer subclass adds are saved if they change, or else named."""
 
 import dataclasses
+import signal
 import threading
 import time
 from collections import defaultdict
@@ -13,8 +14,10 @@ from torch import nn
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import Changes
+from ftrain.comms.telemetry import TelemetryPage
 from ftrain.runtime.integrations import trl
 from ftrain.runtime.state.nested import Extraction, Insertion, Root
+from ftrain.runtime.stop_signals import StopSignals
 from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
 
 JOB = "subclass_job.py"
@@ -188,3 +191,16 @@ def test_a_checkpoint_without_attributes_loads_with_a_warning():
     trainer = Trainer(count=0)
     trainer.state.load(None, last=True)
     assert "did not save the attributes that Own adds" in trainer.warnings
+
+
+def test_a_flag_that_a_stop_signal_sets_does_not_stop_the_next_launch(monkeypatch, request):
+    monkeypatch.setattr("ftrain.runtime.unsaved.attributes.STOPS", stops := StopSignals())
+    stops.before_script()
+    trainer = Trainer(preempted=False, warmed_up=False)
+    before = signal.signal(signal.SIGUSR1, lambda *_: setattr(trainer.own, "preempted", True))
+    request.addfinalizer(lambda: signal.signal(signal.SIGUSR1, before))
+    stops.loop_started(TelemetryPage(-1))
+    signal.raise_signal(signal.SIGUSR1)
+    trainer.own.warmed_up = True
+    assert trainer.own.preempted
+    assert list(trainer.state.save(5, replicas_equal=True)["values"]) == ["Own.warmed_up"]
