@@ -45,14 +45,19 @@ def rows(path):
 def check_launch(run_dir, shown, expected, since_s=0.0):
     """Check the terminal's output, and what was logged from Unix time ``since_s`` on."""
     verdicts = []
-    for log in sorted(run_dir.glob("**/events.jsonl")):  # a fleet has one for each group
-        events = [event for event in rows(log) if event.get("wall_s", 0) >= since_s]
+    paths = sorted(run_dir.glob("**/events.jsonl"))  # a fleet has one for each group
+    jobs = [[event for event in rows(path) if event.get("wall_s", 0) >= since_s] for path in paths]
+    for events in jobs:
+        others = (e for job in jobs if job is not events for e in job if e["kind"] == "published")
+        saved_by_others = max((event["version"]["step"] for event in others), default=0)
         formations = {e["formation"]["epoch"]: e["formation"] for e in events if "formation" in e}
         failed = any(e["kind"] == "end" and e["data"]["exit_code"] not in (0, 75) for e in events)
         lapses = (*expected.lapses, "final") if failed else expected.lapses
         for event in events:
             if event["kind"] == "lapse":
-                assert event["data"]["tier"] in lapses, f"unexpected: {event['text']}"
+                tier = event["data"]["tier"]
+                saved = tier == "final" and event["data"]["step"] <= saved_by_others
+                assert saved or tier in lapses, f"unexpected: {event['text']}"
             elif event["kind"] == "incident":
                 verdicts.append(event["check"])
                 right = verdicts_for(event, formations, expected.update_steps)

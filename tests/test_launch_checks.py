@@ -21,7 +21,7 @@ def incident(check, steps_recomputed):
 
 
 def lapse(tier):
-    return {"kind": "lapse", "text": tier, "data": {"tier": tier}}
+    return {"kind": "lapse", "text": tier, "data": {"tier": tier, "step": 9}}
 
 
 def passes(folder, events, shown="", **expected):

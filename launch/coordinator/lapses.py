@@ -105,7 +105,9 @@ class JobLapses:
             self._report(Lapse.at(FINAL, step, saved, self._launch.account.step_s))
 
     def _report(self, lapse: Lapse) -> None:
-        self._announce(Notice("lapse", lapse_text(lapse), asdict(lapse)))
+        in_fleet = self._config.fleet.coordinator and lapse.tier == FINAL
+        text = lapse_text(lapse) + (" by this replica group" if in_fleet else "")
+        self._announce(Notice("lapse", text, asdict(lapse)))
 
     # ------------------------------------------------------------------ what the rule sees
 

@@ -336,6 +336,17 @@ def left_behind_text(run_dir: Path, launched: Collection[Path]) -> str:
     )
 
 
+def fleet_unsaved_text(run_dir: Path, launched: Collection[Path]) -> str:
+    """The last line of a fleet whose ``launched`` groups made updates that no group has saved."""
+    launches = (RunSummary.read(path / EVENTS_FILE).latest for path in launched)
+    ends = [launch.lapses[FINAL] for launch in launches if launch and FINAL in launch.lapses]
+    if (end := max(ends, key=lambda one: one.step, default=None)) is None:
+        return ""
+    saved = max([end.saved_step, *(_newest_checkpoint(p)[0] for p in group_directories(run_dir))])
+    step_s = end.at_risk_s / end.at_risk_steps
+    return lapse_text(Lapse.at(FINAL, end.step, saved, step_s)) if saved < end.step else ""
+
+
 def saved_text(saved: SavedStatus) -> str:
     """One line; empty when there is nothing to say."""
     parts = []

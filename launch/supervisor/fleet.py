@@ -42,7 +42,7 @@ from ftrain.launch.common.heartbeat import HeartbeatMonitor
 from ftrain.launch.common.notifications import Run, notification, post
 from ftrain.launch.common.script import Script
 from ftrain.launch.reporting.report import groups_text
-from ftrain.launch.reporting.status import left_behind_text, read_status
+from ftrain.launch.reporting.status import fleet_unsaved_text, left_behind_text, read_status
 from ftrain.launch.supervisor.metrics import metrics_listener, start_exporter
 from ftrain.launch.supervisor.notifying import report_fleet_end
 from ftrain.launch.supervisor.options import LaunchRequest
@@ -178,8 +178,13 @@ class FleetSupervisor:
             await asyncio.wait((coordinating,), timeout=_END_S)
             self._console.close()
             code = error_code or self._summarize()
-            report_fleet_end(self._subject(), code, self._codes)
+            unsaved = ""
+            with suppress(FtrainError, OSError):
+                unsaved = fleet_unsaved_text(self._run_dir, [*map(self._directory, self._codes)])
+            report_fleet_end(self._subject(), code, self._codes, unsaved)
             await exporter.serve_exit_code(code)
+            if unsaved:
+                self._console.line(f"ftrain: {unsaved}", "lapse")
             return code
 
     def _subject(self, group: int | None = None) -> Run:

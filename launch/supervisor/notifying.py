@@ -111,13 +111,16 @@ def report_job_end(
         _post_ending(_job_ending(job, code, reason, leads=leads, job_over=over))
 
 
-def report_fleet_end(run: Run, code: int, group_codes: Mapping[int, int]) -> None:
+def report_fleet_end(
+    run: Run, code: int, group_codes: Mapping[int, int], unsaved: str = ""
+) -> None:
     """Report the end of all replica groups of this launch."""
     groups: dict[str, list[str]] = {}
     for number, one in sorted(group_codes.items()):
         groups.setdefault(_KINDS.get(one, "failed"), []).append(str(number))
     parts = [f"{kind}: replica group {', '.join(numbers)}" for kind, numbers in groups.items()]
     reason = "all replica groups of this launch" if len(parts) == 1 else "; ".join(parts)
+    reason += f"; {unsaved}" if unsaved else ""
     _post_ending(Ending(notification=_end(run, code, reason)))
 
 

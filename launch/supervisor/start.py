@@ -366,7 +366,7 @@ async def _run(
     if code == 0 and supervisor.led_last:  # no rank will start again
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear()
-    if console.unsaved:
+    if console.unsaved and not job.config.fleet.directory:  # else the fleet's supervisor decides
         console.line(f"ftrain: {console.unsaved}", "lapse")
     return code
 

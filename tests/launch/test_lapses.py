@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+from dataclasses import asdict
 
 import pytest
 from lapse_runs import break_snapshots, endless, snapshot_lapses, stop_and_resume
@@ -11,7 +12,9 @@ from prometheus_server import MONITORING, get, promtool
 from s3_server import free_port
 from webhook import receiving
 
+from ftrain.launch.reporting import status
 from ftrain.launch.reporting.status import read_status, status_text
+from ftrain.recovery.protocol.lapses import Lapse
 
 BY_HAND = """
 import torch, ftrain
@@ -50,8 +53,8 @@ def test_a_lapse_is_shown_everywhere_and_repaired_without_losing_live_state(tmp_
         assert lapse["data"]["at_risk_steps"] == lapse["data"]["step"] - saved > 9
         assert hook.wait_for("lapse")["data"]["saved_step"] == saved
         wait_for(lambda: lapse["text"] in launch.shown)
-        status = status_text(read_status(launch.run_dir), single_job=True)
-        assert f"no snapshot since step {saved}" in status
+        shown = status_text(read_status(launch.run_dir), single_job=True)
+        assert f"no snapshot since step {saved}" in shown
         assert 'ftrain_lapsed{tier="snapshot"} 1.0' in get(port)
 
         def published():
@@ -87,6 +90,21 @@ def test_the_last_line_names_updates_that_no_hook_has_seen(tmp_path):
     assert launch.shown.splitlines()[-1] == f"ftrain: {lapse['text']}"
     assert lapse["text"] in status_text(read_status(launch.run_dir), single_job=True)
     assert "the weights change in steps in which ftrain sees no optimizer.step()" in launch.shown
+
+
+@pytest.mark.parametrize(
+    ("saved", "line"), [(146, ""), (100, "step 100: 41 steps (41 s) not saved")]
+)
+def test_a_fleets_last_line_counts_the_checkpoints_of_all_groups(
+    tmp_path, monkeypatch, saved, line
+):
+    groups = {tmp_path / "group-0": -1, tmp_path / "group-1": saved}
+    monkeypatch.setattr(status, "group_directories", lambda _: list(groups))
+    monkeypatch.setattr(status, "_newest_checkpoint", lambda path: (groups[path], ""))
+    event = {"kind": "lapse", "launch": "a", "data": asdict(Lapse.at("final", 141, 0, 1.0))}
+    (tmp_path / "group-0").mkdir()
+    (tmp_path / "group-0/events.jsonl").write_text(json.dumps(event) + "\n")
+    assert status.fleet_unsaved_text(tmp_path, groups).rpartition("is of ")[2] == line
 
 
 def test_the_alert_fires_for_as_long_as_the_lapse_lasts(tmp_path):
