@@ -128,6 +128,7 @@ class Word(IntEnum):
     LAPSED = 122  # agent -> rank: 1 = write the last step's checkpoint file yourself
     WRITE_STEP = 123  # agent -> rank: likewise for the first update from this boundary on; 0 = none
     WRITTEN_STEP = 124  # the newest boundary that this rank has written itself
+    TRAINER_PAUSED = 125  # 1 = the trainer has stopped below its limit
 
 
 _OUTLIVING = (

@@ -221,6 +221,8 @@ class Gossip:
 
         False also when that is not known here.
         """
+        if len(self._peers) < losses:
+            return False
         newest, heard = self._newest, self._heard.get(version, {})
         if newest is not None and newest.version == version and newest.coverage is not None:
             return newest.coverage.survives(losses) and len(self._neighbours.holders) >= losses

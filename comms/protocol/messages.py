@@ -250,11 +250,12 @@ class RepairOrder:
 
 @dataclass(frozen=True, slots=True)
 class Updates:
-    """The optimizer updates of a node's ranks in one generation, for the lapse rule."""
+    """The optimizer updates of a node's ranks in one generation."""
 
     step: int = 0  # the boundary after the newest one that all have completed; 0: none
     every_steps: int = 0  # the most steps that a recent one took
     repair: Repair = Repair.NONE  # the newest that was ordered
+    paused: bool = False  # a trainer has stopped below its limit
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,7 +54,7 @@ groups:
         annotations:
           summary: Goodput was below 90 % in the last hour
       - alert: FtrainProtectionLapsed
-        expr: ftrain_lapse_at_risk_steps and ftrain_lapsed == 1
+        expr: ftrain_lapse_at_risk_steps > 0
         for: 1m
         labels: {severity: critical}
         annotations:

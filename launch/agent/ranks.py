@@ -255,9 +255,10 @@ class RankGroup:
         )
 
     def updates(self) -> Updates:
-        """What the lapse rule needs to know."""
+        """How far training has come, in optimizer updates."""
         step = min(rank.page[Word.UPDATED_STEP] for rank in self.ranks)
-        return Updates(step, self._latest(Word.UPDATE_STEPS), self.repair)
+        paused = bool(self._latest(Word.TRAINER_PAUSED))
+        return Updates(step, self._latest(Word.UPDATE_STEPS), self.repair, paused)
 
     def set_repair(self, repair: Repair) -> None:
         """During any repair, the ranks don't leave their last step to the snapshot manager."""

@@ -881,6 +881,8 @@ class Coordinator:
         saved = effect.exit_code == 75 and hard.durable is not None
         told = "the next launch" in effect.reason
         again = "; the same command resumes from there" if saved and not told else ""
+        if not effect.exit_code and any(r.updates.paused for r in self._machine.member_reports()):
+            again = ", but the trainer has only paused: the same command continues the run"
         complete = complete_at(hard, self._progress.total_steps) if effect.exit_code == 0 else 0
         text = f"ftrain: {effect.reason}{self._repair.note_on(hard.durable) or again}"
         if complete:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from ftrain.checkpoint.storage.directory import explained, make_folders, try_operations
+from ftrain.checkpoint.storage.directory import make_folders, try_operations
 from ftrain.comms.background import off_loop
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.membership.protocol.membership import Membership
@@ -56,7 +56,6 @@ class JobLapses:
         self._watches = {tier: TierWatch(tier, self._launch.lapses.get(tier)) for tier in Tier}
         self._order = RepairOrder(0, Repair.NONE)
         self._probe: asyncio.Task[str] | None = None
-        self._obstacle = False  # the user has been told that the directory can't be written to
         self._written = 0  # changes while checkpoint files are written
         self._updated = VersionId(0, 0)  # the newest update of any rank
 
@@ -98,11 +97,14 @@ class JobLapses:
         durable, step = self._machine.hard.durable, self._updated.step
         saved = durable.step if durable is not None else 0
         if step <= saved:
-            for watch in self._watches.values():
-                if watch.lapsed and watch.tier is not Tier.UPLOAD:
-                    self._report(watch.state(ended=True))
+            why = "training is over, and every update is in a checkpoint"
+            for tier in self.tiers:
+                if tier is not Tier.UPLOAD:
+                    self._report(Lapse(tier.value, saved, saved, 0, 0.0, ended=True, cause=why))
         elif self._config.checkpoint.enabled:
-            self._report(Lapse.at(FINAL, step, saved, self._launch.account.step_s))
+            account = self._launch.account
+            account.step = max(account.step, step)  # the nodes may no longer report it
+            self._report(Lapse.at(FINAL, step, saved, account.step_s))
 
     def _report(self, lapse: Lapse) -> None:
         in_fleet = self._config.fleet.coordinator and lapse.tier == FINAL
@@ -191,7 +193,7 @@ class JobLapses:
         for watch in lapsed if restarted or writing else ():
             watch.await_copy(copies[watch.tier])
         if not lapsed:
-            self._order, self._obstacle, self._probe = RepairOrder(epoch, Repair.NONE), False, None
+            self._order, self._probe = RepairOrder(epoch, Repair.NONE), None
         elif restarted:  # or the coordinator is new, and continues with the nodes' repair
             self._order = RepairOrder(epoch, reports[0].updates.repair)
         elif lapsed[0].tier is Tier.PARITY and self._order.repair is Repair.RANKS_WRITE:
@@ -206,10 +208,12 @@ class JobLapses:
 
     def _escalate(self, lapsed: Sequence[TierWatch], problem: str) -> None:
         writable = self._config.checkpoint.enabled and not problem
-        if problem and not self._obstacle:
-            self._announce(Notice("warning", f"ftrain can't repair checkpoints: {problem}", {}))
-        cleared, self._obstacle = self._obstacle and not problem, bool(problem)
-        saves = self._watches[Tier.CHECKPOINT].lapsed
+        checkpoints = self._watches[Tier.CHECKPOINT]
+        saves, cleared = checkpoints.lapsed, checkpoints.cause and not problem
+        if saves and problem != checkpoints.cause:
+            checkpoints.cause = problem
+            if problem:
+                self._report(checkpoints.state())
         for watch in () if cleared else lapsed:
             if repair := next_repair(watch.tier, self._order.repair, writable=writable):
                 self._order = RepairOrder(self._order.epoch, repair)
@@ -234,11 +238,11 @@ class JobLapses:
 
     def _try_writing(self) -> str:
         try:
-            with explained(self._directory, 1):
-                make_folders(self._directory)
-                try_operations(self._directory)
-        except FtrainError as error:
-            return str(error)
+            make_folders(self._directory)
+            try_operations(self._directory)
+        except (OSError, FtrainError) as error:
+            why = getattr(error, "strerror", None) or error
+            return f"{self._directory} can't be written to ({why})"
         return ""
 
 

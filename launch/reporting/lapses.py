@@ -7,12 +7,6 @@ from ftrain.launch.common.formatting import count_text
 from ftrain.launch.reporting.schedule import duration_text
 from ftrain.recovery.protocol.lapses import FINAL, Lapse, Tier
 
-_LOSSES: dict[str, str] = {
-    Tier.SNAPSHOT: "a rank fails",
-    Tier.PARITY: "a node is lost",
-    Tier.CHECKPOINT: "the job is killed",
-    Tier.UPLOAD: "the checkpoint directory is lost",
-}
 _REPAIRS = {
     Repair.RECONNECT: "reconnecting, and trying again",
     Repair.RESTART_MANAGER: "restarting the snapshot managers; the ranks and snapshots are kept",
@@ -29,10 +23,9 @@ def lapse_text(lapse: Lapse) -> str:
         found = f"the last checkpoint is of step {saved}" if saved else "there is no checkpoint"
         return f"training reached step {lapse.step}, but {found}: {work} not saved"
     if lapse.ended:
-        return f"step {lapse.step}: the {tier} lapse has ended"
+        return f"step {lapse.step}: the {tier} lapse has ended{lapse.cause and ': '}{lapse.cause}"
     if lapse.repair is not Repair.NONE:
         return f"step {lapse.step}: repairing the {tier} lapse: {_REPAIRS[lapse.repair]}"
-    return (
-        f"step {lapse.step}: protection has lapsed: no {tier} since step {saved}, so up to {work} "
-        f"would be lost if {_LOSSES.get(tier, 'something fails')}"
-    )
+    risk = "at risk" if tier == Tier.CHECKPOINT else "at risk unless another tier has them"
+    text = f"step {lapse.step}: protection has lapsed: no {tier} since step {saved}; {work} {risk}"
+    return f"{text}. The cause: {lapse.cause}" if lapse.cause else text

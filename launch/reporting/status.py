@@ -242,7 +242,9 @@ def open_lapses(nodes: Sequence[NodeStatus], summary: RunSummary) -> tuple[Lapse
     ranks = [rank for node in nodes for rank in node.ranks if rank.pid and rank.step_s]
     if (rank := max(ranks, key=lambda rank: rank.step, default=None)) is None:
         return tuple(replace(one, repair=Repair.NONE) for one in lapses.values())
-    return tuple(Lapse.at(t, rank.step, one.saved_step, rank.step_s) for t, one in lapses.items())
+    return tuple(
+        Lapse.at(t, rank.step, one.saved_step, rank.step_s, one.cause) for t, one in lapses.items()
+    )
 
 
 def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> ProtectionStatus:

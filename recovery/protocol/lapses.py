@@ -52,12 +52,13 @@ class Lapse:
     at_risk_s: float
     repair: Repair = Repair.NONE  # the event reports this attempt
     ended: bool = False
+    cause: str = ""  # of the lapse or of its end, if one is known
 
     @classmethod
-    def at(cls, tier: str, step: int, saved_step: int, step_s: float) -> Lapse:
+    def at(cls, tier: str, step: int, saved_step: int, step_s: float, cause: str = "") -> Lapse:
         """With the work between the two steps."""
         steps = max(0, step - saved_step)
-        return cls(tier, step, saved_step, steps, round(steps * step_s, 3))
+        return cls(tier, step, saved_step, steps, round(steps * step_s, 3), cause=cause)
 
 
 class TierWatch:
@@ -71,6 +72,7 @@ class TierWatch:
         self.tier, self.lapsed = tier, lapse is not None
         self._saved = lapse.saved_step if lapse else -1
         self._step, self._seen_s, self._step_s = -1, 0.0, 0.0
+        self.cause = lapse.cause if lapse else ""  # the caller sets it
         self._every_steps = 0  # the longest interval since the newest copy
         self._trained_s = self._unpromised_s = 0.0
         self._remind_steps = 4 * lapse.at_risk_steps if lapse else 0
@@ -111,7 +113,7 @@ class TierWatch:
 
     def state(self, repair: Repair = Repair.NONE, *, ended: bool = False) -> Lapse:
         """How far the tier is behind now."""
-        lapse = Lapse.at(self.tier.value, self._step, self._saved, self._step_s)
+        lapse = Lapse.at(self.tier.value, self._step, self._saved, self._step_s, self.cause)
         return replace(lapse, repair=repair, ended=ended)
 
     @property
@@ -127,7 +129,7 @@ class TierWatch:
         return max(GRACE_S[self.tier], INTERVALS * copies.takes_s)
 
     def _restart_count(self, saved: int) -> Lapse | None:
-        ended, self.lapsed, self._saved = self.lapsed, False, saved
+        ended, self.lapsed, self._saved, self.cause = self.lapsed, False, saved, ""
         self._trained_s = self._repair_in_s = 0.0
         self._every_steps = self._remind_steps = self._repair_in_steps = 0
         return self.state(ended=True) if ended else None

@@ -161,6 +161,7 @@ class Comparison:
             return self._equal(self._start, outcome, of_state=False)
         elif self._rounded:
             why = "the state has other bits, and no logged loss says whether that is rounding"
+        why = self._lost or why
         return RestartCheck(self._epoch, CheckOutcome.UNCHECKED, why, same_data=self._same_data)
 
     def _equal(

@@ -27,6 +27,7 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
 from ftrain.runtime.data.accumulation import accumulation_of
 from ftrain.runtime.data.dataset_summary import summarize
 from ftrain.runtime.data.dataset_watch import difference
@@ -228,10 +229,11 @@ class StepDriver:
         return self._state.stop_criteria() if isinstance(self._state, PausableState) else []
 
     def _undo_epoch_end(self, saved: dict[str, Any], before: dict[str, Any]) -> None:
-        assert isinstance(self._state, PausableState)
+        state: object = self._state
+        assert isinstance(state, PausableState)
         run = self.lifecycle.run
         parts = {k: decode_tree(one, run.training.device) for k, one in before["framework"].items()}
-        saved["framework"] = self._state.rewound(saved["framework"], parts)
+        saved["framework"] = state.rewound(saved["framework"], parts)
         if before["rank"] == self.environment.rank:  # an added rank has derived its own
             run.random = decode_tree(before["random"], run.training.device)
         self._load(last=False)
@@ -534,6 +536,7 @@ class StepDriver:
         lifecycle.abandon_step()
         lifecycle.finish(paused=paused)
         if paused:
+            lifecycle.generation.page[Word.TRAINER_PAUSED] = 1
             lifecycle.warn(
                 f"the trainer has stopped at step {lifecycle.run.step}, below its limit: the same "
                 "command continues the run"

@@ -115,6 +115,7 @@ def test_a_new_run_starts_from_the_trainers_checkpoint(tmp_path, reference):
 def test_a_pause_holds_over_a_restart_and_ends_with_the_launch(tmp_path, reference):
     run, smaller = tmp_path / "run", tmp_path / "smaller"
     assert killed(run, JOB, [TRAINED], stop_at=2)[0]["steps"] == 2
+    assert "the trainer has only paused" in (run / "run/events.jsonl").read_text()
     shutil.copytree(run, smaller)
     killed(run, JOB, [["evaluate", 5]], stop_at=2, signal_at=16, code=75)
     assert killed(run, JOB, [], stop_at=2, signal_at=16) == reference[0]

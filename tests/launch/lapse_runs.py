@@ -5,6 +5,8 @@ from pathlib import Path
 
 from launching import Launch, rows, run_launch, wait_for
 
+from ftrain.launch.reporting.status import read_status
+
 JOB = Path(__file__).with_name("lapse_job.py")
 
 
@@ -30,6 +32,8 @@ def completed(launch):
 
 def stop_and_resume(launch, device, *tokens, ranks):
     """A stop during a lapse loses no update, and the next launch computes the right weights."""
+    risk = read_status(launch.run_dir).protection.node_loss
+    assert risk.source != "memory"  # no other node has this node's snapshots
     launch.popen.send_signal(signal.SIGTERM)
     assert launch.wait() == 75
     saved = launch.events("published")[-1]["version"]["step"]

@@ -121,6 +121,7 @@ ALERTS = {
     "CoordinatorDown": ("ftrain_coordinator_up", "1x70", "0x70"),
     "FrequentIncidents": ("ftrain_incidents_total", "0x60 1x10", "0+1x70"),
     "LowGoodput": ("ftrain_goodput_seconds", "0+59x70", "0+50x70"),
+    "ProtectionLapsed": ('ftrain_lapse_at_risk_steps{tier="parity"}', "9x30 0x40", "0+9x70"),
     "SnapshotStale": ('ftrain_copy_age_seconds{level="parity"}', "1x70", "0+60x70"),
     "CheckpointStale": ('ftrain_copy_age_seconds{level="disk"}', "300x70", "0+60x70"),
     "SnapshotsSkipped": ("ftrain_snapshots_skipped_total", "3x70", "0+1x70"),

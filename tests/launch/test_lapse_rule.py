@@ -55,7 +55,7 @@ class Job:
 
     def announce(self, notice):
         self.summary.add(parse_event({"kind": notice.kind, "data": notice.data}))
-        self.told.append(notice.data or notice.text)
+        self.told.append(notice.data)
 
     def send(self, node, order):
         self.repair = order.repair
@@ -103,7 +103,7 @@ class Job:
 
     @property
     def repairs(self):
-        return [t["repair"] for t in self.told if isinstance(t, dict) and t["repair"] != "none"]
+        return [t["repair"] for t in self.told if t["repair"] != "none"]
 
 
 def false_alarms():
@@ -156,7 +156,7 @@ def test_a_full_stalled_or_slow_disk_is_reported_and_left_alone(disk, writing):
     job.train(600)
     assert job.rule.tiers == ["checkpoint"]
     assert (job.repairs, job.save.called) == ([], False)
-    assert job.told.count("ftrain can't repair checkpoints: it is full") == bool(disk)
+    assert job.summary.latest.lapses["checkpoint"].cause == (disk or "")
     job.rule.finish()
     assert (job.told[-1]["tier"], job.told[-1]["at_risk_steps"]) == ("final", job.step)
 

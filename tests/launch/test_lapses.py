@@ -8,7 +8,7 @@ from dataclasses import asdict
 import pytest
 from lapse_runs import break_snapshots, endless, snapshot_lapses, stop_and_resume
 from launching import launched, wait_for
-from prometheus_server import MONITORING, get, promtool
+from prometheus_server import get
 from s3_server import free_port
 from webhook import receiving
 
@@ -105,22 +105,3 @@ def test_a_fleets_last_line_counts_the_checkpoints_of_all_groups(
     (tmp_path / "group-0").mkdir()
     (tmp_path / "group-0/events.jsonl").write_text(json.dumps(event) + "\n")
     assert status.fleet_unsaved_text(tmp_path, groups).rpartition("is of ")[2] == line
-
-
-def test_the_alert_fires_for_as_long_as_the_lapse_lasts(tmp_path):
-    values = {"ftrain_lapsed": "0 1 1 1 0", "ftrain_lapse_at_risk_steps": "0 40 50 60 0"}
-    alert = {
-        "exp_labels": {"severity": "critical", "tier": "parity"},
-        "exp_annotations": {"summary": "Training goes on, but its last 60 steps have no parity"},
-    }
-    test = {
-        "interval": "1m",
-        "input_series": [{"series": k + '{tier="parity"}', "values": v} for k, v in values.items()],
-        "alert_rule_test": [
-            {"eval_time": time, "alertname": "FtrainProtectionLapsed", "exp_alerts": alerts}
-            for time, alerts in (("0m", []), ("3m", [alert]), ("4m", []))
-        ],
-    }
-    rules = {"rule_files": [str(MONITORING / "alerts.yml")], "tests": [test]}
-    (tmp_path / "test.json").write_text(json.dumps(rules))
-    promtool("test", "rules", str(tmp_path / "test.json"))

@@ -24,6 +24,7 @@ OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2memb
     _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module
     _init_weights"""
 OPTIONAL = (
+    "_opt_called",  # only left out of a comparison
     "_dump_nccl_trace_json",  # of nccl_counts(), which is empty without it
     *("_set_storage_data_ptr_access_error_msg", "_clear_storage_data_ptr_access_error_msg"),
 )
