@@ -29,12 +29,12 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=100000)
 for step, _ in session.steps():
+    if os.path.exists("go-on"):
+        break
     model(torch.ones(2, 4)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
     time.sleep(0.02)
-    if os.path.exists("go-on"):
-        break
 dist.destroy_process_group()
 """
 
@@ -108,21 +108,29 @@ def test_a_stopped_coordinator_costs_nothing_and_a_stopped_agent_its_memory(tmp_
 @pytest.mark.slow
 def test_a_stopped_agent_of_two_nodes_loses_no_snapshot(tmp_path: Path) -> None:
     first = 'os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"'
-    source = STEPS.replace("0.02", f"600 if step == 8 and {first} else 0.02")
+    # The loop is left before the new node has taken a snapshot, so the other one has to save.
+    end = f"time.sleep(600 * (step == 8))\n    if step == 7 and not {first}: break"
+    source = STEPS.replace("time.sleep(0.02)", end)
 
     def committed() -> list[int]:
         return [r.committed_step for node in read_status(launch.run_dir).nodes for r in node.ranks]
 
     with launched(
-        tmp_path, source, LEASE, "--local-nodes", "2", "snapshot.slots=10", checks="exact"
+        tmp_path,
+        source,
+        LEASE,
+        "--local-nodes",
+        "2",
+        "snapshot.slots=10",
+        checks="exact",
+        lapses=("final",),
     ) as launch:
         wait_for(lambda: reached(launch) >= 7 and committed() == [6, 6])
         stopped = node_file(launch, 1)
         assert stopped is not None
         os.kill(stopped.agent_pid, signal.SIGSTOP)
-        wait_for(lambda: "Restarted from memory" in launch.shown)
-        (tmp_path / "go-on").touch()
         assert launch.wait() == 0, launch.shown
+        assert [one["version"]["step"] for one in launch.events("published")] == [6]
         said = re.search(
             r"node 1 was lost: .+ Restarted from memory in [\d.]+ s; 2 steps recomputed",
             launch.shown,

@@ -649,9 +649,7 @@ class Membership:
                 target = self._committed.newest  # the last one can't be had: what there is instead
             saved = durable is not None and durable >= target
             if saved or self._end_tries >= _SAVE_TRIES:
-                self._end(
-                    EXIT_FAILED, saving.unsaved_end(self._kept, durable, self._checkpoint.error)
-                )
+                self._final_save_failed(durable)
                 return
             if self._wait_ticks:
                 return
@@ -661,6 +659,18 @@ class Membership:
                 )
             self._aim_at(target)
             self._end_tries += 1
+
+    def _final_save_failed(self, durable: VersionId | None) -> None:
+        """If the ranks have taken no snapshot since their restore, a new node has none to write.
+        The others can complete it in a handover."""
+        formation = self._hard.formation
+        assert formation is not None
+        plan = formation.restore
+        restored = plan.in_memory and plan.version is not None and plan.version.step == self._kept
+        if restored and self._reached > self._kept and not {*self._writers} <= {*plan.sources}:
+            self._give_up(Event.BROKEN, 0, "every rank is done")
+        else:
+            self._end(EXIT_FAILED, saving.unsaved_end(self._kept, durable, self._checkpoint.error))
 
     def _stopping(self) -> None:
         """Every present node ends its ranks; only then may anything new begin."""
@@ -1230,7 +1240,7 @@ class Membership:
     def _end_unsaved(self, why: str, exit_code: int = EXIT_FAILED) -> None:
         stopped = self._hard.giving_up or f"stopped ({self._hard.stop_cause})"
         then = saving.next_launch(self._hard.durable)
-        self._end(self._hard.exit_code(exit_code), f"{stopped}, but {why}; {then}")
+        self._end(self._hard.exit_code(exit_code) or EXIT_FAILED, f"{stopped}, but {why}; {then}")
 
     # ------------------------------------------------------------------ waits
 
