@@ -191,6 +191,19 @@ def test_what_a_dead_agent_said_does_not_count() -> None:
     assert isinstance(job.effects[0], Form)
 
 
+def test_a_new_coordinator_does_not_take_an_old_death_for_the_successors() -> None:
+    job = Job()
+    job.say(0)
+    job.say(1, incarnation=2)
+    job.run()
+    job.start()
+    job.give(NodeGone(1, 1, "SIGKILL"))
+    job.say(0)
+    assert job.machine.phase is Phase.RECOVERING
+    job.say(1)
+    assert (job.machine.phase, job.machine.hard.incident) == (Phase.RUNNING, None)
+
+
 def test_stops_are_awaited() -> None:
     job, _ = running()
     job.say(1, failures=(RankFailure(1, "signal", "SIGKILL", 5),))

@@ -280,7 +280,7 @@ class Membership:
             if isinstance(message, NodeReport):
                 self._hear(message)
             elif isinstance(message, NodeGone):
-                self._roster.gone(message)
+                self._hear_gone(message)
             elif isinstance(message, StopRequest):
                 self._ask_stop(message.cause)
         self._advance()
@@ -433,6 +433,11 @@ class Membership:
         self._checkpoint.hear(report)
         if signals := self._drains.stop_signals(report):
             self._ask_stop(f"{signals[0]} at node {report.node}")
+
+    def _hear_gone(self, gone: NodeGone) -> None:
+        """A new coordinator is also told of agents whose successors have long had ranks."""
+        if not any(p.node == gone.node and p.incarnation > gone.incarnation for p in self._places):
+            self._roster.gone(gone)
 
     def _ask_stop(self, cause: str) -> None:
         if self._phase is Phase.FINISHED:
