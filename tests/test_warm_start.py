@@ -48,6 +48,7 @@ def run(folder):
 
 
 @pytest.mark.skipif("WARM_START_PATH" not in os.environ, reason="warm starts are off")
+@pytest.mark.slow
 def test_only_the_imports_differ_from_a_normal_start(tmp_path, monkeypatch):
     (tmp_path / "script.py").write_text(SCRIPT)
     monkeypatch.setenv("OF_THE_TEST", "a value")

@@ -117,6 +117,7 @@ def test_break_even_is_between_points(benchmarks: dict[str, ModuleType]) -> None
     assert crossing([], 1.0) is None
 
 
+@pytest.mark.slow
 def test_a_wrong_load_is_no_result(benchmarks: dict[str, ModuleType], tmp_path: Path) -> None:
     loads = benchmarks["load"].Loads("tiny", tmp_path)
     assert loads.timed("safetensors", cold=True) > 0

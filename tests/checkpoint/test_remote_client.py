@@ -295,6 +295,7 @@ def test_a_request_that_nobody_waits_for_is_ended(s3: S3Server) -> None:
 @pytest.mark.skipif(
     os.nice(0) > 0 or not scheduler_times_s(os.getpid()), reason="needs nice 0 and schedstat"
 )
+@pytest.mark.slow
 def test_a_starved_worker_is_replaced_by_one_of_normal_priority(tmp_path):
     async def run():
         client = StoreClient(tmp_path.as_uri(), replace(QUICK, starvation_s=0.5))

@@ -275,6 +275,7 @@ def test_tensors_of_any_sizes_fit(tmp_path: Path) -> None:
         assert read(path, write(path, image))[0] == bytes(ImageReader(image).data)
 
 
+@pytest.mark.slow
 def test_nobody_writes_to_a_file_that_was_given_up(path: Path) -> None:
     """Its descriptor's number may be another file's by then, and the image's slot reused."""
     image = make_image(plan=make_plan((3 * 4096, 4096)))

@@ -148,6 +148,7 @@ def test_little_queues_up_on_a_line_as_short_as_loopback(pool: ThreadPoolExecuto
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_a_slow_peer_is_waited_for_and_a_silent_one_is_not() -> None:
     """The limit is for silence, however long a frame takes."""
 

@@ -284,6 +284,7 @@ CLOSES: dict[str, Nasty] = {  # the connection only: it comes back
 }
 
 
+@pytest.mark.slow
 def test_a_member_that_says_what_cannot_be_is_removed_alone(
     capfd: pytest.CaptureFixture[str],
 ) -> None:

@@ -25,6 +25,7 @@ def write_options(folder, steps):
     (folder / "options.json").write_text(json.dumps(options))
 
 
+@pytest.mark.slow
 def test_a_killed_group_returns_and_all_end_with_the_same_weights(tmp_path):
     write_options(tmp_path, 100)
     streaming = "diloco=streaming", "diloco.fragments=2", "diloco.overlap_steps=2"

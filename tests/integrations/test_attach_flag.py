@@ -176,6 +176,7 @@ def test_a_program_without_a_trainer_that_starts_launchers(tmp_path, warm_import
             assert f"instead: ftrain launch --attach --nproc-per-node {command}" in launch.shown
 
 
+@pytest.mark.slow
 def test_a_program_that_ends_without_a_trainer(tmp_path):
     with launched(tmp_path, "print('done')", "--attach") as launch:
         assert launch.wait() == 0

@@ -143,6 +143,7 @@ while os.path.exists("slow"):
 """
 
 
+@pytest.mark.slow
 def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
     options = ("--local-nodes=1:2", "launch.last_call_s=0.5", *OPTIONS)
     with launched(tmp_path, PLAIN, *options) as launch:

@@ -143,6 +143,7 @@ ENDS = {
 }
 
 
+@pytest.mark.slow
 def test_each_alert_fires_on_its_own_problem_only(tmp_path):
     promtool("check", "config", MONITORING / "prometheus.yml")
     (group,) = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"]

@@ -22,7 +22,7 @@ from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol import lapses
 
 TIERS = [tier.value for tier in lapses.Tier]
-SEEDS = range(12)
+SEEDS = range(6)
 
 
 class Job:

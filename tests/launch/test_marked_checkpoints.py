@@ -170,6 +170,7 @@ def test_a_rollback_shows_exactly_the_ancestors_of_its_target(seed):
             assert (marks.of(version, in_history=in_history) is None) == in_history
 
 
+@pytest.mark.slow
 def test_marks_reach_the_object_store_and_a_fresh_machine(shown, tmp_path):
     config = CheckpointConfig(remote=f"file://{tmp_path}/store", remote_keep_last=3)
     store, fresh, said = DurableStore(tmp_path / "here"), DurableStore(tmp_path / "fresh"), []

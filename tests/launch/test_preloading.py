@@ -276,6 +276,7 @@ def launch(folder, monkeypatch, script, *tokens):
     return [(row["preloaded"], row["mode"]) for row in found], job.shown
 
 
+@pytest.mark.slow
 def test_restarts_inherit_safe_imports_and_repeat_the_others(tmp_path, monkeypatch):
     found, shown = launch(tmp_path, monkeypatch, SCRIPT.replace("RESTARTS", "1"))
     assert found == [(True, "first")] * 4

@@ -30,6 +30,7 @@ def corruptions(run_dir):
     return [v for v in events(run_dir, "verdict") if v["syndrome"] == "silent_corruption"]
 
 
+@pytest.mark.slow
 def test_a_bit_flipped_in_the_last_steps_is_repaired_with_two_replicas(tmp_path):
     flip = schedule("kind:bit_flip,rank:1,at_step:22")
     tokens = "--nproc-per-node=2", "checkpoint.durable_every_steps=10", "checkpoint.keep_last=1"

@@ -61,6 +61,7 @@ def test_each_component_that_is_not_restored_is_noticed(tmp_path, capsys, interv
     assert found[-2:] == [("differs", None), ("exact", 0)]
 
 
+@pytest.mark.slow
 def test_rounding_is_close_and_still_hides_no_lost_state(tmp_path):
     attempts = ["mean", "count", "", "exp_avg_sq", "average"]
     checks = ["close"] * 2 + ["differs"] * 2

@@ -84,6 +84,7 @@ def script(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text(SCRIPT)
 
 
+@pytest.mark.slow
 def test_a_prefetched_batch_in_a_local_variable_is_caught():
     command = [sys.executable, "-m", "ftrain.launch.cli", "verify", "--nproc-per-node", "1"]
     command += ["--steps", "9", "--json", "train.py", "local", "--steps", "1"]

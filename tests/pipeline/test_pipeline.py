@@ -129,6 +129,7 @@ def changing_stages():
         train(Model(4, tied=True), 2, 15)
 
 
+@pytest.mark.slow
 def test_import_then_other_numbers_of_stages_then_export(tmp_path):
     reference = Model(6, tied=True).double()
     for parameter in reference.parameters():
