@@ -219,8 +219,7 @@ def test_a_load_takes_two_chunks_of_memory_at_most(tmp_path: Path, packed: bool)
     plan = plan_image([saved], lambda key: SHARE, 0, 16 << 20)
     write(path, plan, bytes(tensor_view(saved.tensor)), compress=packed)
     assert packed == (path.stat().st_size < (60 << 20))
-    (tmp_path / "peak.py").write_text(PEAK)
-    words = [sys.executable, str(tmp_path / "peak.py"), str(path), str(Path(__file__).parent)]
+    words = [sys.executable, "-c", PEAK, str(path), str(Path(__file__).parent)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) < 2 * (16 << 20)
