@@ -106,9 +106,7 @@ def under_torchrun(folder, command):
     return result(folder)
 
 
-@pytest.mark.parametrize(
-    "name", ["sft", "dpo", "kto", "grpo", pytest.param("rloo", marks=pytest.mark.soak)]
-)
+@pytest.mark.parametrize("name", ["sft", "dpo", "kto", "grpo", "rloo"])
 def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name, request):
     command = [f"trl.scripts.{name}", *COMMON.split(), *OPTIONS[name].split()]
     command += [f"--model_name_or_path={inputs / 'model'}", f"--dataset_name={inputs / name}"]
