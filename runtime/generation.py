@@ -45,7 +45,7 @@ class Generation:
         self.page = telemetry_page(environment, total_steps)
         self.on_heartbeat: Callable[[], None] | None = None  # called in the heartbeat's thread
         self._heartbeat: Heartbeat | None = None
-        self._doubtful: Boundary | None = None  # its snapshot was taken during a lapse
+        self._unconfirmed: Boundary | None = None  # its snapshot was taken during a lapse
 
     def open(self, writing: Writing) -> None:
         """Connect the backend and open the records; each checkpoint is written in ``writing``."""
@@ -102,13 +102,13 @@ class Generation:
         content = boundary.step, boundary.tensors, boundary.small, boundary.collectives
         if self.page[Word.LAPSED] or self.page[Word.WRITE_STEP]:
             self._write_if_asked(boundary, last=last)
-        if boundary is self._doubtful:
+        if boundary is self._unconfirmed:
             return True
         if kept := self.backend.capture(*content, last=last, copied_step_s=step_s):
             self.page[Word.KEPT_STEP] = boundary.step
         _unsaved = self.backend.unsaved
-        self._doubtful = boundary if kept and self.page[Word.LAPSED] and not last else None
-        return kept and self._doubtful is None
+        self._unconfirmed = boundary if kept and self.page[Word.LAPSED] and not last else None
+        return kept and self._unconfirmed is None
 
     def _write_if_asked(self, boundary: Boundary, *, last: bool) -> None:
         """Protection has lapsed, so the agent may want a checkpoint without a snapshot."""

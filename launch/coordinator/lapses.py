@@ -121,8 +121,8 @@ class JobLapses:
         began = min(report.phases.began_step for report in reports)
         committed = (r.committed for r in reports)
         protected = (r.protected if r.protected_in == hard.epoch else None for r in reports)
-        answer = max(snapshot, _LEAD_UPDATES * update)
-        every = max(config.every_steps, answer)
+        lead_steps = max(snapshot, _LEAD_UPDATES * update)
+        every = max(config.every_steps, lead_steps)
         every_s = 0.0 if config.every_steps else config.every_s
         first, copied = self._launch.account.first_step, self._summary.copied
         saved = hard.durable.step if hard.durable is not None else 0
@@ -134,14 +134,14 @@ class JobLapses:
                 start=began,
                 every_steps=snapshot and max(snapshot, update),
                 takes_s=takes_s[Tier.SNAPSHOT],
-                answer_steps=snapshot + 2 * update,
+                repair_timeout_steps=snapshot + 2 * update,
             ),
             Tier.PARITY: Copies(
                 newest=_oldest(protected),
                 start=began,
                 every_steps=parity and max(parity, update),
                 takes_s=takes_s[Tier.PARITY],
-                answer_steps=parity + 2 * update,
+                repair_timeout_steps=parity + 2 * update,
             ),
             Tier.CHECKPOINT: Copies(
                 newest=max(saved, min(first, began)),
@@ -149,7 +149,7 @@ class JobLapses:
                 every_steps=every if config.enabled else 0,
                 every_s=every_s,
                 takes_s=takes_s[Tier.CHECKPOINT],
-                answer_steps=2 * answer,
+                repair_timeout_steps=2 * lead_steps,
             ),
             Tier.UPLOAD: Copies(
                 newest=copied.step if copied is not None else None,

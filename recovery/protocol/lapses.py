@@ -38,7 +38,7 @@ class Copies:
     every_steps: int  # 0: no copies are promised at present
     every_s: float = 0.0
     takes_s: float = 0.0  # to make one
-    answer_steps: int = 0  # after a repair, until a copy is due
+    repair_timeout_steps: int = 0  # after a repair, until a copy is due
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class TierWatch:
         if self._saved < 0:
             self._saved = newest
             # A new coordinator doesn't start the count again, but gets the time for one copy.
-            before_s = min((step - newest) * step_s, limit_s - self._answer_s(copies))
+            before_s = min((step - newest) * step_s, limit_s - self._repair_timeout_s(copies))
             self._trained_s = max(0.0, before_s)
         elif copies.newest is not None and newest > self._saved:
             return self._restart_count(newest)
@@ -123,9 +123,12 @@ class TierWatch:
 
     def await_copy(self, copies: Copies) -> None:
         """Something is being done about the lapse: give it the time for one copy."""
-        self._repair_in_s, self._repair_in_steps = self._answer_s(copies), copies.answer_steps
+        self._repair_in_s, self._repair_in_steps = (
+            self._repair_timeout_s(copies),
+            copies.repair_timeout_steps,
+        )
 
-    def _answer_s(self, copies: Copies) -> float:
+    def _repair_timeout_s(self, copies: Copies) -> float:
         return max(GRACE_S[self.tier], INTERVALS * copies.takes_s)
 
     def _restart_count(self, saved: int) -> Lapse | None:

@@ -73,13 +73,14 @@ class Pacer:
             return every << max(0, spared.bit_length() - 1)
         return every * self._lag.lean_intervals if self.client.lean else every
 
-    def wait_for_parity(self, step: int) -> None:
+    def wait_for_parity(self, step: int | None = None) -> None:
         """Once per update, wait if completing ``step`` would leave parity too far behind.
 
         Under the budget there is no such bound, and only lean mode waits, for a free slot.
         """
         unchecked, self._lag_unchecked = self._lag_unchecked, False
-        if not unchecked:
+        step = self._previous if step is None else step
+        if not unchecked or step is None:
             return
         needs_slot = self.client.lean and self._is_due(step + 1, 0.0)
         required = self._lag.required_step(step, needs_slot=needs_slot)
