@@ -45,7 +45,6 @@ class Generation:
         self.page = telemetry_page(environment, total_steps)
         self.on_heartbeat: Callable[[], None] | None = None  # called in the heartbeat's thread
         self._heartbeat: Heartbeat | None = None
-        self._unconfirmed: Boundary | None = None  # its snapshot was taken during a lapse
 
     def open(self, writing: Writing) -> None:
         """Connect the backend and open the records; each checkpoint is written in ``writing``."""
@@ -94,23 +93,22 @@ class Generation:
             self._heartbeat = Heartbeat(self.page, poll, self.on_heartbeat)
 
     def snapshot(self, boundary: Boundary, *, last: bool, step_s: float = 0.0) -> bool:
-        """Offer a step boundary to the backend; returns whether the backend saves it.
-
-        During a lapse a snapshot does not count as saved, so a stop offers the boundary again.
-        """
+        """Offer a step boundary to the backend; returns whether the backend saves it."""
         global _unsaved
         content = boundary.step, boundary.tensors, boundary.small, boundary.collectives
-        if self.page[Word.LAPSED] or self.page[Word.WRITE_STEP]:
-            self._write_if_asked(boundary, last=last)
-        if boundary is self._unconfirmed:
-            return True
+        if self.lapsed or self.page[Word.WRITE_STEP]:
+            self.write_if_asked(boundary, last=last)
         if kept := self.backend.capture(*content, last=last, copied_step_s=step_s):
             self.page[Word.KEPT_STEP] = boundary.step
         _unsaved = self.backend.unsaved
-        self._unconfirmed = boundary if kept and self.page[Word.LAPSED] and not last else None
-        return kept and self._unconfirmed is None
+        return kept
 
-    def _write_if_asked(self, boundary: Boundary, *, last: bool) -> None:
+    @property
+    def lapsed(self) -> bool:
+        """Whether a snapshot may never reach a checkpoint, even one that was taken already."""
+        return bool(self.page[Word.LAPSED])
+
+    def write_if_asked(self, boundary: Boundary, *, last: bool) -> None:
         """Protection has lapsed, so the agent may want a checkpoint without a snapshot."""
         page, backend, step = self.page, self.backend, boundary.step
         asked = last or page[Word.UPDATED_STEP] < page[Word.WRITE_STEP] <= step

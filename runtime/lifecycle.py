@@ -117,6 +117,7 @@ class StepLifecycle:
         self._in_optimizer = False
         self._clock = StepClock()
         self._pending: Boundary | None = None
+        self._pending_captured = False  # it has a snapshot, and is needed only in a lapse
         self._updated_to = -1  # the newest boundary after an update
         self._skipped_to = -1  # the newest boundary after a skipped update
         self._checked_loss: tuple[int, float] | None = None
@@ -522,7 +523,7 @@ class StepLifecycle:
 
     def _keep_pending(self) -> None:
         pending, self._pending = None if self.rollback.requested else self._pending, None
-        if pending is None:
+        if pending is None or (self._pending_captured and not self.generation.lapsed):
             return
         in_memory = isinstance(self.generation.backend, SnapshotBackend)
         frozen = in_memory and pending.writes is None
@@ -540,12 +541,16 @@ class StepLifecycle:
                 "the run continues from an earlier one. snapshot.every_steps=1 avoids that"
             )
             return
-        self.generation.snapshot(pending, last=True)
+        if self._pending_captured:
+            self.generation.write_if_asked(pending, last=True)
+        else:
+            self.generation.snapshot(pending, last=True)
 
     def _describe(self, collectives: int) -> Boundary:
         run, strategy = self.run, self.strategy
         described = run.describe(strategy.state())
         self._pending = Boundary.now(run.step, *described, collectives, strategy.connected)
+        self._pending_captured = False
         return self._pending
 
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
@@ -554,8 +559,8 @@ class StepLifecycle:
         run, strategy, boundary = self.run, self.strategy, self._describe(collectives)
         copied = strategy.has_live_copy and self._steps_done > 1
         step_s = self.generation.records.median_s if copied else 0.0
-        if self.generation.snapshot(boundary, last=run.finished or force, step_s=step_s):
-            self._pending = None
+        last = run.finished or force
+        self._pending_captured = self.generation.snapshot(boundary, last=last, step_s=step_s)
 
     # ---- ending
 

@@ -217,7 +217,7 @@ class RunState:
 
 @dataclass(frozen=True, slots=True)
 class Boundary:
-    """A step boundary that has no snapshot yet.  It must be dropped before an optimizer steps.
+    """A step boundary that can still be saved.  It must be dropped before an optimizer steps.
 
     Args:
         small: everything but the tensors, encoded.

@@ -4,6 +4,7 @@ from lapse_runs import break_snapshots, endless, stop_and_resume
 
 
 def test_a_stop_during_a_lapse_saves_the_newest_update(tmp_path):
-    with endless(tmp_path, "cuda") as launch:
+    # The rank took that update's snapshot before it heard of the lapse.
+    with endless(tmp_path, "cuda", "snapshot.every_steps=1") as launch:
         break_snapshots(launch)
         stop_and_resume(launch, "cuda", ranks=1)

@@ -37,7 +37,7 @@ def train(step, model, optimizer):
 model, optimizer = build()
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=steps)
 for step, _ in session.steps():
-    time.sleep(0.05)
+    time.sleep(0 if step % 2 else 0.1)  # so orders arrive between an update and the next boundary
     dist.barrier()
     train(step, model, optimizer)
 session.close()
