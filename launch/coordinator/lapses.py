@@ -14,7 +14,14 @@ from ftrain.comms.background import off_loop
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.transitions import Phase
-from ftrain.comms.protocol.messages import NodeReport, Notice, Repair, RepairOrder, VersionId
+from ftrain.comms.protocol.messages import (
+    NodeReport,
+    Notice,
+    Repair,
+    RepairOrder,
+    RestoreLevel,
+    VersionId,
+)
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.reporting.lapses import lapse_text
@@ -22,6 +29,7 @@ from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.lapses import FINAL, Copies, Lapse, Tier, TierWatch, next_repair
 
 _LOOK_S = 0.25
+_FROM_SNAPSHOTS = (RestoreLevel.MEMORY, RestoreLevel.PARITY)
 _LEAD_UPDATES = 4  # a checkpoint is ordered for a step ahead of the ranks
 # Slow rates per node, for copies whose duration is not measured, or not yet.
 _MEMORY_BYTES_PER_S, _TRANSFER_BYTES_PER_S = 1e9, 5e7
@@ -56,6 +64,7 @@ class JobLapses:
         self._watches = {tier: TierWatch(tier, self._launch.lapses.get(tier)) for tier in Tier}
         self._order = RepairOrder(0, Repair.NONE)
         self._probe: asyncio.Task[str] | None = None
+        self._epoch = 0  # of the previous look
         self._written = 0  # changes while checkpoint files are written
         self._updated = VersionId(0, 0)  # the newest update of any rank
 
@@ -82,7 +91,10 @@ class JobLapses:
         if self._machine.phase is not Phase.RUNNING or not step:
             return
         copies, step_s = self._copies(reports), max(report.step_s for report in reports)
+        before, self._epoch = self._epoch, self._machine.hard.epoch
         for tier, watch in self._watches.items():
+            if before != self._epoch:
+                watch.begin(step, now_s)
             if lapse := watch.look(step, step_s, copies[tier], now_s):
                 self._report(lapse)
         upload = self._watches[Tier.UPLOAD]
@@ -120,6 +132,9 @@ class JobLapses:
         parity = max(report.protection.parity_steps for report in reports)
         began = min(report.phases.began_step for report in reports)
         committed = (r.committed for r in reports)
+        # A generation may have failed before its newest snapshot was seen here.
+        plan = hard.formation.restore if hard.formation is not None else None
+        restored = plan.version if plan is not None and plan.level in _FROM_SNAPSHOTS else None
         protected = (r.protected if r.protected_in == hard.epoch else None for r in reports)
         lead_steps = max(snapshot, _LEAD_UPDATES * update)
         every = max(config.every_steps, lead_steps)
@@ -130,7 +145,7 @@ class JobLapses:
             copied = None
         return {
             Tier.SNAPSHOT: Copies(
-                newest=_oldest(v if v and v.epoch == hard.epoch else None for v in committed),
+                newest=_oldest(v if v and v.epoch == hard.epoch else restored for v in committed),
                 start=began,
                 every_steps=snapshot and max(snapshot, update),
                 takes_s=takes_s[Tier.SNAPSHOT],

@@ -78,15 +78,20 @@ class TierWatch:
         self._remind_steps = 4 * lapse.at_risk_steps if lapse else 0
         self._repair_in_s, self._repair_in_steps = 0.0, 0
 
+    def begin(self, step: int, now_s: float) -> None:
+        """Before the first :meth:`look` at a generation: its start-up was no training."""
+        self._step, self._seen_s = step, now_s
+
     def look(self, step: int, step_s: float, copies: Copies, now_s: float) -> Lapse | None:
         """All ranks have completed the update of ``step``.  Returns a lapse that has just begun,
         ended, or grown to four times the size that was last reported."""
-        grace_s, first = GRACE_S[self.tier], self._step < 0
+        grace_s = GRACE_S[self.tier]
         limit_s = max(grace_s, INTERVALS * max(copies.every_s, copies.takes_s))
-        steps = 0 if first else max(0, step - self._step)
+        steps = max(0, step - self._step)
         trained_s = min(now_s - self._seen_s, _PAUSE_SHARE * limit_s) if steps else 0.0
         if step != self._step:
-            self._step, self._seen_s, self._step_s = step, now_s, step_s
+            self._step, self._seen_s = step, now_s
+        self._step_s = step_s
         self._trained_s += trained_s
         self._repair_in_s -= trained_s
         self._repair_in_steps -= steps

@@ -45,7 +45,8 @@ class Job:
         self.repair, self.disk, self.writing = Repair.NONE, "", False
         self.summary, self.uploads, self.save = RunSummary(), mock.Mock(), mock.Mock()
         self.summary.enter_launch("a", 0).memory[0] = MemoryData(0, 3 << 20, 3, 1)
-        self.phase, self.hard = Phase.RUNNING, SimpleNamespace(epoch=1, snapshots=True)
+        self.phase = Phase.RUNNING
+        self.hard = SimpleNamespace(epoch=1, snapshots=True, formation=None)
         self.new_coordinator()
 
     def new_coordinator(self):
@@ -85,6 +86,12 @@ class Job:
                 self.copy(tier)
             self.look()
 
+    def restart(self, level):
+        """From a copy of the newest update. Reports go on showing the first generation's copies."""
+        plan = SimpleNamespace(level=level, version=VersionId(self.hard.epoch, self.step))
+        self.hard.epoch, self.hard.formation = self.hard.epoch + 1, SimpleNamespace(restore=plan)
+        self.now_s += 600
+
     def copy(self, tier):
         if (step := self.due.pop(tier, None)) is not None:
             self.copies[tier], self.copied_s[tier] = step, self.now_s
@@ -118,6 +125,24 @@ def false_alarms():
 
 def test_a_healthy_job_has_no_lapse_despite_long_evaluations():
     assert not false_alarms()
+
+
+def test_the_time_of_many_restarts_in_a_row_is_no_lapse():
+    for job in map(Job, SEEDS):
+        job.broken, job.step_s = set(TIERS), 0.001
+        for _ in range(100):
+            job.restart("memory")
+            job.train(2)
+        assert not job.told
+
+
+@pytest.mark.parametrize("level", ["memory", "parity", "durable"])
+def test_a_restored_snapshot_counts_although_no_report_has_shown_it(level):
+    for job in map(Job, SEEDS):
+        for _ in range(100):
+            job.train(2)
+            job.restart(level)
+        assert any(one["tier"] == "snapshot" for one in job.told) == (level == "durable")
 
 
 @pytest.mark.parametrize(("name", "value"), [("_PAUSE_SHARE", 1e9), ("INTERVALS", 1)])
