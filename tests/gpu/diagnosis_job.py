@@ -77,7 +77,7 @@ for step in steps:
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()
-    if session and options.get("log"):
+    if session and step >= options.get("log_from", 10**6):
         session.log(loss=loss)
 digest = hashlib.sha256()
 for parameter in net.parameters():

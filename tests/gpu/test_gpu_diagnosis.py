@@ -44,7 +44,7 @@ def step_records(launch, rank=0):
 
 @pytest.mark.parametrize(
     ("tokens", "options"),
-    [(("snapshot=off",), {"fsdp": True}), ((), {"log": True})],
+    [(("snapshot=off",), {"fsdp": True}), ((), {"log_from": 0})],
     ids=["nothing holds the host back", "snapshots and log"],
 )
 def test_steps_longer_than_hang_s_are_no_hang_and_are_timed(tmp_path, tokens, options):
@@ -83,7 +83,7 @@ def plain_weights(tmp_path_factory):
 
 
 def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, capsys):
-    options = {"steps": 12, "fault_at": 5, "faulty_s": 3600, "log": True}
+    options = {"steps": 12, "fault_at": 5, "faulty_s": 3600, "log_from": 0}
     launch = run(tmp_path, *WITH_A_SPARE, *IMPATIENT, **options)
     assert results(tmp_path, "weights") == plain_weights
     verdicts = [one for one in launch.events("verdict") if one["action"] == "restart"]
@@ -117,6 +117,9 @@ def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, op
 def test_a_slow_gpu_is_named(tmp_path, fsdp):
     tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")
     options = {"gpu_s": 0.2, "uneven": 0.05, "fault_at": 15, "faulty_s": 0.8, "fsdp": fsdp}
+    # After the verdict. A host that logs nothing may be a whole interval ahead at the swap, and
+    # steps that no GPU has finished leave the restart check nothing to compare.
+    options["log_from"] = 28
     tokens += ("detection.digest_every_steps=1",)
     launch = run(tmp_path, *tokens, steps=27 if fsdp else 54, **options)
     first, *_ = verdicts = launch.events("verdict")
