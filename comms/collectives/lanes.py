@@ -25,8 +25,9 @@ from ftrain.comms.protocol.chunk_frames import Head
 from ftrain.comms.protocol.handshake import Identity
 
 _TCP_INFO_BYTES = 232  # of Linux 4.1 and newer: tcpi_bytes_acked at 120, tcpi_bytes_received at 128
-# tcpi_state, tcpi_retransmits, tcpi_probes, and since Linux 4.10 tcpi_busy_time, tcpi_rwnd_limited
-_TCP_SENDING = struct.Struct("=BxBB164xQQ")
+# tcpi_state, _retransmits, _probes, _unacked, _bytes_acked; since 4.10 _busy_time, _rwnd_limited
+_TCP_SENDING = struct.Struct("=BxBB20xI92xQ40xQQ")
+_SEGMENT_BYTES = 1400
 _ESTABLISHED = 1
 
 
@@ -170,21 +171,27 @@ def read_tcp_state(sockets: Sequence[socket.socket], state: TcpState) -> None:
     """Update ``state`` from a link's connections.
 
     The kernel of a stopped or busy process still acknowledges data and answers window probes, so
-    only the network or a dead host leaves them unanswered.
+    only the network or a dead host leaves them unanswered.  But it delays the acknowledgement of a
+    lone segment, so the time since the previous call counts as busy only if more was in flight.
     """
-    busy_us, timed_out = [], []
+    busy_us, timed_out, acked_bytes, in_flight = [], [], 0, False
     for sock in sockets:
         with suppress(OSError):  # it is closed
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_SENDING.size)
             fields = _TCP_SENDING.unpack(info.ljust(_TCP_SENDING.size, b"\0"))
-            tcp_state, retransmits, probes, total_us, window_closed_us = fields
+            tcp_state, retransmits, probes, segments, acked, total_us, window_closed_us = fields
+            acked_bytes += acked
+            in_flight = in_flight or segments > 1 or retransmits > 0
             busy_us.append(total_us - window_closed_us)
             if tcp_state == _ESTABLISHED:
                 timed_out.append(retransmits > 0 or probes > 1)
     state.connections = len(timed_out)
     state.unacknowledged = bool(timed_out) and all(timed_out)
     if busy_us:
-        state.busy_s = sum(busy_us) / len(busy_us) / 1e6
+        kernel_busy_s = sum(busy_us) / len(busy_us) / 1e6
+        if in_flight or acked_bytes - state.acked_bytes >= _SEGMENT_BYTES:
+            state.busy_s += max(0.0, kernel_busy_s - state.kernel_busy_s)
+        state.kernel_busy_s, state.acked_bytes = kernel_busy_s, acked_bytes
 
 
 def shut(sock: socket.socket) -> None:

@@ -1,10 +1,13 @@
-"""The rules for slow links, on made-up counters."""
+"""The rules for slow links, on made-up counters, and how the kernel's are read."""
 
 import math
+import socket
 
 import pytest
+from launching import wait_for
 
-from ftrain.comms.collectives.counters import LinkTraffic
+from ftrain.comms.collectives.counters import LinkTraffic, TcpState
+from ftrain.comms.collectives.lanes import read_tcp_state
 from ftrain.comms.events import EventLog
 from ftrain.comms.fleet.link_reporter import LinkReporter
 from ftrain.comms.fleet.protocol.messages import LinkCounters, Member, View
@@ -82,6 +85,20 @@ def test_no_verdict(intervals):
 def test_invalid_counters_are_refused(value):
     assert fault_of_counters(LinkCounters(1, 0, value, 0.0))
     assert not fault_of_counters(LinkCounters(1, 0, 0.0, 0.0))
+
+
+def test_a_header_that_waits_for_a_delayed_acknowledgement_does_not_make_a_link_busy():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as sender,
+        server.accept()[0] as late,
+    ):
+        state = TcpState()
+        while state.kernel_busy_s < 0.03:
+            late.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+            sent = state.acked_bytes + sender.send(bytes(52))
+            wait_for(lambda sent=sent: read_tcp_state([sender], state) or state.acked_bytes >= sent)
+    assert state.busy_s == 0
 
 
 def test_only_tcp_links_that_carry_data_are_reported():
