@@ -52,6 +52,8 @@ def idle():
 
 for step in steps:
     now = failure if step == failure_step else ""
+    if now:
+        gpu_controls.wait_for_fingerprints()
     loss = model(torch.randn(4, 32, device=device) + rank).square().mean()
     if now == "watchdog":
         pending = torch.ones(1, device=device)

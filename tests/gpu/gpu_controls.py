@@ -6,6 +6,7 @@ They work on emulated and on real GPUs, unless a docstring says otherwise.
 import ctypes
 import functools
 import os
+import threading
 import time
 from contextlib import contextmanager
 
@@ -118,6 +119,13 @@ def random_delays(seed, at_most_s=0.02):
         yield
     finally:
         _driver().emulator_exchange_random_delays(*values)
+
+
+def wait_for_fingerprints():
+    """Before a fault: the restart check can't compare a step that the GPU has not finished."""
+    for thread in threading.enumerate():
+        if thread.name == "ftrain-sample":
+            thread.join()
 
 
 _step_events = []

@@ -87,6 +87,7 @@ class Probe:
         if step != OPTIONS.get("fault_at") or Path(f"waiting-{RANK}").exists():
             return
         torch.cuda.synchronize()
+        gpu_controls.wait_for_fingerprints()
         Path(f"waiting-{RANK}").write_text(f"{os.getpid()} {os.getppid()}\n")
         while True:  # until the test kills this rank, or the agent does after a peer's death
             signal.pause()

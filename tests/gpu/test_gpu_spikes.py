@@ -20,6 +20,7 @@ for step, _ in session.steps():
         print(json.dumps({{"step": step, "count": count}}), file=file)
     if step == 44 and not os.path.exists("killed"):  # the onset has not been read yet
         open("killed", "w").close()
+        gpu_controls.wait_for_fingerprints()
         os.kill(os.getpid(), 9)
     (model(inputs).square().mean() + 1).backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)

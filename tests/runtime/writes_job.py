@@ -33,7 +33,7 @@ if device == "cpu":
     alias, late_copies = layers[2].weight.detach().numpy(), nullcontext
     train, evaluate = optimizer.train, optimizer.eval
 else:
-    from gpu_controls import slow_side_streams
+    from gpu_controls import slow_side_streams, wait_for_fingerprints
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     alias, late_copies = layers[2].weight.data, lambda: slow_side_streams(0.1)
@@ -55,6 +55,8 @@ with late_copies():
         marker = Path(f"killed{step}")
         if str(step) in kills and rank == kills.index(str(step)) % ranks and not marker.exists():
             marker.touch()
+            if device == "cuda":
+                wait_for_fingerprints()
             os.kill(os.getpid(), signal.SIGKILL)
         optimizer.step()
         optimizer.zero_grad()
