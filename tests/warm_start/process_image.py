@@ -10,6 +10,7 @@ _HOLE_BYTES = 1 << 30  # after the pages: realloc may extend a mapping of the la
 _ZEROS = bytes(1 << 20)
 _PRIVATE, _ANONYMOUS, _FIXED_NOREPLACE = 0x2, 0x20, 0x100000
 _READ_WRITE, _SET_PARENT_DEATH_SIGNAL = 3, 1
+_PRESENT_OR_SWAPPED, _OF_FILE = 0xC0, 0x20  # in the top byte of a pagemap entry
 _KERNELS = ("[vvar", "[vdso]")  # moved to where the stored libc expects them
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -32,6 +33,30 @@ def _regions(pid):
                 region = start, end - start, fields[1], int(fields[2], 16), " ".join(fields[5:])
             elif fields[0] == "Anonymous:" and region[4] != "[vsyscall]":
                 yield *region, fields[1] != "0"
+
+
+def _split_libraries(pid, folder):
+    """:func:`_regions`, with large mappings of libraries cut into written and unwritten parts.
+
+    CUDA's libraries have 400 MB of kernels in their data segments, which nothing writes to.
+    """
+    from itertools import groupby
+
+    with open(f"/proc/{pid}/pagemap", "rb", 0) as pagemap:
+        for start, size, permissions, offset, name, written in _regions(pid):
+            is_library = name.startswith("/") and os.path.dirname(name) != folder
+            if not (written and is_library and size > 4 * len(_ZEROS)):
+                yield start, size, permissions, offset, name, written
+                continue
+            flags = os.pread(pagemap.fileno(), size // _PAGE * 8, start // _PAGE * 8)[7::8]
+            own = [bool(flag & _PRESENT_OR_SWAPPED and not flag & _OF_FILE) for flag in flags]
+            count, at = len(_ZEROS) // _PAGE, 0
+            for changed, chunks in groupby(
+                (own[n : n + count] for n in range(0, len(own), count)), any
+            ):
+                length = _PAGE * sum(map(len, chunks))
+                yield start + at, length, permissions, offset + at, name, changed
+                at += length
 
 
 def die_with_parent():
@@ -81,11 +106,11 @@ def store(path, switch, sources):
 
 def _write(path, pid, switch, sources):
     """The file holds the written pages, a table of all regions, and the offset of that table."""
-    table, draft = [], f"{path}.{pid}"
+    table, draft, folder = [], f"{path}.{pid}", os.path.dirname(path)
     with open(f"/proc/{pid}/mem", "rb", 0) as memory, open(draft, "wb") as image:
-        for start, size, permissions, offset, name, written in _regions(pid):
+        for start, size, permissions, offset, name, written in _split_libraries(pid, folder):
             protection = sum(1 << bit for bit in range(3) if permissions[bit] != "-")
-            if os.path.dirname(name) == os.path.dirname(path) and name != switch._name:
+            if os.path.dirname(name) == folder and name != switch._name:
                 name, written = "", True  # of the image on which this one is built
             table.append((start, size, protection, name, offset, image.tell() if written else -1))
             if written:

@@ -16,7 +16,7 @@ _READ_AT_IMPORT = (
 )
 _READ_LATER = (
     *("TORCHELASTIC_", "TORCH_NCCL_", "TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR"),
-    "PYTHONPATH",
+    *("PYTHONPATH", "PYTHONBREAKPOINT", "PYTORCH_NVML_BASED_CUDA_CHECK"),
 )
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
 _NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
@@ -36,6 +36,8 @@ def become(options, layers, command):
     }
     if "pytest-of-" in repr(variables):  # one test's folder: the image would be used once
         return
+    if variables.get("PYTHONUNBUFFERED"):  # the same as -u
+        options = [option for option in options if option != "-u"]
     try:
         _load(_image(options, variables, layers), command)
     except OSError:
@@ -50,7 +52,7 @@ def _load(path, command):
 
 def _image(options, variables, layers):
     """The path of an image that is up to date. A failure to build it is remembered."""
-    if len(layers) == 1:
+    if all(layer.startswith(("ftrain.", "torch.distributed.run")) for layer in layers[1:]):
         variables = {k: v for k, v in variables.items() if not k.startswith(_NOT_TORCHS)}
     installed = os.stat(_PACKAGES).st_mtime_ns
     folder = os.path.join(sys.prefix, "warm-start", str(installed))
