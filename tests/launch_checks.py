@@ -15,6 +15,9 @@ _OURS = re.compile(r"/ftrain/(launch|runtime|recovery|snapshot|checkpoint|comms|
 _BUGS = re.compile(
     "(Assertion|Attribute|Index|Key|Name|Type|UnboundLocal|Value|ZeroDivision|Buffer)Error"
 )
+# As an expected verdict: exact if a step is repeated, else unchecked. After a kill at a snapshot,
+# ftrain may go back one update for the check, unless that snapshot's checkpoint is published first.
+EXACT_IF_REPEATED = "exact if repeated"
 _INTERRUPTED = ("another failure came first", "the job ended first")
 
 
@@ -44,7 +47,7 @@ def rows(path):
 
 def check_launch(run_dir, shown, expected, since_s=0.0):
     """Check the terminal's output, and what was logged from Unix time ``since_s`` on."""
-    verdicts = []
+    verdicts, repeated = [], []
     paths = sorted(run_dir.glob("**/events.jsonl"))  # a fleet has one for each group
     jobs = [[event for event in rows(path) if event.get("wall_s", 0) >= since_s] for path in paths]
     for events in jobs:
@@ -60,10 +63,14 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
                 assert saved or tier in lapses, f"unexpected: {event['text']}"
             elif event["kind"] == "incident":
                 verdicts.append(event["check"])
+                repeated.append(event["steps_recomputed"])
                 right = verdicts_for(event, formations, expected.update_steps)
                 assert expected.checks is not None or event["check"] in right, event["text"]
     if (checks := expected.checks) is not None:
         right = [checks] * len(verdicts) if isinstance(checks, str) else list(checks)
+        for index, steps in enumerate(repeated[: len(right)]):
+            if right[index] == EXACT_IF_REPEATED:
+                right[index] = "exact" if steps else "unchecked"
         assert verdicts == right, f"the restart check said {verdicts}, not {right}"
     if not expected.tracebacks:
         logs = [log for log in run_dir.glob("**/stderr.log") if log.stat().st_mtime >= since_s]

@@ -4,7 +4,7 @@ import json
 import traceback
 
 import pytest
-from launch_checks import Expected, check_launch
+from launch_checks import EXACT_IF_REPEATED, Expected, check_launch
 from launching import PATIENT, with_settings
 
 from ftrain.comms.addresses import parse_address
@@ -39,6 +39,9 @@ def test_verdicts(tmp_path):
     assert not passes(tmp_path, [incident("close", 0)])
     assert not passes(tmp_path, [incident("unchecked", 0)], checks="exact")
     assert not passes(tmp_path, [], checks=["exact"])
+    both = [incident("exact", 1), incident("unchecked", 0)]
+    assert passes(tmp_path, both, checks=EXACT_IF_REPEATED)
+    assert not passes(tmp_path, [incident("unchecked", 1)], checks=EXACT_IF_REPEATED)
 
 
 def test_lapses(tmp_path):

@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from forked_script import DEEPSPEED
+from launch_checks import EXACT_IF_REPEATED
 from launching import SETTINGS, Launch, launched, rows, wait_for
 from s3_server import free_port
 
@@ -18,7 +19,7 @@ from ftrain.launch.agent.rank_environment import server_environment
 HERE = Path(__file__).parent
 # With 7 steps in an epoch, a restart goes back to step 0, 5, 7 (between epochs), 10, 14 or 15.
 SNAPSHOTS = ("snapshot.every_steps=5", "checkpoint.every_steps=7")
-TRAINED = ["trained", 0]  # a kill after the last step, which leaves none to repeat
+TRAINED = ["trained", 0]  # a kill after the last step
 
 # For ``warm_imports``. Accelerate and Trainer import DeepSpeed whenever it is installed.
 FRAMEWORKS = (
@@ -81,7 +82,7 @@ def killed(
         stale.unlink()
     tokens = (f"--nproc-per-node={ranks}", "--max-restarts=9", "launch.threads_per_rank=1", *tokens)
     settings = (*SETTINGS, "snapshot.finish_capture_s=10") if snapshots else ()
-    checks = checks or ["unchecked" if kill == TRAINED else "exact" for kill in kills]
+    checks = checks or [EXACT_IF_REPEATED if kill == TRAINED else "exact" for kill in kills]
     with Launch(folder, *tokens, *snapshots, settings=settings, checks=checks) as launch:
         if "preempted" in options:
             wait_for(lambda: (folder / "waits").exists() or launch.popen.poll() is not None, 280)
