@@ -34,8 +34,7 @@ class TcpState:
     connections: int = 0  # 0: the link is shared memory, or closed
     busy_s: float = 0.0  # with data in flight and the receiver's window open; mean of connections
     unacknowledged: bool = False  # every connection has timed out waiting for an acknowledgement
-    kernel_busy_s: float = 0.0  # the kernel's counters at the previous reading
-    acked_bytes: int = 0
+    readings: tuple[tuple[int, ...], ...] = ()  # the newest counters of each connection
 
 
 @dataclass(frozen=True, slots=True)

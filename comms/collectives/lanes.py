@@ -14,7 +14,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from weakref import WeakSet
 
 import numpy as np
@@ -25,9 +25,9 @@ from ftrain.comms.protocol.chunk_frames import Head
 from ftrain.comms.protocol.handshake import Identity
 
 _TCP_INFO_BYTES = 232  # of Linux 4.1 and newer: tcpi_bytes_acked at 120, tcpi_bytes_received at 128
-# tcpi_state, _retransmits, _probes, _unacked, _bytes_acked; since 4.10 _busy_time, _rwnd_limited
-_TCP_SENDING = struct.Struct("=BxBB20xI92xQ40xQQ")
+_TCP_SENDING = struct.Struct("=BxBB20xI92xQ12xI24xQQ44xI")
 _SEGMENT_BYTES = 1400
+_ACK_BYTES_MAX = 128 * 1024  # a receiver that keeps up acknowledges less at a time
 _ESTABLISHED = 1
 
 
@@ -167,31 +167,51 @@ def tcp_bytes(sock: socket.socket, *, received: bool) -> int:
     return int.from_bytes(info[128:136] if received else info[120:128], sys.byteorder)
 
 
+class _Sending(NamedTuple):
+    """Fields of Linux's ``tcp_info``; 0 in kernels that lack them."""
+
+    state: int
+    retransmits: int
+    probes: int
+    unacked: int  # segments
+    bytes_acked: int
+    segs_in: int
+    busy_us: int  # since 4.10
+    rwnd_limited_us: int
+    snd_wnd: int  # since 5.4
+
+
 def read_tcp_state(sockets: Sequence[socket.socket], state: TcpState) -> None:
     """Update ``state`` from a link's connections.
 
     The kernel of a stopped or busy process still acknowledges data and answers window probes, so
-    only the network or a dead host leaves them unanswered.  But it delays the acknowledgement of a
-    lone segment, so the time since the previous call counts as busy only if more was in flight.
+    only the network or a dead host leaves them unanswered.
     """
-    busy_us, timed_out, acked_bytes, in_flight = [], [], 0, False
+    found = []
     for sock in sockets:
         with suppress(OSError):  # it is closed
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_SENDING.size)
-            fields = _TCP_SENDING.unpack(info.ljust(_TCP_SENDING.size, b"\0"))
-            tcp_state, retransmits, probes, segments, acked, total_us, window_closed_us = fields
-            acked_bytes += acked
-            in_flight = in_flight or segments > 1 or retransmits > 0
-            busy_us.append(total_us - window_closed_us)
-            if tcp_state == _ESTABLISHED:
-                timed_out.append(retransmits > 0 or probes > 1)
+            found.append(_Sending(*_TCP_SENDING.unpack(info.ljust(_TCP_SENDING.size, b"\0"))))
+    timed_out = [c.retransmits > 0 or c.probes > 1 for c in found if c.state == _ESTABLISHED]
     state.connections = len(timed_out)
     state.unacknowledged = bool(timed_out) and all(timed_out)
-    if busy_us:
-        kernel_busy_s = sum(busy_us) / len(busy_us) / 1e6
-        if in_flight or acked_bytes - state.acked_bytes >= _SEGMENT_BYTES:
-            state.busy_s += max(0.0, kernel_busy_s - state.kernel_busy_s)
-        state.kernel_busy_s, state.acked_bytes = kernel_busy_s, acked_bytes
+    if found and len(found) == len(state.readings):
+        before = map(_Sending._make, state.readings)
+        state.busy_s += sum(map(_busy_s, before, found)) / len(found)
+    state.readings = tuple(found)
+
+
+def _busy_s(before: _Sending, now: _Sending) -> float:
+    """The time in flight between two readings, unless it went into delayed acknowledgements.
+
+    The receiver's kernel delays them by 40 ms or more for a lone segment, and for everything while
+    its process does not read.  Each then covers a whole flight, and shrinks the window.
+    """
+    acked_bytes, acks = now.bytes_acked - before.bytes_acked, now.segs_in - before.segs_in
+    lone = acked_bytes < _SEGMENT_BYTES and now.unacked <= 1 and not now.retransmits
+    unread = now.snd_wnd < before.snd_wnd and acked_bytes > acks * _ACK_BYTES_MAX
+    busy_us = now.busy_us - before.busy_us - (now.rwnd_limited_us - before.rwnd_limited_us)
+    return 0.0 if lone or unread else max(0, busy_us) / 1e6
 
 
 def shut(sock: socket.socket) -> None:

@@ -30,8 +30,7 @@ ALL_ANSWER = {"silence_ticks": 200, "patient_ticks": 200}  # on a busy machine, 
 def add_up(pipe, coordinator, member, host, connections):
     """Whenever asked: a sum with one bit for each member that is in it, or why there is none."""
     torch.set_num_threads(1)
-    # On a busy machine the link may seem long and keep BBR, whose pacing can really slow it down.
-    ring = RingSettings(share_memory=False, connections=connections, congestion="reno")
+    ring = RingSettings(share_memory=False, connections=connections)
     settings = FleetSettings(ring=ring, report_s=0.3)
     fleet = Fleet(coordinator, RUN, SECRET, member, 1, bind=host, settings=settings)
     fleet.wait_for_view(WAIT_S)

@@ -7,7 +7,7 @@ import pytest
 from launching import wait_for
 
 from ftrain.comms.collectives.counters import LinkTraffic, TcpState
-from ftrain.comms.collectives.lanes import read_tcp_state
+from ftrain.comms.collectives.lanes import _busy_s, _Sending, read_tcp_state
 from ftrain.comms.events import EventLog
 from ftrain.comms.fleet.link_reporter import LinkReporter
 from ftrain.comms.fleet.protocol.messages import LinkCounters, Member, View
@@ -94,11 +94,27 @@ def test_a_header_that_waits_for_a_delayed_acknowledgement_does_not_make_a_link_
         server.accept()[0] as late,
     ):
         state = TcpState()
-        while state.kernel_busy_s < 0.03:
+
+        def read():
+            read_tcp_state([sender], state)
+            return state.readings[0]
+
+        while read().busy_us < 30_000:
             late.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
-            sent = state.acked_bytes + sender.send(bytes(52))
-            wait_for(lambda sent=sent: read_tcp_state([sender], state) or state.acked_bytes >= sent)
+            sender.send(bytes(52))
+            wait_for(lambda: not read().unacked)
     assert state.busy_s == 0
+
+
+@pytest.mark.parametrize(
+    ("acks", "window", "busy_s"),
+    [(1, 28_345_344, 0), (19, 28_345_344, 0.052), (1, 29_450_240, 0.052)],
+    ids=["the receiver is stopped", "it waits for a whole chunk", "it reads"],
+)
+def test_a_receiver_that_does_not_read_does_not_make_a_link_busy(acks, window, busy_s):
+    before = _Sending(1, 0, 0, 830, 0, 0, 0, 0, snd_wnd=29_450_240)
+    now = before._replace(bytes_acked=1_201_840, segs_in=acks, busy_us=52_000, snd_wnd=window)
+    assert _busy_s(before, now) == busy_s
 
 
 def test_only_tcp_links_that_carry_data_are_reported():

@@ -3,7 +3,7 @@
 All links of a ring carry the same bytes in the same wall time, so throughput says nothing.  The
 rules use bytes per second *in flight*: the time for which the sender's kernel had unacknowledged
 data and the receiver's window was open.  A peer that is late adds nothing to that time, because no
-data is sent before all have begun.  Nor does one that reads slowly, because its window closes.
+data is sent before all have begun.  Nor does one that reads slowly: its window shrinks or closes.
 """
 
 from __future__ import annotations
