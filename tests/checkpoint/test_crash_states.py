@@ -61,7 +61,7 @@ KNOWN = {
 def place(tmp_path: Path) -> Iterator[Path]:
     """Memory where there is some: nothing of it has to be safe."""
     memory = Path("/dev/shm")
-    folder = Path(mkdtemp(dir=memory, prefix="ftrain-crash-")) if memory.is_dir() else tmp_path
+    folder = Path(mkdtemp(dir=memory, prefix="crash-states-")) if memory.is_dir() else tmp_path
     yield folder
     shutil.rmtree(folder)
 

@@ -55,18 +55,30 @@ def test_memory_is_gone_with_manager_and_agent(tmp_path: Path) -> None:
     before = shared_memory_bytes()
     with Manager(tmp_path, slots=2) as manager:
         manager.group()
-        rank = Rank(manager, nbytes=size)
-        assert shared_memory_bytes() - before >= 2 * size
-        rank.close()
+        with Rank(manager, nbytes=size):
+            slots = slot_bytes(manager.process.pid)
+            assert len(slots) == 2
+            assert min(slots.values()) >= size
         manager.kill()
-        assert shared_memory_bytes() - before >= 2 * size, "the agent holds it"
+        assert slot_bytes(os.getpid()) == slots, "the agent holds it"
         manager.start()
     until(lambda: shared_memory_bytes() - before < size)
     assert not [name for name in os.listdir("/dev/shm") if "ftrain" in name]
 
 
+def slot_bytes(pid):
+    """The allocated bytes of each slot that a process has open, by inode."""
+    slots = {}
+    for fd in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # closed since it was listed
+            if "ftrain-rank" in os.readlink(fd):
+                status = fd.stat()
+                slots[status.st_ino] = status.st_blocks * 512
+    return slots
+
+
 def shared_memory_bytes() -> int:
-    """Shared memory of this host that is in use."""
+    """Shared memory in use on this host. It lags, and includes that of other processes."""
     lines = Path("/proc/meminfo").read_text().splitlines()
     (line,) = (line for line in lines if line.startswith("Shmem:"))
     return int(line.split()[1]) * 1024
@@ -89,10 +101,7 @@ def test_the_memory_that_is_stated_is_what_is_taken(tmp_path: Path) -> None:
             ).data["bytes"]
             assert isinstance(stated, int)
             assert 0 <= stated - slots * 2 * size <= 0.01 * stated
-            pages = {}  # by inode: a map holds a descriptor of its own
-            for fd in Path(f"/proc/{manager.process.pid}/fd").iterdir():
-                if "ftrain-rank" in os.readlink(fd):
-                    pages[fd.stat().st_ino] = fd.stat().st_blocks * 512
+            pages = slot_bytes(manager.process.pid)
             assert len(pages) == slots * 2
             assert 0 <= sum(pages.values()) - stated < slots * 2 * 4096
             for step in range(1, 12):
