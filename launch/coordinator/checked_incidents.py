@@ -68,13 +68,14 @@ class CheckedIncidents:
                 self.flush("")
 
     def flush(self, why: str) -> None:
-        """Publish the waiting record; ``why`` is the reason if no node has a result."""
+        """Publish the waiting record; ``why`` is the reason if no node has compared anything."""
         if (waiting := self._waiting) is None:
             return
         record, results = waiting.record, self._results()
-        unchecked = RestartCheck(record.new_epoch, CheckOutcome.UNCHECKED, why)
+        if why or not results:  # first, so that a replacement node's reason doesn't hide it
+            results.insert(0, RestartCheck(record.new_epoch, CheckOutcome.UNCHECKED, why))
         self._waiting = None
-        self._publish(replace(record, check=combined(results or [unchecked])))
+        self._publish(replace(record, check=combined(results)))
         self._files.submit(self._remove)
 
     def _results(self) -> list[RestartCheck]:

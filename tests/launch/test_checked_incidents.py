@@ -81,3 +81,16 @@ def test_without_a_result_it_is_unchecked_and_claims_nothing_about_samples(coord
     incidents.flush("the job ended first")
     (record,) = published
     assert record.line.endswith("0 steps recomputed. Check: unchecked (the job ended first).")
+
+
+@pytest.mark.parametrize(
+    ("outcome", "reason"), [("unchecked", "another failure came first"), ("differs", "node 1")]
+)
+def test_an_interrupted_check_says_so_unless_a_node_has_compared(coordinator, outcome, reason):
+    start, published = coordinator
+    incidents = start()
+    incidents.add(RECORD, [0, 1])
+    incidents.hear(report(1, outcome, of_state=False, same_data=None))
+    incidents.flush("another failure came first")
+    (record,) = published
+    assert (record.check.outcome, record.check.reason) == (outcome, reason)
