@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import torch
 
@@ -57,9 +57,15 @@ def library_versions() -> dict[str, str]:
     return {"CUDA": torch.version.cuda or "none", "NCCL": ".".join(map(str, nccl))}
 
 
-def gpus_of(tensors: Iterable[torch.Tensor]) -> tuple[torch.device, ...]:
+class _OnDevice(Protocol):
+    @property
+    def device(self) -> torch.device: ...
+
+
+def gpus_of(tensors: Iterable[_OnDevice]) -> tuple[torch.device, ...]:
     """The GPUs that hold these tensors, in the order of their indices."""
-    return tuple(sorted({t.device for t in tensors if t.is_cuda}, key=lambda gpu: gpu.index))
+    gpus = (device for device in {t.device for t in tensors} if device.type == "cuda")
+    return tuple(sorted(gpus, key=lambda gpu: gpu.index))
 
 
 def use_devices_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
@@ -158,6 +164,11 @@ def on_stream(stream: Stream) -> AbstractContextManager[object]:
     return torch.cuda.stream(stream)
 
 
+def record_use(tensor: torch.Tensor) -> None:
+    """Once the tensor is freed, its memory is not reused before the current stream's work ends."""
+    tensor.record_stream(current_stream(tensor.device))
+
+
 def timing_event(gpu: torch.device | None = None) -> Event | None:
     """An event for ``elapsed_time`` in the current stream; None while a graph is captured."""
     return None if in_cuda_graph() else timing_event_in(current_stream(gpu or rank_gpu()))
@@ -186,6 +197,13 @@ def has_passed(event: Event) -> bool:
     if (status := query(ctypes.c_void_p(event.cuda_event))) not in (0, _NOT_READY):
         raise RuntimeError(f"CUDA error {status} in cuEventQuery")
     return bool(status == 0)
+
+
+def is_idle(stream: Stream) -> bool:
+    """Whether ``stream`` has completed all its work.  Like :func:`has_passed`, without the GIL."""
+    if (query := _driver_function("cuStreamQuery")) is None:
+        return bool(_cuda.Stream.query(stream))
+    return bool(query(ctypes.c_void_p(stream.cuda_stream)) != _NOT_READY)
 
 
 def seconds_between(start: Event, end: Event) -> float:

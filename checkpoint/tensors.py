@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+import ctypes
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from math import prod
+from typing import Any
 
 import torch
 
 from ftrain.checkpoint.boxes import Box, Placement
 from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
+from ftrain.checkpoint.weak_tensor import TensorGoneError, WeakTensor
 from ftrain.comms.protocol.messages import Share
 
 _PART_ALIGNMENT_BYTES = 4096
@@ -42,6 +45,11 @@ class StateTensor:
     share: str
     place: Placement
     changes: Changes = Changes.IN_STEP
+    # Has the same version counter, type and device, but maybe no elements.  Every step reads it.
+    counter: torch.Tensor = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "counter", self.tensor)
 
     @staticmethod
     def whole(
@@ -53,12 +61,82 @@ class StateTensor:
     @property
     def dtype(self) -> str:
         """Type of the elements, as files name it."""
-        return str(self.tensor.dtype).removeprefix("torch.")
+        return str(self.counter.dtype).removeprefix("torch.")
+
+    @property
+    def device(self) -> torch.device:
+        """Where it is."""
+        return self.counter.device
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Of the local shard."""
+        return tuple(self.tensor.shape)
+
+    @property
+    def weak(self) -> WeakTensor:
+        """A reference that keeps no GPU memory allocated."""
+        return WeakTensor(self.tensor, self.name)
+
+    @property
+    def gone(self) -> bool:
+        """Whether the script has freed its memory."""
+        return False
 
     @property
     def box(self) -> Box:
         """The part of the global tensor that ``tensor`` is."""
-        return Box(self.place.origin, tuple(self.tensor.shape))
+        return Box(self.place.origin, self.shape)
+
+
+class _WeakStateTensor(StateTensor):
+    """Each use of ``tensor`` makes a new view, or raises TensorGoneError."""
+
+    __slots__ = ("weak",)
+    __eq__, __hash__ = object.__eq__, object.__hash__
+
+    def __post_init__(self) -> None:
+        """The setter of ``tensor`` has made a counter without elements."""
+
+    @property
+    def tensor(self) -> torch.Tensor:
+        with torch.inference_mode(False):
+            alias = self.counter.detach()
+            alias.data = self.weak.get()
+        return alias
+
+    @tensor.setter
+    def tensor(self, tensor: torch.Tensor) -> None:
+        with torch.inference_mode(False):
+            counter = empty = torch.empty(0, dtype=tensor.dtype, device=tensor.device)
+            if not tensor.is_inference():
+                counter = tensor.as_subclass(torch.Tensor).detach()
+                counter.data = empty
+        object.__setattr__(self, "counter", counter)
+        object.__setattr__(self, "weak", WeakTensor(tensor, self.name))
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return tuple(self.weak.shape)
+
+    @property
+    def gone(self) -> bool:
+        return not self.weak.storage()
+
+
+def weakened(tensors: Iterable[StateTensor]) -> list[StateTensor]:
+    """The same tensors, but those on a GPU don't keep their memory allocated."""
+    return [
+        _WeakStateTensor(one.name, one.tensor, one.share, one.place, one.changes)
+        if one.counter.is_cuda and one.counter.numel()
+        else one
+        for one in tensors
+    ]
+
+
+def storages_of(tensors: Iterable[StateTensor]) -> list[Callable[[], torch.UntypedStorage | None]]:
+    """:attr:`WeakTensor.storage` of those that are :func:`weakened`."""
+    return [one.weak.storage for one in tensors if type(one) is _WeakStateTensor]
 
 
 def tensor_bytes(tensor: torch.Tensor) -> int:
@@ -71,7 +149,12 @@ def tensor_view(tensor: torch.Tensor) -> memoryview:
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous().reshape(-1)
     if not plain.numel():
         return memoryview(b"")
-    return plain.view(torch.uint8).numpy().data.cast("B")
+    if not plain.untyped_storage().data_ptr():
+        raise TensorGoneError("a part of the state")
+    # By address: after Tensor.numpy() the script could no longer resize the storage.
+    memory: Any = (ctypes.c_char * plain.nbytes).from_address(plain.data_ptr())
+    memory.owner = plain
+    return memoryview(memory).cast("B")
 
 
 def tensor_in(
@@ -119,18 +202,18 @@ def plan_image(
 
 def _segments_of(members: Sequence[StateTensor], share: Share) -> Iterator[Segment]:
     """One rank's part of these tensors, one behind the other."""
-    total = sum(tensor_bytes(member.tensor) for member in members)
+    sizes = [prod(member.shape) * item_bytes(member.dtype) for member in members]
+    total = sum(sizes)
     first, last = (_bound(total, part, share.parts) for part in (share.part, share.part + 1))
     at = 0
-    for member in members:
-        size, item = tensor_bytes(member.tensor), item_bytes(member.dtype)
+    for member, size in zip(members, sizes, strict=True):
+        item = item_bytes(member.dtype)
         # No element is cut in two, wherever the bound lies.
         start, stop = (min(max(bound - at, 0), size) // item * item for bound in (first, last))
         # One without elements has no bytes to restore, and is there for those who read it by name.
         empty = 0 in member.place.shape and share.part == 0
         if start < stop or empty:
-            shape = tuple(member.tensor.shape)
-            nbytes, place = stop - start, member.place
+            shape, nbytes, place = member.shape, stop - start, member.place
             yield Segment(member.name, member.dtype, shape, share.key, start, nbytes, place)
         at += size
 

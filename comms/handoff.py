@@ -22,7 +22,9 @@ from ftrain.configs.schema import FtrainConfig
 
 SPARE_POLL_S = 2.0  # how often an idle node looks for new files
 _CHECKSUM_BYTES = 4
+_WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 _UNFINISHED = ".new"
+_mapped_owners: set[tuple[int, int, int]] = set()  # device and inode of a folder, and our uid there
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ class Handoff:
         """The content of a file."""
         with suppress(OSError), self._folder() as folder:
             with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=folder), "rb") as file:
-                _require_private(file.fileno())
+                _require_private(file.fileno(), folder)
                 checksum, content = file.read(_CHECKSUM_BYTES), file.read()
             if checksum == _checksum(content):
                 return content
@@ -81,11 +83,25 @@ class Handoff:
             return
         self.clear()
 
+    def problem(self, *, create: bool = False) -> str:
+        """Why the folder can't be used; "" if it can, or does not exist yet."""
+        try:
+            if create:
+                os.makedirs(self.path, 0o700, exist_ok=True)
+            with self._folder() as folder:
+                if create and _new_file_status(folder).st_mode & _WRITABLE_BY_OTHERS:
+                    return "other users may write to its files"
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            return error.strerror or str(error)
+        return ""
+
     @contextmanager
     def _folder(self) -> Iterator[int]:
         fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
-            _require_private(fd)
+            _require_private(fd, fd)
             yield fd
         finally:
             os.close(fd)
@@ -109,10 +125,40 @@ def shared_directory(config: FtrainConfig) -> Path:
     return Path(launch.run_dir, "state")
 
 
-def _require_private(fd: int) -> None:
+def is_own_uid(uid: int, folder: int) -> bool:
+    """Whether ``uid`` stands for this user in the open ``folder``.  Raises OSError.
+
+    A file system may map users: NFS by default gives root's files to nobody.  A new file shows
+    that, unless it loses its mode, as on a mount that makes up all owners and modes.
+    """
+    if uid == os.geteuid():
+        return True
+    status = os.fstat(folder)
+    key = status.st_dev, status.st_ino, uid
+    if key not in _mapped_owners:
+        new = _new_file_status(folder)
+        if new.st_uid != uid or new.st_mode & 0o077:
+            return False
+        _mapped_owners.add(key)
+    return True
+
+
+def _new_file_status(folder: int) -> os.stat_result:
+    name = f"{secrets.token_hex(8)}{_UNFINISHED}"
+    fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
+    try:
+        return os.fstat(fd)
+    finally:
+        os.close(fd)
+        os.unlink(name, dir_fd=folder)
+
+
+def _require_private(fd: int, folder: int) -> None:
     status = os.fstat(fd)
-    if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise PermissionError("another user can write it")
+    if status.st_mode & _WRITABLE_BY_OTHERS:
+        raise PermissionError(f"other users may write to it: {stat.filemode(status.st_mode)}")
+    if not is_own_uid(status.st_uid, folder):
+        raise PermissionError(f"it belongs to user {status.st_uid}")
 
 
 def _checksum(content: bytes) -> bytes:

@@ -184,7 +184,7 @@ def available_memory_bytes(root: Path = Path("/")) -> int:
         limit = _number(directory, "memory.max", "memory.limit_in_bytes")
         usage = _number(directory, "memory.current", "memory.usage_in_bytes")
         if limit is not None and usage is not None and limit < _UNLIMITED_BYTES:
-            limits.append(max(0, limit - usage + _reclaimable_bytes(directory)))
+            limits.append(max(0, limit - max(0, usage - _reclaimable_bytes(directory))))
     return min(limits)
 
 
@@ -324,8 +324,16 @@ def _number(directory: Path, *names: str) -> int | None:
 
 
 def _reclaimable_bytes(directory: Path) -> int:
+    """The page cache on the kernel's two reclaim lists, with that of child cgroups.
+
+    ``file`` and ``cache`` would be wrong: they include shared memory, such as snapshots, and
+    locked pages.  Only cgroup v1 has ``total_`` keys.
+    """
     stat = directory / "memory.stat"
-    return _keyed_number(stat, "total_inactive_file") or _keyed_number(stat, "inactive_file")
+    return sum(
+        _keyed_number(stat, f"total_{key}") or _keyed_number(stat, key)
+        for key in ("active_file", "inactive_file")
+    )
 
 
 def _keyed_number(path: Path, key: str) -> int:

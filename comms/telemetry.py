@@ -129,6 +129,9 @@ class Word(IntEnum):
     WRITE_STEP = 123  # agent -> rank: likewise for the first update from this boundary on; 0 = none
     WRITTEN_STEP = 124  # the newest boundary that this rank has written itself
     TRAINER_PAUSED = 125  # 1 = the trainer has stopped below its limit
+    GPU_WORK_DONE = 126  # counts up while the GPU completes kernels and passes no event
+    DIAGNOSIS_FAILED = 127  # 1 = the rank no longer records its collectives
+    HEARTBEAT_THREAD = 128  # its id in the kernel
 
 
 _OUTLIVING = (

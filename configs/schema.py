@@ -50,6 +50,7 @@ class LaunchConfig:
     attach: bool = False  # attach the first supported trainer that starts to train
     preload: tuple[str, ...] = ()  # modules imported once by the fork server
     preload_imports: bool = True  # also the libraries that the script imports first, if safe
+    disabled_features: tuple[str, ...] = ()  # optional features that the ranks leave off
     stop_grace_s: float = 30.0  # from a stop signal to the checkpoint; half for the last step
     drain: bool = False  # SIGTERM to one node moves its ranks to a spare; the job goes on
     replace_timeout_s: float = 0.0  # the job stops if a lost node is not replaced; 0: it waits
@@ -123,7 +124,7 @@ class CheckpointConfig:
     """``checkpoint``: files on disk, and their copies in an object store."""
 
     enabled: bool = True
-    durable_every_s: float = 300.0
+    durable_every_s: float | None = None  # None: 300, or more while writing is slow
     durable_every_steps: int = 0  # > 0: at multiples of this step count instead
     keep_last: int = 2
     keep_every: int = 0  # > 0: also keep the first checkpoint of every so many steps
@@ -145,8 +146,8 @@ class CheckpointConfig:
 
     @property
     def every_s(self) -> float:
-        """The time between checkpoints."""
-        return self.durable_every_s
+        """The time between checkpoints, before any stretching."""
+        return 300.0 if self.durable_every_s is None else self.durable_every_s
 
     @property
     def every_steps(self) -> int:

@@ -49,7 +49,7 @@ class IdleTracker:
         return self._state
 
     def _position_of(self, sample: RankSample) -> tuple[int, ...]:
-        words = Word.COUNTED_STEP, Word.MAIN_COLLECTIVES, Word.MANAGER_PROGRESS
+        words = Word.COUNTED_STEP, Word.MAIN_COLLECTIVES, Word.MANAGER_PROGRESS, Word.GPU_WORK_DONE
         progress = sample.phase, sample.step, sample.gpu_events, self._tables.activity
         return *progress, sample.alive, sample.idle_allowed, *(self._page[word] for word in words)
 

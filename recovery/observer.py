@@ -13,6 +13,7 @@ import os
 import signal
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,11 +23,12 @@ from ftrain.comms.protocol.diagnosis_messages import (
     StalledRank,
     StepTimes,
 )
+from ftrain.comms.protocol.messages import EarlierHangs
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.comms.telemetry import FILE_BYTES, STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.idleness import IdleTracker
-from ftrain.recovery.process_usage import usage_of
+from ftrain.recovery.process_usage import Usage, children_since, usage_of
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.recovery.protocol.watchdog import WARN, RankSample, Verdict, Watchdog
 from ftrain.recovery.stalls import StallTracker
@@ -47,8 +49,10 @@ class Observer:
     Close it, and make a new one, when the group is stopped.
     """
 
-    def __init__(self, config: DetectionConfig, ranks: Iterable[int]) -> None:
-        self._watchdog = Watchdog(config, ranks)
+    def __init__(
+        self, config: DetectionConfig, ranks: Iterable[int], hangs: EarlierHangs | None = None
+    ) -> None:
+        self._watchdog = Watchdog(config, ranks, hangs)
         self._watched: dict[int, _Watched] = {}
         self.stalled: tuple[StalledRank, ...] = ()  # at the newest poll
         self.quiet: tuple[QuietRank, ...] = ()  # likewise
@@ -89,7 +93,12 @@ class Observer:
         ``now_ns`` is CLOCK_MONOTONIC.  A verdict to warn has the rank write its stacks to its
         standard error first.  Verdicts on other nodes' ranks are left to their own agents.
         """
-        samples = [watched.sample() for watched in self._watched.values()]
+        samples = [
+            watched.with_children(watched.sample())
+            if self._watchdog.is_slow(rank)
+            else watched.sample()
+            for rank, watched in self._watched.items()
+        ]
         verdicts = self._watchdog.observe(now_ns, [*samples, *remote])
         self._follow_stalls(samples)
         self._follow_idleness(now_ns, samples)
@@ -99,13 +108,16 @@ class Observer:
                 watched = self._watched[verdict.rank]
                 watched.page[Word.STALL_WARNED_NS] = now_ns
                 self.expect_stack(verdict.rank)
-                request_stack(watched.pid)
+                # A signal would end a sleeping main thread's system call with EINTR.
+                asleep = watched.sample().state == "S"
+                request_stack(watched.pid, thread=asleep * watched.page[Word.HEARTBEAT_THREAD])
         return local
 
     def _follow_stalls(self, samples: Sequence[RankSample]) -> None:
         now_ns, after_ns = self._watchdog.now_ns, _STALLED_SHARE * self._watchdog.limit_ns
+        works = self._watchdog.works
         states = (
-            watched.stalls.update(now_ns, sample, after_ns, watched.children)
+            watched.stalls.update(now_ns, sample, after_ns, watched.children, works(sample.rank))
             for watched, sample in zip(self._watched.values(), samples, strict=True)
         )
         self.stalled = tuple(state for state in states if state is not None)
@@ -167,26 +179,27 @@ async def read_stack(pid: int, page_fd: int) -> str:
     return stack.decode(errors="replace")
 
 
-def request_stack(pid: int, number: int = STACK_SIGNAL) -> bool:
+def request_stack(pid: int, number: int = STACK_SIGNAL, thread: int = 0) -> bool:
     """Ask a rank to write all its threads' stacks to its standard error; False: it can't.
 
     The signal kills a process that does not expect it, so the kernel is asked first.
+    ``thread`` gets it; 0: the main thread.
     """
     try:
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
         caught = next(line for line in status.splitlines() if line.startswith("SigCgt:"))
         if not int(caught.split()[1], 16) >> (number - 1) & 1:
             return False
-        _signal_main_thread(pid, number)
+        _signal_thread(pid, thread or pid, number)
     except (FileNotFoundError, ProcessLookupError, StopIteration):
         return False
     return True
 
 
-def _signal_main_thread(pid: int, number: int) -> None:
+def _signal_thread(pid: int, thread: int, number: int) -> None:
     """After a SIGCONT, a signal to the process goes to whichever thread wakes first."""
     tgkill = getattr(ctypes.CDLL(None), "tgkill", None)  # glibc 2.30
-    if tgkill is None or tgkill(pid, pid, int(number)) != 0:
+    if tgkill is None or tgkill(pid, thread, int(number)) != 0:
         os.kill(pid, number)
 
 
@@ -243,8 +256,22 @@ class _Watched:
             step_median_ns=page[Word.STEP_MEDIAN_NS],
             pending=bool(self.stalls.tables.pending()),
             gpu_events=page[Word.GPU_EVENTS_PASSED],
+            gpu_work=page[Word.GPU_WORK_DONE],
             gpu_behind=bool(page[Word.GPU_STALLED_NS]) and not page[Word.GPU_OPAQUE],
             idle_allowed=page[Word.IDLE_ALLOWED] > 0,
+        )
+
+    def with_children(self, sample: RankSample) -> RankSample:
+        """With the usage of the processes that the rank has started in this step."""
+        began_ns = max(self.page[Word.STEP_BEGAN_NS], self.page[Word.SESSION_NS])
+        if not (children := children_since(self.pid, max(began_ns, self.page[Word.RESTORED_NS]))):
+            return sample
+        usage = usage_of(*children)
+        return replace(
+            sample,
+            child_cpu_ns=usage.cpu_ns,
+            child_io_bytes=usage.bytes_since(Usage()),
+            child_runnable=usage.wants_cpu(Usage()),
         )
 
     def children(self) -> tuple[int, int]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import struct
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ftrain.comms.process import stat_fields
+from ftrain.comms.process import start_ticks, stat_fields
 
 _TICK_NS = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -48,9 +49,21 @@ class Usage:
         return not self.runnable.isdisjoint(self.processes | before.runnable)
 
 
-def usage_of(pid: int) -> Usage:
+def children_since(pid: int, monotonic_ns: int) -> list[int]:
+    """The living children that any thread of ``pid`` has started since then, to a clock tick."""
+    boot_ns = monotonic_ns + time.clock_gettime_ns(time.CLOCK_BOOTTIME) - time.monotonic_ns()
+    found = []
+    with suppress(OSError):  # the process has ended
+        for child in _add_threads(Usage(), pid):
+            with suppress(OSError):
+                if start_ticks(child) >= boot_ns // _TICK_NS:
+                    found.append(child)
+    return found
+
+
+def usage_of(pid: int, *others: int) -> Usage:
     """What can't be read, as of a process that is ending, is left out."""
-    usage, unread = Usage(), [pid]
+    usage, unread = Usage(), [pid, *others]
     sockets: set[int] = set()
     while unread:
         process = unread.pop()

@@ -31,10 +31,12 @@ class StallTracker:
         sample: RankSample,
         after_ns: float,
         children: Callable[[], tuple[int, int]],
+        works: bool = False,
     ) -> StalledRank | None:
         """The rank's state if it has been stalled for ``after_ns``.
 
         ``children`` returns the CPU time and the I/O of the rank's child processes.
+        ``works`` is :meth:`Watchdog.works`.
         """
         loading_since = self._page[Word.LOADING_SINCE_NS]
         progress = self.tables.activity, sample.steps_done, sample.gpu_events
@@ -47,10 +49,15 @@ class StallTracker:
         cpu_ns, io_bytes = (0, 0) if moved or not sample.alive else children()
         before, self._io_bytes = self._io_bytes, sample.io_bytes + io_bytes
         # A rank that waits for a disk counts as idle: that is how a hung file system looks.
-        busy = moved or sample.state == "R" or self._io_bytes - before > _LOG_BYTES_MAX
+        busy = moved or works or sample.state == "R" or self._io_bytes - before > _LOG_BYTES_MAX
         self._stillness.update(now_ns, sample.process_cpu_ns + cpu_ns, 0, "R" if busy else "S")
         if now_ns - self._since_ns < after_ns or not sample.gil_beat or sample.idle_allowed:
             return None
+        if self._page[Word.DIAGNOSIS_FAILED]:
+            return None  # its tables are out of date, so it would seem to have skipped collectives
+        pending = self.tables.pending()
+        if works and not self._page[Word.GPU_STALLED_NS] and not any(p.awaited for p in pending):
+            return None  # it may yet release the ranks that wait for it
         frozen = sample.state in "Tt" or now_ns - self._beat_since_ns > _FROZEN_NS
         gpu_phase = self._page[Word.GPU_PHASE]
         return StalledRank(
@@ -63,7 +70,7 @@ class StallTracker:
             frozen=frozen and sample.alive,
             loading=bool(loading_since),
             idle_s=(now_ns - self._stillness.since_ns) / 1e9,
-            pending=self.tables.pending(),
+            pending=pending,
             groups=self.tables.groups(),
             gpu_stalled_s=min(self._page[Word.GPU_STALLED_NS], now_ns - self._since_ns) / 1e9,
             gpu_opaque=bool(self._page[Word.GPU_OPAQUE]),

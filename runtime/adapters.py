@@ -11,8 +11,8 @@ from typing import Any
 from torch.nn import Module
 
 from ftrain.runtime.data.position import DataPosition
+from ftrain.runtime.features.catalog import Feature
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.torch_interfaces import Feature
 
 # A framework's package, and the module that registers its adapter when it is imported.
 BUILT_IN = {

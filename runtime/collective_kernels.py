@@ -15,6 +15,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from ftrain.runtime.features.patches import Patches
+
 KEY = "BackendSelect"  # below autograd and tensor subclasses, and active in inference mode too
 
 
@@ -104,9 +106,13 @@ def library(namespace: str, undo: ExitStack) -> Any:
 def wrap_method(
     owner: Any, name: str, wrapper: Callable[..., Callable[..., Any]], undo: ExitStack
 ) -> None:
-    """Replace a method of one of torch's classes by ``wrapper(method)``, until ``undo``."""
-    undo.callback(setattr, owner, name, vars(owner)[name])
-    setattr(owner, name, never_compiled(wrapper(getattr(owner, name))))
+    """Replace a method of one of torch's classes by ``wrapper(method)``, until ``undo``.
+
+    Kept for programs that import it: ftrain itself uses :class:`Patches`.
+    """
+    undo.enter_context(Patches()).replace(
+        owner, name, never_compiled(wrapper(getattr(owner, name)))
+    )
 
 
 def work_of(result: Any) -> Any:

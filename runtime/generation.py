@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -15,7 +15,6 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend, open_backend
 from ftrain.runtime.backends.standalone import Writing
-from ftrain.runtime.initial_weights import skipping
 from ftrain.runtime.monitor.heartbeat import Heartbeat, telemetry_page
 from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
 from ftrain.runtime.monitor.loss_watch import LossWatch
@@ -43,7 +42,7 @@ class Generation:
         self.plan: RestorePlan | None = context.formation.restore if context else None
         self.rebuilds = self.plan.stages if self.plan else ()  # pipeline stages that were lost
         self.page = telemetry_page(environment, total_steps)
-        self.on_heartbeat: Callable[[], None] | None = None  # called in the heartbeat's thread
+        self.polls: list[Callable[[], None]] = []  # called in the heartbeat's thread
         self._heartbeat: Heartbeat | None = None
 
     def open(self, writing: Writing) -> None:
@@ -71,15 +70,19 @@ class Generation:
         finally:
             self.page[Word.PROTECTION_NS] += time.monotonic_ns() - began_ns
 
-    def restore(self, run: RunState, waiting: Writing) -> dict[str, Any] | None:
+    def restore(
+        self, run: RunState, waiting: Writing, loaded: Iterable[Callable[[], None]] = ()
+    ) -> dict[str, Any] | None:
         """Load the planned state into ``run``; returns its non-tensor part, or None for a new run.
 
-        All ranks call it, and they wait for each other in ``waiting``.
+        All ranks call it, and they wait for each other in ``waiting``.  ``loaded`` are called once
+        the registered objects have their values.
         """
         run.loss = LossWatch.of(self.environment)
         with collector_paused():
             small = self.backend.restore(run.training)
-        skipping.close(run.training.named_parameters().values())
+        for call in loaded:
+            call()
         if small is not None:
             run.load(small, note)
             with waiting():
@@ -90,7 +93,7 @@ class Generation:
     def start_heartbeat(self, poll: Callable[[], None] | None = None) -> None:
         """It runs until :meth:`close`: the watchdog takes a missing heartbeat for a hang."""
         if self.environment.context is not None:
-            self._heartbeat = Heartbeat(self.page, poll, self.on_heartbeat)
+            self._heartbeat = Heartbeat(self.page, poll, *self.polls)
 
     def snapshot(self, boundary: Boundary, *, last: bool, step_s: float = 0.0) -> bool:
         """Offer a step boundary to the backend; returns whether the backend saves it."""
@@ -184,7 +187,7 @@ class Generation:
         self.backend.disconnect()
         if self._heartbeat is not None:
             self._heartbeat.close()
-        self._heartbeat = self.on_heartbeat = None
+        self._heartbeat, self.polls = None, []
         page, self.page = self.page, TelemetryPage(-1)  # later writes must not reach the agent
         with suppress(BufferError):  # a view of the page is alive, and unmaps it when it is freed
             page.close()

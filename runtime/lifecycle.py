@@ -21,6 +21,7 @@ import torch
 
 from ftrain._compat import moved_names
 from ftrain.checkpoint.device import in_cuda_graph
+from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
 from ftrain.comms.protocol.messages import FailureKind
@@ -29,21 +30,21 @@ from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend
 from ftrain.runtime.budget.stalls import Stall, timed
 from ftrain.runtime.data.skips import Skips
-from ftrain.runtime.entry import launcher
 from ftrain.runtime.failures import recorded
+from ftrain.runtime.features.catalog import SESSION
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import failed
 from ftrain.runtime.generation import Generation, note
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 from ftrain.runtime.monitor.records import StepRecords
 from ftrain.runtime.monitor.step_clock import StepClock
-from ftrain.runtime.observers.base import Events
-from ftrain.runtime.observers.standard import standard_observers
+from ftrain.runtime.observers.base import Events, standard_observers
+from ftrain.runtime.rank_process import launcher
 from ftrain.runtime.replicas.batch import Batch, BatchPolicy
-from ftrain.runtime.replicas.diloco.strategy import DilocoStrategy
-from ftrain.runtime.replicas.place import fleet_place
-from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
-from ftrain.runtime.replicas.sync import SyncStrategy
+from ftrain.runtime.replicas.choice import open_strategy
+from ftrain.runtime.replicas.strategy import StopRequested, StrategyContext
 from ftrain.runtime.restore.imported import IMPORTED
-from ftrain.runtime.rollback import Rollback
+from ftrain.runtime.rollback import RankReplacement, Rollback
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
@@ -78,6 +79,7 @@ class StepLifecycle:
         batch: Batch,
         replicas: str | None,
         scaler: Any,
+        in_place: RankReplacement | None = None,
     ) -> None:
         self.run = run
         self.closed = False
@@ -89,11 +91,10 @@ class StepLifecycle:
         self.captures = True  # False: boundaries are neither described nor saved
         self.flush_records = False  # each step waits until its record is written
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
-        self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
         self.bookkeeping: list[Stall] | None = None  # gets the durations of ftrain's own work
         self._warned: set[str] = set()
         self._batch_settings, self._replicas = batch, replicas
-        self.rollback: Rollback = Rollback(self)
+        self.rollback: Rollback = Rollback(self, in_place)
         self._open(self.rollback.first_environment(environment), first=True)
         self._hooks = self._install_hooks(scaler)
         self._others = UnregisteredOptimizers(self, self._on_optimizer_step, self._after_optimizer)
@@ -123,7 +124,7 @@ class StepLifecycle:
         self._checked_loss: tuple[int, float] | None = None
         self.generation: Generation = Generation(environment, self.run.total_steps or 0)
         self.discarding = False  # steps are neither counted nor saved, until the next generation
-        self._on = self._observers = Events(standard_observers(self))
+        self._on = self.observers = Events(standard_observers(self))
         self.set_phase(Phase.RESTORING)
         context = StrategyContext(
             self.run,
@@ -133,7 +134,7 @@ class StepLifecycle:
             note,
             self._before_writing,
         )
-        self.strategy = _open_strategy(context, environment, self._replicas)
+        self.strategy = open_strategy(context, environment, self._replicas)
         self.generation.open(lambda: self.in_phase(Phase.SAVING))
         self._generation_open = True
         self._restore(first)
@@ -158,7 +159,9 @@ class StepLifecycle:
         for call in self._on.before_restore:
             call()
         with self.rollback.restoring():
-            small = self.generation.restore(run, lambda: self.in_phase(Phase.UNTRACKED))
+            small = self.generation.restore(
+                run, lambda: self.in_phase(Phase.UNTRACKED), self._on.tensors_restored
+            )
         if not first and (small is None or IMPORTED in small):
             raise RestoreError(
                 "there is no snapshot or checkpoint of this run to restore, and a process that has "
@@ -178,7 +181,7 @@ class StepLifecycle:
         for call in self._on.ready:
             call()
         self.set_phase(Phase.UNTRACKED)
-        self.generation.start_heartbeat(self.rollback.begin_generation())
+        self.generation.start_heartbeat()
 
     def close_generation(self) -> None:
         """Leave the current generation, with no further snapshot, and release all that it holds.
@@ -191,8 +194,8 @@ class StepLifecycle:
         self.stage, self.batch = Stage.STOPPED, None
         self.strategy.close()
         self.generation.flush()
-        self._close_observers()
-        self._on = self._observers = Events(())
+        self.observers.close()
+        self._on = self.observers = Events(())
         STOPS.forget_loop()
         self.generation.close()
 
@@ -201,7 +204,7 @@ class StepLifecycle:
         observer in this generation.  Any thread may call it."""
         self.discarding, self._on = True, Events(())
         self.generation.discard()
-        for call in self._observers.discarding:
+        for call in self.observers.discarding:
             call()
 
     def open_generation(self, environment: RankEnvironment) -> None:
@@ -274,9 +277,10 @@ class StepLifecycle:
         """``generation.records``, under its released name."""
         return self.generation.records
 
-    def _close_observers(self) -> None:
-        for call in self._observers.close:
-            call()
+    @property
+    def unsaved_names(self) -> list[str]:
+        """``run.unsaved_names``, under its released name."""
+        return self.run.unsaved_names
 
     # ---- steps
 
@@ -343,6 +347,8 @@ class StepLifecycle:
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
         self.start()
+        if failed:
+            self.observers.close(only_failed=True)
         self.rollback.before_step()
         if not self.may_continue():
             return False
@@ -365,6 +371,7 @@ class StepLifecycle:
             return False
         self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
         self._update_counted = self._in_optimizer = False
+        self.run.training.release()
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
             call(now_ns)
@@ -537,10 +544,11 @@ class StepLifecycle:
         # Without a snapshot manager saving is a collective, which no rank may leave out alone.
         if in_memory and (name := pending.written()):
             note(
-                f"step {pending.step} gets no snapshot, because {name} was written to after it: "
-                "the run continues from an earlier one. snapshot.every_steps=1 avoids that"
+                f"step {pending.step} gets no snapshot, because {name} was written to after it, or "
+                "moved: the run continues from an earlier one. snapshot.every_steps=1 avoids that"
             )
             return
+        pending = self.run.followed(pending)
         if self._pending_captured:
             self.generation.write_if_asked(pending, last=True)
         else:
@@ -556,7 +564,14 @@ class StepLifecycle:
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
         if self.rollback.requested or not self.captures:
             return
-        run, strategy, boundary = self.run, self.strategy, self._describe(collectives)
+        try:
+            run, strategy, boundary = self.run, self.strategy, self._describe(collectives)
+        except TensorGoneError as error:
+            in_memory = isinstance(self.generation.backend, SnapshotBackend)
+            if not (in_memory and self._steps_done) or self.strategy.connected:
+                raise
+            self.warn(f"some steps get no snapshot, because {error}")
+            return
         copied = strategy.has_live_copy and self._steps_done > 1
         step_s = self.generation.records.median_s if copied else 0.0
         last = run.finished or force
@@ -633,7 +648,7 @@ class StepLifecycle:
         """Leave the loop for good, and remove the hooks."""
         self.closed = True
         self.leave()
-        self._close_observers()
+        self.observers.close()
         self._hooks.close()
         if self.stage is not Stage.FINISHED:  # else they may be the next Session's
             KEPT.clear()
@@ -667,8 +682,7 @@ class StepLifecycle:
             hooks.enter_context(optimizer.register_step_pre_hook(self._on_optimizer_step))
             hooks.enter_context(optimizer.register_step_post_hook(self._after_optimizer))
         if scaler is not None:
-            hooks.callback(vars(scaler).update, step=scaler.step, update=scaler.update)
-            hook_scaler(scaler, self._before_scaler, self._dropped)
+            hooks.enter_context(hook_scaler(scaler, self._before_scaler, self._dropped))
         return hooks
 
     def _dropped(self) -> bool:
@@ -725,9 +739,13 @@ class StepLifecycle:
             return
         self._pending = self.run.described = None
         self.graphed = self.graphed or in_cuda_graph()
-        (snapshot_wait,) = self._observers.snapshot_wait
-        with snapshot_wait():
+        for call in self.observers.snapshot_wait_began:
+            call()
+        try:
             self.generation.backend.barrier(self.run.step)
+        finally:
+            for call in self.observers.snapshot_wait_ended:
+                call()
         if self.stage is Stage.IN_STEP:
             for call in self._on.before_optimizer:
                 call()
@@ -782,33 +800,24 @@ class StepLifecycle:
             call(phase)
 
 
-def _open_strategy(
-    context: StrategyContext, environment: RankEnvironment, replicas: str | None
-) -> ReplicaStrategy:
-    place = fleet_place(environment, replicas)
-    if place is None:
-        return ReplicaStrategy(context)
-    if replicas == "diloco":
-        return DilocoStrategy(context, place, environment.config.diloco)
-    return SyncStrategy(context, place)
-
-
-def hook_scaler(scaler: Any, stepping: Callable[[], None], dropped: Callable[[], bool]) -> None:
-    """Call ``stepping`` before each step of a GradScaler.
+def hook_scaler(scaler: Any, stepping: Callable[[], None], dropped: Callable[[], bool]) -> Patches:
+    """Call ``stepping`` before each step of a GradScaler, until the result is closed.
 
     While ``dropped()``, gradients are missing on purpose.  The scaler would raise an error, so it
     is bypassed and keeps its scale.
     """
-    step, update = scaler.step, scaler.update
 
-    def hooked_step(*args: Any, **kwargs: Any) -> Any:
+    def hooked_step(step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         stepping()
         return None if dropped() else step(*args, **kwargs)
 
-    def hooked_update(new_scale: Any = None) -> None:
+    def hooked_update(update: Callable[..., None], new_scale: Any = None) -> None:
         update(scaler.get_scale() if new_scale is None and dropped() else new_scale)
 
-    scaler.step, scaler.update = hooked_step, hooked_update
+    patches = Patches(SESSION)
+    patches.wrap(scaler, "step", hooked_step)
+    patches.wrap(scaler, "update", hooked_update)
+    return patches
 
 
 __getattr__ = moved_names(__name__)

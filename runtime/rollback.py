@@ -17,29 +17,27 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.device import StreamEvents, gpus_of
-from ftrain.comms.environment import RankEnvironment, verify_plan
-from ftrain.comms.protocol.messages import Park
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.protocol.messages import Formation, Park
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime import entry
-from ftrain.runtime.in_place.rank import installed
-from ftrain.runtime.in_place.survivor import Survivor
+from ftrain.runtime import rank_process
 from ftrain.runtime.monitor.loss_watch import LossWatch
-from ftrain.runtime.pipeline.stage import StageState
+from ftrain.runtime.observers.base import Events
+from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import LoopVariables
 from ftrain.runtime.state.random_state import set_random_state
+from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.training_state import TrainingState
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
 
 _PLAIN = frozenset({bool, int, float, str, type(None)})
 _WARM_UP_STEP = 1  # scripts evaluate and save in step 0
@@ -54,18 +52,46 @@ class FrameworkLoop(Protocol):
     def restored(self) -> None: ...  # raises, to leave the framework's loop
 
 
+class RankReplacement(Protocol):
+    """The process groups of a rank under ``recovery.in_place``; see in_place/rank.py."""
+
+    launcher: rank_process.Launcher
+    warms_up: bool
+    discarding: bool
+
+    @property
+    def in_set_up(self) -> bool: ...
+    @property
+    def joining(self) -> bool: ...
+    def unrecorded(self) -> contextlib.AbstractContextManager[None]: ...
+    def end_set_up(self, obstacle: str, *, warms_up: bool) -> str: ...
+    def expect(self, formation: Formation) -> None: ...
+    def connect(self) -> None: ...
+
+
+class RollbackControl(StepControl, Protocol):
+    """The step lifecycle, as seen by a rollback and by the observers that take part in one."""
+
+    rollback: Rollback
+    observers: Events
+    discarding: bool
+
+    def close_generation(self) -> None: ...
+    def open_generation(self, environment: RankEnvironment) -> None: ...
+    def start(self) -> None: ...
+
+
 class Rollback:
     """A rank's part in a rollback in place.  :meth:`obstacle` decides whether it can take part."""
 
-    def __init__(self, lifecycle: StepLifecycle) -> None:
-        self.vetoes: list[Callable[[], str]] = []  # each returns an obstacle, or ""
+    def __init__(self, lifecycle: RollbackControl, in_place: RankReplacement | None = None) -> None:
+        self.vetoes: list[Callable[[], str]] = []  # like the observers' objections
         self.requested = False  # by this rank, which takes no snapshot from then on
         self.in_loop = False
         self.warming_up = False  # a standby rank runs a step without the run's state
         self.position_read = False  # by the script, whose set-up may then depend on it
         self._lifecycle, self._run = lifecycle, lifecycle.run
-        self._in_place = installed()
-        self._survivor: Survivor | None = None
+        self._in_place = in_place
         self._framework: FrameworkLoop | None = None
         self._in_epoch = False
         self._earliest_step = 0
@@ -111,13 +137,6 @@ class Rollback:
         """Around a restore, whose collectives ranks that join running ones can do without."""
         return self._in_place.unrecorded() if self._in_place else contextlib.nullcontext()
 
-    def begin_generation(self) -> Callable[[], None] | None:
-        """Returns what the heartbeat thread has to call."""
-        if self._in_place is None:
-            return None
-        self._survivor = self._in_place.router.errors = Survivor(self._lifecycle, self._in_place)
-        return self._survivor.poll
-
     def before_step(self) -> None:
         """The set-up is over, and the collectives that follow are those of all ranks."""
         rank = self._in_place
@@ -145,7 +164,9 @@ class Rollback:
     def loop(self, *, in_epoch: bool, framework: FrameworkLoop | None = None) -> Iterator[None]:
         """Around a loop that takes the step number and the batch from ftrain in every step."""
         run = self._run
-        if entry.launcher() is not None and (framework is None or self._in_place is not None):
+        if rank_process.launcher() is not None and (
+            framework is None or self._in_place is not None
+        ):
             # The code before an epoch's loop has run once, and no earlier snapshot includes that.
             self._earliest_step = max(1, run.step + in_epoch)
             self._framework = framework
@@ -222,16 +243,11 @@ class Rollback:
             "it is in a replica group": lifecycle.strategy.connected,
             "its optimizer runs in a CUDA graph": lifecycle.graphed,
             "it has an optimizer that is not registered": bool(run.unsaved_optimizer),
-            "it uses join()": not lifecycle.in_lockstep or run.ddp.joining,
-            "it is a pipeline stage": StageState.of(run.training) is not None,
+            **{call(regroup=regroup): True for call in lifecycle.observers.objection},
             "a framework's engine holds its state": type(run.training) is not TrainingState,
             "its data can't be rewound": not run.data.rewindable,
-            "ftrain verify traces it": verify_plan() is not None,
+            "its version of torch is not supported": regroup and self._in_place is None,
         }
-        if regroup:
-            rank = self._in_place
-            obstacles[rank.obstacle() if rank else "its version of torch is not supported"] = True
-            obstacles["its DDP has static_graph"] = any(m.static_graph for m in run.ddp.modules)
         found = (*(why for why, holds in obstacles.items() if holds), *(v() for v in self.vetoes))
         return next(filter(None, found), "")
 
@@ -248,7 +264,7 @@ class Rollback:
 
     def request(self, error: BaseException) -> bool:
         """Report ``error`` as this rank's failure; False: it has to be raised instead."""
-        launcher = entry.launcher()
+        launcher = rank_process.launcher()
         if launcher is not None and not (self.requested or self._lifecycle.stopping):
             if why := self.obstacle():
                 self._lifecycle.warn(f"this rank can't roll back in place, because {why}")
@@ -261,7 +277,7 @@ class Rollback:
 
         ``last``: the loop has no further step.
         """
-        launcher, lifecycle = entry.launcher(), self._lifecycle
+        launcher, lifecycle = rank_process.launcher(), self._lifecycle
         assert launcher is not None
         if not self._parks_here(launcher, last=last):
             return
@@ -286,10 +302,10 @@ class Rollback:
             failure = RuntimeError(f"the rollback in place failed: {type(error).__name__}: {error}")
             launcher.fail(failure.with_traceback(error.__traceback__))
 
-    def _parks_here(self, launcher: entry.Launcher, *, last: bool) -> bool:
+    def _parks_here(self, launcher: rank_process.Launcher, *, last: bool) -> bool:
         step, stepped = self._run.step, self._lifecycle.stepped
-        if self._survivor is not None:
-            self._survivor.poll()
+        for call in self._lifecycle.observers.before_parking:
+            call()
         stop_step = -1 if self._reason is Park.ABORT else self._wait_for_stop_step()
         reason = self._reason
         if why := self.obstacle(regroup=reason is not Park.ROLLBACK):
@@ -304,7 +320,7 @@ class Rollback:
             launcher.restart("the ranks did not reach the same step")
         return stop_step == step
 
-    def _park(self, launcher: entry.Launcher) -> RankEnvironment:
+    def _park(self, launcher: rank_process.Launcher) -> RankEnvironment:
         environment = launcher.park(self._earliest_step)
         if self._in_place is not None and environment.context is not None:
             self._in_place.expect(environment.context.formation)
@@ -351,7 +367,7 @@ class Rollback:
 
     def leave(self) -> None:
         """The loop is left.  During a rollback, the code after it must not see the bad state."""
-        launcher = entry.launcher()
+        launcher = rank_process.launcher()
         if launcher is not None and self.interrupted and not sys.is_finalizing():
             discarded = "a step that is discarded raises an exception, evaluates or leaves the loop"
             left = "it has left its training loop"
@@ -377,9 +393,4 @@ def _is_saved(module: torch.nn.Module, name: str) -> bool:
     return (id(module), name) in KEPT.names or (has_extra_state and name != "training")
 
 
-def reshard(models: Iterable[torch.nn.Module]) -> None:
-    """After an evaluation, FSDP2 modules may still show temporary copies of their parameters."""
-    if (fsdp := sys.modules.get("torch.distributed.fsdp")) is not None:
-        for module in (module for model in models for module in model.modules()):
-            if isinstance(module, fsdp.FSDPModule):
-                module.reshard()
+__getattr__ = moved_names(__name__)

@@ -13,6 +13,7 @@ from typing import Any, NoReturn, Self
 import torch
 import torch.distributed as dist
 
+import ftrain.runtime.observers.standard  # noqa: F401
 from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
@@ -23,20 +24,22 @@ from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.data.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.data.epochs import EpochLoop
 from ftrain.runtime.data.position import open_data
-from ftrain.runtime.entry import mark_loaded
 from ftrain.runtime.failures import left_by_break, recorded
+from ftrain.runtime.features.catalog import check
+from ftrain.runtime.features.switches import disable, is_on
 from ftrain.runtime.generation import note, unsaved
+from ftrain.runtime.in_place.rank import installed
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.pipeline.stage import STAGE, find_stage
 from ftrain.runtime.process_group import peer_failed
+from ftrain.runtime.rank_process import mark_loaded, mark_session
 from ftrain.runtime.replicas.batch import Batch
 from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
-from ftrain.runtime.rollback import reshard
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.training_state import TrainingState, named
-from ftrain.runtime.torch_interfaces import check
 
 __all__ = ["Session", "linger", "unsaved"]
 
@@ -124,6 +127,7 @@ class Session:
             objects["config"], config = config, None
         environment = environment_with(config)
         _refuse_second_session(environment)
+        disable(environment.config.launch.disabled_features)
         rank, world_size = environment.rank, environment.world_size
         _check_total_updates(total_updates, replicas)
         passes = accumulation_of(environment, accumulate)
@@ -132,7 +136,7 @@ class Session:
         used = features_of(
             models.values(), environment, has_data=data is not None, has_replicas=bool(replicas)
         )
-        check(used, note if rank == 0 else lambda _: None)
+        check(filter(is_on, used), note if rank == 0 else lambda _: None)
         optimizers, scaler = _unwrapped(optimizer, scaler)
         reshard(models.values())
         stage = find_stage(models, environment, scaler)
@@ -155,13 +159,16 @@ class Session:
         data_stage = environment.config.checkpoint.data_stage
         self._run = RunState(training, position, total_steps, None, data_stage, total_updates)
         batch = Batch.of(batch_policy, accumulate)
-        self._lifecycle = StepLifecycle(environment, self._run, batch, replicas, scaler)
+        self._lifecycle = StepLifecycle(
+            environment, self._run, batch, replicas, scaler, installed()
+        )
         self._accumulate = accumulate
         self._batches = StepBatches(self._lifecycle, passes) if passes else None
         self._iterating = False  # steps() is running
         self._epochs: EpochLoop | None = None  # while epochs() is running
         self._at_end_step: object = None  # _fingerprint() then
         _current = weakref.ref(self._lifecycle)
+        mark_session()
         _directories.add(checkpoint_directory(environment))
         _note_if_complete(environment, self._run)
 
@@ -281,7 +288,9 @@ class Session:
     def log(self, **values: Any) -> None:
         """Record numbers or tensors for this step.  ``loss`` is shown while training, and if it is
         not finite soon after a restore, an older snapshot is tried."""
-        self._lifecycle.logged.update(values)
+        for name, value in values.items():  # a graph would keep its activations allocated
+            has_graph = isinstance(value, torch.Tensor) and value.requires_grad
+            self._lifecycle.logged[name] = value.detach() if has_graph else value
 
     def save(self) -> None:
         """Request a checkpoint of one of the next steps, about a second later at most.  All ranks

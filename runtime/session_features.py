@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator
 import torch
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.runtime import torch_interfaces as private
 from ftrain.runtime.adapters import adapters
+from ftrain.runtime.features import catalog as private
 from ftrain.runtime.state.ddp import modules_of
 from ftrain.runtime.state.sharding import is_dtensor
 
@@ -21,7 +21,7 @@ def features_of(
     has_replicas: bool,
 ) -> Iterator[private.Feature]:
     """The features that a Session with these arguments uses."""
-    yield from (private.SESSION, private.WRAPPER_NAMES, private.OPTIMIZER_SIZE)
+    yield from (private.SESSION, private.BACKWARD, private.WRAPPER_NAMES, private.OPTIMIZER_SIZE)
     yield private.DYNAMIC_SHAPES
     if has_data:
         yield from (private.DATA_LOADER, private.STATEFUL_LOADER)

@@ -43,6 +43,10 @@ GRACE_S = 2.0  # a killed process takes a moment to go
 # tests that press Ctrl-C need children that receive it.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# The same goes for SIGQUIT, and under nohup for SIGHUP. A handler, unlike SIG_IGN, ends at an exec.
+for _number in (signal.SIGQUIT, signal.SIGHUP):
+    if signal.getsignal(_number) is signal.SIG_IGN:
+        signal.signal(_number, lambda *_: None)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -75,6 +79,18 @@ def warm_imports() -> Callable[..., AbstractContextManager[object]]:
         return mock.patch.dict(os.environ, variables, WARM_START_LIBRARIES=layers)
 
     return also
+
+
+@pytest.fixture(autouse=True)
+def failed_features() -> Iterator[set[str]]:
+    """An optional feature that turns itself off fails the test, unless the test removes it here."""
+    from ftrain.runtime.features import switches
+
+    yield switches.failed
+    failed = sorted(switches.failed)
+    switches.failed.clear()
+    switches.disable(())
+    assert not failed, "see the warning in stderr"
 
 
 @pytest.fixture

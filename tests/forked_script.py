@@ -18,6 +18,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 
 import pytest
+from launch_checks import check_features
 
 from ftrain.launch.worker.fork_server import PRELOADED
 
@@ -118,6 +119,7 @@ def python(folder: Path, *command: str, timeout_s: float = 100) -> CompletedProc
         process.kill()
         raise TimeoutError((folder / ".stderr").read_text())
     said = [(folder / name).read_text() for name in (".stdout", ".stderr")]
+    check_features(said[1])
     return CompletedProcess(list(command), process.exitcode, *said)
 
 

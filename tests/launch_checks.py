@@ -12,6 +12,7 @@ _TRACEBACK = re.compile(
     re.MULTILINE,
 )
 _OURS = re.compile(r"/ftrain/(launch|runtime|recovery|snapshot|checkpoint|comms|configs)/")
+FAILED_FEATURE = re.compile(r"the optional feature (\w+) has failed.*")
 _BUGS = re.compile(
     "(Assertion|Attribute|Index|Key|Name|Type|UnboundLocal|Value|ZeroDivision|Buffer)Error"
 )
@@ -32,6 +33,7 @@ class Expected:
     # launch may finish or stop with a checkpoint that lacks completed updates.
     lapses: tuple[str, ...] = ()
     tracebacks: bool = False  # the test crashes ftrain's own code
+    failed_features: tuple[str, ...] = ()  # the optional features that it breaks
 
 
 def rows(path):
@@ -72,10 +74,17 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
             if right[index] == EXACT_IF_REPEATED:
                 right[index] = "exact" if steps else "unchecked"
         assert verdicts == right, f"the restart check said {verdicts}, not {right}"
-    if not expected.tracebacks:
-        logs = [log for log in run_dir.glob("**/stderr.log") if log.stat().st_mtime >= since_s]
-        for text in (shown, *(log.read_text(errors="replace") for log in logs if log.is_file())):
+    logs = [log for log in run_dir.glob("**/stderr.log") if log.stat().st_mtime >= since_s]
+    for text in (shown, *(log.read_text(errors="replace") for log in logs if log.is_file())):
+        check_features(text, expected.failed_features)
+        if not expected.tracebacks:
             assert not (found := our_tracebacks(text)), f"a traceback of ftrain's:\n{found[0]}"
+
+
+def check_features(text, expected=()):
+    """No optional feature has turned itself off."""
+    for found in FAILED_FEATURE.finditer(text):
+        assert found[1] in expected, found[0]
 
 
 def verdicts_for(incident, formations, update_steps):

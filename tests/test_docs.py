@@ -90,9 +90,10 @@ def test_source_paths_exist(page):
     ]
 
 
-def test_the_api_reference_is_current():
-    generator = runpy.run_path(str(ROOT / "docs/generate_api.py"))
-    assert generator["PAGE"].read_text() == generator["render"](), "run python docs/generate_api.py"
+@pytest.mark.parametrize("script", ["docs/generate_api.py", "docs/generate_patches.py"])
+def test_the_generated_pages_are_current(script):
+    generator = runpy.run_path(str(ROOT / script))
+    assert generator["PAGE"].read_text() == generator["render"](), f"run python {script}"
 
 
 def test_every_page_is_listed():

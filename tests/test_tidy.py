@@ -7,6 +7,7 @@ the reason in :data:`LET_OFF`; an exemption that is no longer needed fails too.
 from __future__ import annotations
 
 import ast
+import graphlib
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -64,8 +65,22 @@ OLD_TERMS = re.compile(
 )
 NUMBERED_EPOCH = re.compile(r"\bepoch \{")  # only a rank knows of passes over the data
 
+PROCESS_SETTINGS = {"sys.argv", "sys.stdin", "threading.excepthook"}  # meant to be assigned
+
+CORE = {f"runtime/{name}.py" for name in ("lifecycle", "generation", "rollback", "observers/base")}
+FEATURE_MODULES = (
+    *("budget.observer", "cache", "check", "compiler", "deepspeed", "diagnosis", "in_place"),
+    *("initial_weights", "integrations", "numerics", "observers.standard", "observers.faults"),
+    *("pipeline", "replicas.diloco", "replicas.sync", "trackers", "unsaved"),
+)
+
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
+    ("patching", "launch/worker/import_checks.py"): "corrects a rank that a preloaded module read",
+    ("patching", "runtime/cache/cached.py"): "decorates the script's function, on request",
+    ("patching", "runtime/cache/hooks.py"): "builds subclasses of list and of module classes",
+    ("patching", "runtime/config/repository.py"): "restores a setting of Hydra after composing",
+    ("patching", "runtime/failures.py"): "decorates ftrain's own functions",
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
     ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
     ("device_calls", "launch/worker/import_checks.py"): "must work without importing torch",
@@ -340,6 +355,34 @@ def message_terms(source: Source) -> Complaints:
             yield node.lineno, f"a message says {found.group()!r}: see ARCHITECTURE.md's glossary"
 
 
+def patching(source: Source) -> Complaints:
+    """In a rank, only runtime/features/ replaces what belongs to another library."""
+    in_rank = source.path.startswith(("runtime/", "launch/worker/", "launch/common/"))
+    if not in_rank or source.path.startswith("runtime/features/"):
+        return
+    foreign = {n.rpartition(".")[2] for _, n in source.imports() if not n.startswith("ftrain")}
+    foreign |= {n.asname for n in source.nodes if isinstance(n, ast.alias) and n.asname}
+    for node in source.nodes:
+        if isinstance(node, ast.Attribute):
+            name = ast.unparse(node)
+            stored = isinstance(node.ctx, ast.Store) and name not in PROCESS_SETTINGS
+            if name == "sys.meta_path" or (stored and name.partition(".")[0] in foreign):
+                yield node.lineno, f"changes {name}: use Patches"
+    for call, name in source.calls():
+        target = ast.unparse(call.args[0]).partition(".")[0] if call.args else ""
+        wraps = name.removeprefix("functools.") in ("wraps", "update_wrapper")
+        if wraps or (name == "setattr" and target in foreign):
+            yield call.lineno, f"calls {name}: use Patches"
+
+
+def core_imports(source: Source) -> Complaints:
+    """The core of the runtime names no feature: features register themselves."""
+    if source.path in CORE:
+        for line, name in source.imports():
+            if name.removeprefix("ftrain.runtime.").startswith(FEATURE_MODULES):
+                yield line, f"the core must not import {name}"
+
+
 RULES: tuple[Callable[[Source], Complaints], ...] = (
     import_direction,
     protocol_purity,
@@ -356,6 +399,8 @@ RULES: tuple[Callable[[Source], Complaints], ...] = (
     unfinished_marks,
     sleeping,
     message_terms,
+    patching,
+    core_imports,
 )
 
 
@@ -423,6 +468,11 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (unfinished_marks, "tests/x.py", "# TODO: later"),
     (unfinished_marks, "comms/x.py", "def f():\n    raise NotImplementedError"),
     (sleeping, "comms/x.py", "import time\ntime.sleep(1)"),
+    (patching, "runtime/x.py", "import torch\ntorch.autograd.backward = f"),
+    (patching, "runtime/x.py", "import torch.distributed as dist\nsetattr(dist.Work, 'wait', f)"),
+    (patching, "launch/worker/x.py", "import functools\n@functools.wraps(f)\ndef g(): ..."),
+    (patching, "runtime/x.py", "import sys\nsys.meta_path.insert(0, finder)"),
+    (core_imports, "runtime/rollback.py", "from ftrain.runtime.pipeline.stage import StageState"),
     (message_terms, "recovery/x.py", "text = f'step {step} of epoch {number}'"),
     (message_terms, "runtime/x.py", "raise StateError('the image is torn')"),
 ]
@@ -474,6 +524,31 @@ def test_rule_lets_pass(rule: Callable[[Source], Complaints], path: str, text: s
 def test_every_rule_has_a_violation() -> None:
     """A rule that nothing shows to work is no rule."""
     assert {rule for rule, _, _ in VIOLATIONS} == set(RULES)
+
+
+def import_cycle(modules: list[Source]) -> list[str]:
+    """The modules of one cycle, if there is any.  Imports in functions and for types count."""
+    named = {
+        "ftrain." + one.path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): one
+        for one in modules
+    }
+    graph = {}
+    for module, source in named.items():
+        names = (name if name in named else name.rpartition(".")[0] for _, name in source.imports())
+        graph[module] = {name for name in names if name in named} - {module}
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return error.args[1]
+    return []
+
+
+def test_imports_in_the_runtime_go_one_way() -> None:
+    """Also with a planted cycle, which an import inside a function closes."""
+    runtime = [one for one in sources() if one.folder == "runtime"]
+    assert import_cycle(runtime) == []
+    planted = Source("runtime/rank_process.py", "def f():\n    from ftrain.runtime import session")
+    assert "ftrain.runtime.rank_process" in import_cycle([*runtime, planted])
 
 
 def test_import_root_links_to_the_folders() -> None:

@@ -78,19 +78,15 @@ class _HostPart:
 class ChangeDetector:
     """Compares parts of tensors with what they were when it was created.
 
-    The tensors must stay at their addresses. GPU work goes to the current stream.
+    Host tensors must stay at their addresses. GPU memory is not kept allocated, and GPU work goes
+    to the current stream.
     """
 
     def __init__(self, parts: Sequence[TensorPart]) -> None:
         self._tracker: WriteTracker | None = None
         self._on_devices: dict[torch.device, list[SummedPiece]] = {}
-        on_host = []
-        for part in parts:
-            if part.tensor.is_cpu:
-                on_host.append(part)
-            else:
-                summed = SummedPiece(part.tensor, part.start, part.nbytes)
-                self._on_devices.setdefault(part.tensor.device, []).append(summed)
+        self.follow(parts)
+        on_host = [part for part in parts if part.tensor.is_cpu]
         self._first = self._newest = self._sums()
         if on_host:
             with suppress(OSError):
@@ -99,6 +95,15 @@ class ChangeDetector:
         hashed_bytes = sum(one.hashed_bytes for one in self._on_host)
         self.is_quick = not self._on_devices and hashed_bytes <= _QUICK_BYTES_MAX
         """Whether the training thread can afford :meth:`changed` in every step."""
+
+    def follow(self, parts: Sequence[TensorPart]) -> bool:
+        """The same parts, which may be elsewhere on their GPUs now; returns whether any is."""
+        before, self._on_devices = self._storages(), {}
+        for part in parts:
+            if not part.tensor.is_cpu:
+                summed = SummedPiece(part.tensor, part.start, part.nbytes)
+                self._on_devices.setdefault(part.tensor.device, []).append(summed)
+        return before != self._storages()
 
     def launch_sums(self) -> None:
         """Enqueue the GPUs' checksums. :meth:`changed` judges their tensors as of this call."""
@@ -119,6 +124,9 @@ class ChangeDetector:
         """Stop tracking writes."""
         if self._tracker is not None:
             self._tracker.close()
+
+    def _storages(self) -> list[object]:
+        return [one.tensor.storage for pieces in self._on_devices.values() for one in pieces]
 
     def _sums(self) -> dict[torch.device, torch.Tensor]:
         return {device: checksums(pieces) for device, pieces in self._on_devices.items()}

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from itertools import compress
 
 import numpy as np
 import torch
 
-from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.device import copy_to_host
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import Piece
+from ftrain.checkpoint.weak_tensor import WeakTensor
 from ftrain.comms.errors import FtrainError
 
 _ROW_WORDS = 509  # a prime, so that no tensor's own rows line up with these
@@ -40,10 +40,10 @@ class TensorWrittenError(FtrainError):
 class SummedPiece:
     """The checksum of a range of a tensor's bytes, on its device and of a copy on the host."""
 
-    def __init__(self, tensor: torch.Tensor, start: int, nbytes: int) -> None:
-        self._tensor, self._range = tensor, slice(start, start + nbytes)
-        self._in_place = tensor.is_contiguous()
-        offset = int(tensor.storage_offset()) * tensor.element_size() if self._in_place else 0
+    def __init__(self, tensor: torch.Tensor | WeakTensor, start: int, nbytes: int) -> None:
+        self.tensor = tensor if isinstance(tensor, WeakTensor) else WeakTensor(tensor)
+        self._range = start, nbytes
+        offset = self.tensor.offset if self.tensor.is_contiguous else 0
         unaligned = -(offset + start) % 8
         rows = (nbytes - unaligned) // _ROW_BYTES
         # The bytes of the matrix, within the piece.
@@ -54,10 +54,13 @@ class SummedPiece:
 
     def launch(self) -> list[torch.Tensor]:
         """Enqueue the sum. Returns the checksum's parts, to be read next in the same stream."""
-        matrix, sums, parts = self._views if self._in_place else self._make_views()
+        parts = [data := self.tensor.read(*self._range)]
         if self._stop:
-            torch.sum(matrix, 0, out=sums)
-        return parts if self._in_place else [torch.cat(parts)]  # frees the contiguous copy
+            sizes = self._start, self._stop - self._start, self._range[1] - self._stop
+            head, matrix, tail = data.split_with_sizes(sizes)
+            sums = matrix.view(torch.int64).view(-1, _ROW_WORDS).sum(0)
+            parts = [sums.view(torch.uint8), *compress((head, tail), sizes[::2])]
+        return parts if self.tensor.is_contiguous else [torch.cat(parts)]  # frees the copy
 
     def of_copy(self, copy: memoryview) -> bytes:
         """The checksum of a copy of the piece."""
@@ -65,19 +68,6 @@ class SummedPiece:
             return bytes(copy)
         matrix = np.frombuffer(copy[self._start : self._stop], np.int64).reshape(-1, _ROW_WORDS)
         return b"".join((matrix.sum(0).tobytes(), copy[: self._start], copy[self._stop :]))
-
-    @cached_property
-    def _views(self) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
-        return self._make_views()
-
-    def _make_views(self) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
-        data = bytes_of(self._tensor)[self._range]
-        if not self._stop:
-            return data, data, [data]
-        matrix = data[self._start : self._stop].view(torch.int64).view(-1, _ROW_WORDS)
-        sums = matrix.new_empty(_ROW_WORDS)
-        edges = [edge for edge in (data[: self._start], data[self._stop :]) if len(edge)]
-        return matrix, sums, [sums.view(torch.uint8), *edges]
 
 
 def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
@@ -88,7 +78,7 @@ def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
 class BoundaryChecksums:
     """The pieces of a snapshot that are checked, each given with its chunk and tensor."""
 
-    def __init__(self, pieces: Iterable[tuple[int, Piece, torch.Tensor]]) -> None:
+    def __init__(self, pieces: Iterable[tuple[int, Piece, torch.Tensor | WeakTensor]]) -> None:
         self.chunks: dict[int, dict[SummedPiece, Piece]] = {}
         self._by_device: dict[torch.device, list[SummedPiece]] = {}
         for chunk, piece, tensor in pieces:

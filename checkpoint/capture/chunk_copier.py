@@ -37,7 +37,7 @@ class FrozenChunks:
     """The chunks that hold frozen tensors, and their digests in the previous snapshot."""
 
     def __init__(self, plan: ImagePlan, tensors: Sequence[StateTensor]) -> None:
-        frozen = {t.name: t.tensor for t in tensors if t.changes is Changes.NEVER}
+        frozen = {t.name: t.counter for t in tensors if t.changes is Changes.NEVER}
         places = [s.offset // plan.chunk_bytes for s in plan.segments if s.name in frozen]
         self._chunks = range(min(places, default=0), plan.layout.chunks if places else 0)
         self._tensors = list(frozen.values())

@@ -21,7 +21,8 @@ from ftrain.checkpoint.device import gpus_of
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Piece
 from ftrain.checkpoint.pinning import piece_ranges
-from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of
+from ftrain.checkpoint.weak_tensor import WeakTensor
 
 _SMALL_COPY_BYTES = 128 * 1024  # below this, giving up the GIL costs more than the copy
 _TASK_BYTES_MIN = 4 * 1024 * 1024  # that a thread takes on at a time
@@ -39,8 +40,8 @@ _Move = tuple[Callable[[int, int, int], object], int, int, int]  # function, off
 class CopyProgram:
     """Copies from ``tensors`` to images of ``plan``.
 
-    The addresses are those of now: whoever moves a tensor's memory needs another program.  The
-    memory itself is kept alive.
+    The addresses are those of now: whoever moves a tensor's memory needs another program.  It keeps
+    the memory alive only as far as ``tensors`` do, so a copy may raise TensorGoneError.
 
     ``guarded``: the script may write to an optimizer's tensors at any time. Those in host memory
     then count as :attr:`Changes.ANYTIME`, because watching them costs about as much as copying
@@ -51,17 +52,22 @@ class CopyProgram:
         self, plan: ImagePlan, tensors: Iterable[StateTensor], *, guarded: bool = False
     ) -> None:
         self.guarded = guarded
-        self.checked: list[tuple[int, Piece, torch.Tensor]] = []
+        self.checked: list[tuple[int, Piece, WeakTensor]] = []
         self._tensors = {tensor.name: tensor for tensor in tensors}
-        self.gpus = gpus_of(tensor.tensor for tensor in self._tensors.values())
+        self.gpus = gpus_of(self._tensors.values())
+        self._storages = storages_of(self._tensors.values())
         self._moves: dict[tuple[int, Changes], list[_Move]] = {}
         self._others: dict[tuple[int, Changes], list[Piece]] = {}
-        self._from_gpus: dict[tuple[int, Changes], list[tuple[Piece, torch.Tensor | None]]] = {}
+        self._from_gpus: dict[tuple[int, Changes], list[tuple[Piece, WeakTensor]]] = {}
         self._data_offset = plan.layout.data_offset
         self._tasks: dict[tuple[int, frozenset[Changes]], tuple[list[list[_Move]], int]] = {}
         for chunk in range(plan.layout.chunks):
             for piece in plan.pieces(chunk):
                 self._add(chunk, piece)
+
+    def hold(self) -> list[object]:
+        """The tensors' GPU memory stays allocated for as long as the result is kept."""
+        return [storage() for storage in self._storages]
 
     def has(self, kinds: Collection[Changes]) -> bool:
         """Whether there is anything of these kinds to copy."""
@@ -106,11 +112,12 @@ class CopyProgram:
         data = writer.data
         base = ctypes.addressof(ctypes.c_char.from_buffer(data))
         for kind in kinds:
-            for piece, part in self._from_gpus.get((chunk, kind), ()):
+            for piece, tensor in self._from_gpus.get((chunk, kind), ()):
                 target = torch.frombuffer(
                     data, dtype=torch.uint8, count=piece.nbytes, offset=piece.offset
                 )
-                target.copy_(self._bytes(piece) if part is None else part, non_blocking=True)
+                part = tensor.read(piece.start, piece.nbytes, in_background=True)
+                target.copy_(part, non_blocking=True)
             for move, offset, source, nbytes in (
                 self._moves.get((chunk, kind), ()) if contiguous else ()
             ):
@@ -121,13 +128,11 @@ class CopyProgram:
     def _add(self, chunk: int, piece: Piece) -> None:
         found = self._tensors[piece.segment.name]
         place = chunk, found.changes
-        tensor = found.tensor
-        if self.guarded and found.changes is Changes.IN_STEP:
-            if tensor.is_cuda:
-                self.checked.append((chunk, piece, tensor))
-            else:
-                place = chunk, Changes.ANYTIME
-        if tensor.is_cuda:  # one that is not contiguous is rearranged on the GPU for each copy
+        guarded = self.guarded and found.changes is Changes.IN_STEP
+        if found.counter.is_cuda:  # one that is not contiguous is rearranged there for each copy
+            weak = found.weak
+            if guarded:
+                self.checked.append((chunk, piece, weak))
             first = self._data_offset + piece.offset
             for start, stop in piece_ranges(first, first + piece.nbytes):  # as they are pinned
                 skipped = start - first
@@ -137,9 +142,9 @@ class CopyProgram:
                     start=piece.start + skipped,
                     nbytes=stop - start,
                 )
-                part = self._bytes(one) if tensor.is_contiguous() else None
-                self._from_gpus.setdefault(place, []).append((one, part))
+                self._from_gpus.setdefault(place, []).append((one, weak))
             return
+        tensor, place = found.tensor, (chunk, Changes.ANYTIME) if guarded else place
         if not tensor.is_contiguous() or not tensor.is_cpu:
             self._others.setdefault(place, []).append(piece)
             return
@@ -149,12 +154,9 @@ class CopyProgram:
 
     def _copy_piece(self, piece: Piece, base: int) -> None:
         """A piece of a tensor that does not lie in memory as in the image."""
-        part = self._bytes(piece).cpu()
-        _memmove_free(base + piece.offset, part.data_ptr(), piece.nbytes)
-
-    def _bytes(self, piece: Piece) -> torch.Tensor:
         tensor = self._tensors[piece.segment.name].tensor
-        return bytes_of(tensor)[piece.start : piece.start + piece.nbytes]
+        part = bytes_of(tensor)[piece.start : piece.start + piece.nbytes].cpu()
+        _memmove_free(base + piece.offset, part.data_ptr(), piece.nbytes)
 
 
 def _tasks_of(moves: Iterable[_Move], bytes_max: int) -> list[list[_Move]]:

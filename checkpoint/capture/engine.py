@@ -61,6 +61,7 @@ from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX, ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter, resume_writer
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
+from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import FtrainError, MemoryShortError, PeerLostError
 from ftrain.comms.process import let_others_run_on
 from ftrain.comms.protocol.messages import Share, VersionId
@@ -110,6 +111,7 @@ class _Job:
     has_block: bool  # the frozen tensors are in a frozen block
     late: LateTree | None  # the small state, if it is not in the image yet
     checksums: PendingChecksums | None  # of the tensors that GPUs copy behind the step
+    storages: list[object]  # keeps GPU memory allocated, until the copies from it are launched
     stage: _Stage = _Stage.COPYING
     seals_first: bool = False  # the barrier waits until it is sealed
 
@@ -349,7 +351,11 @@ class CaptureEngine:
                 self._capture(job)
         except TensorWrittenError as error:
             assert job is not None
-            self._discard_written(job, error.chunk)
+            assert job.checksums is not None
+            self._discard_written(job, job.checksums.first_changed(job.writer, error.chunk))
+        except TensorGoneError as error:
+            assert job is not None
+            self._discard_written(job, error.name)
         except NonFiniteError as error:
             assert job is not None
             self._refuse(job, error)
@@ -365,6 +371,8 @@ class CaptureEngine:
         except Exception as error:  # whatever it was: training goes on without this version
             self._skip(f"of {type(error).__name__}: {error}")
         finally:
+            if job is not None:
+                job.storages.clear()
             with self._lock:
                 self._filling = False
                 if job is not None and self._job is job:
@@ -431,7 +439,9 @@ class CaptureEngine:
             writer.declare()
         eager = eager or (checksums is not None and wait_s is not None)
         has_block = block_bytes > 0
-        return _Job(version, program, writer, ready, eager, has_block, late, checksums)
+        return _Job(
+            version, program, writer, ready, eager, has_block, late, checksums, program.hold()
+        )
 
     def _capture(self, job: _Job) -> None:
         writer = job.writer
@@ -529,6 +539,7 @@ class CaptureEngine:
         self._slots.enter()
         copies = self._copier.copy_from_gpus(job.writer, job.program, ready, self._checksums)
         with copies as (copied, hash_chunks):
+            job.storages.clear()
             if not (self._copied(job, copied) and self._declare(job)):
                 return
             hash_chunks()
@@ -597,10 +608,8 @@ class CaptureEngine:
         if not told and count == 10 ** (len(str(count)) - 1):  # the 1st, the 10th, the 100th, …
             self._note(f"snapshots skipped so far: {count}; the latest reason: {reason}")
 
-    def _discard_written(self, job: _Job, chunk: int) -> None:
-        """The script wrote to a tensor before the copy had read it."""
-        assert job.checksums is not None
-        name = job.checksums.first_changed(job.writer, chunk)
+    def _discard_written(self, job: _Job, name: str) -> None:
+        """The script wrote to a tensor, or resized its storage, before the copy had read it."""
         with self._lock:
             if job.stage is _Stage.GIVEN_UP:  # so it may have been the optimizer
                 return

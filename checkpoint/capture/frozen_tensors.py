@@ -36,21 +36,25 @@ _memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctype
 class _Contents:
     """What a block is to hold."""
 
-    parts: tuple[tuple[int, TensorPart], ...]  # each with its offset in the block's data
+    segments: tuple[tuple[int, Segment, StateTensor], ...]  # with its offset in the block's data
     nbytes: int
     chunk_bytes: int
 
+    def parts(self) -> list[TensorPart]:
+        """Of the segments.  They keep the tensors' memory allocated."""
+        return [TensorPart(s.name, one.tensor, s.start, s.nbytes) for _, s, one in self.segments]
+
     def signature(self) -> object:
-        """Equal for the same memory at the same offsets."""
+        """Equal for the same host memory, or tensors on the same GPUs, at the same offsets."""
         places = [
-            (offset, p.name, p.tensor.data_ptr(), p.tensor.stride(), p.start, p.nbytes)
-            for offset, p in self.parts
+            (offset, s.name, s.start, s.nbytes, one.weak.stride, _place_of(one))
+            for offset, s, one in self.segments
         ]
         return places, self.nbytes, self.chunk_bytes
 
     def pieces(self) -> Iterator[tuple[int, torch.Tensor]]:
         """The bytes in host memory, each piece with its offset."""
-        for offset, part in self.parts:
+        for (offset, _, _), part in zip(self.segments, self.parts(), strict=True):
             data = part.read()
             for start in range(0, part.nbytes, _TRANSFER_BYTES):
                 yield offset + start, data[start : start + _TRANSFER_BYTES].cpu()
@@ -104,6 +108,8 @@ class FrozenTensors:
             if signature != self._signature and self._detector is not None:
                 self._drop_block(changed="" if signature is None else "the set of tensors")
             self._signature = signature
+            if self._detector is not None and self._contents is not None:
+                verify |= self._detector.follow(self._contents.parts())
         if self._detector is not None:
             self._detector.launch_sums()
         if self._detector is not None and (verify or self._detector.is_quick):
@@ -142,16 +148,12 @@ class FrozenTensors:
         self._drop_block()
 
     def _contents_of(self, plan: ImagePlan, tensors: Sequence[StateTensor]) -> _Contents | None:
-        frozen = {t.name: t.tensor for t in tensors if t.changes is Changes.NEVER}
+        frozen = {t.name: t for t in tensors if t.changes is Changes.NEVER}
         segments: list[Segment] = [s for s in plan.segments if s.name in frozen]
         if self._open_block is None or sum(s.nbytes for s in segments) < _BLOCK_BYTES_MIN:
             return None
         first = segments[0].offset  # the start of a chunk
-        parts = tuple(
-            (s.offset - first, TensorPart(s.name, frozen[s.name], s.start, s.nbytes))
-            for s in segments
-            if s.nbytes
-        )
+        parts = tuple((s.offset - first, s, frozen[s.name]) for s in segments if s.nbytes)
         return _Contents(parts, plan.layout.data_bytes - first, plan.chunk_bytes)
 
     def _drop_block(self, changed: str = "") -> None:
@@ -184,7 +186,7 @@ class FrozenTensors:
             digests = _digests(block, contents.chunk_bytes)
             write_label(block, digests)
             self.bytes_copied += contents.nbytes
-        self._detector = ChangeDetector([part for _, part in contents.parts])
+        self._detector = ChangeDetector(contents.parts())
         self._data, self._digests, self._fresh = block[LABEL_BYTES:], digests, False
 
     def _is_damaged(self) -> bool:
@@ -197,6 +199,10 @@ class FrozenTensors:
         self._scrubbed_chunks += 1
         expected = self._digests[chunk * DIGEST_BYTES :][:DIGEST_BYTES]
         return digest_of(self._data[chunk * size :][:size]) != expected
+
+
+def _place_of(tensor: StateTensor) -> object:
+    return tensor.tensor.data_ptr() if tensor.counter.is_cpu else tensor.device
 
 
 def _address(block: memoryview) -> int:

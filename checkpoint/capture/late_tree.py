@@ -8,6 +8,7 @@ from ftrain.checkpoint.device import StreamEvents, copy_to_host
 from ftrain.checkpoint.formats import codec
 
 _LONGEST_NUMBER = 2**63  # takes as many bytes as any float or int
+_BYTE = torch.zeros(1, dtype=torch.uint8, device="cpu")
 
 
 class LateTree:
@@ -27,11 +28,18 @@ class LateTree:
     @classmethod
     def encode(cls, tree: object) -> bytes | LateTree:
         """``encode_tree`` that never waits for a GPU; plain bytes if the tree has nothing there."""
-        return cls.take(tree).packed()
+        return cls._of(tree).packed()
 
     @classmethod
     def take(cls, tree: object) -> LateTree:
         """Only copy the values.  Packing them copies them twice more, and may never be needed."""
+        late = cls._of(tree)
+        if late._gpus:
+            late._tree = _without_gpus(tree)
+        return late
+
+    @classmethod
+    def _of(cls, tree: object) -> LateTree:
         late = cls()
         late._tree, late._structure = tree, codec.structure_of(tree, "state", late)
         if late._gpus:
@@ -65,6 +73,17 @@ class LateTree:
     def __bytes__(self) -> bytes:
         self._arrived.synchronize()
         return codec.pack(self._structure, torch.Tensor.item)
+
+
+def _without_gpus(tree: object) -> object:
+    """A tree of about the same sizes, for an error message, that keeps no GPU memory allocated."""
+    if isinstance(tree, torch.Tensor) and tree.is_cuda and tree.layout is torch.strided:
+        return _BYTE.expand(tree.nbytes)
+    if isinstance(tree, dict):
+        return {key: _without_gpus(value) for key, value in tree.items()}
+    if isinstance(tree, list | tuple) and tree and not isinstance(tree[0], int | float | str):
+        return [_without_gpus(value) for value in tree]
+    return tree
 
 
 SmallState = bytes | LateTree

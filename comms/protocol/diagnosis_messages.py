@@ -5,9 +5,9 @@ Every time in them is a duration on one host, so the hosts' clocks need not agre
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import EarlierHangs, RankFailure
 from ftrain.comms.protocol.phases import Phase
 
 
@@ -130,6 +130,7 @@ class TelemetryReport:
     stalled: tuple[StalledRank, ...] = ()
     quiet: tuple[QuietRank, ...] = ()
     findings: tuple[RankFailure, ...] = ()  # of the node's own watchdog
+    hangs: EarlierHangs = field(default_factory=EarlierHangs)  # of the formation
 
 
 @dataclass(frozen=True, slots=True)

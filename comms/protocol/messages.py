@@ -409,6 +409,22 @@ class RestorePlan:
 
 
 @dataclass(frozen=True, slots=True)
+class EarlierHangs:
+    """How many generations have ended with a hang, none of them beyond boundary ``step``."""
+
+    count: int = 0
+    step: int = 0
+
+    def at(self, step: int) -> int:
+        """Those that count for ``step``.  A slow first step of a process may come earlier."""
+        return self.count if step <= self.step else 0
+
+    def with_another(self, step: int) -> EarlierHangs:
+        """After one more at boundary ``step``.  Ranks may be a boundary apart."""
+        return EarlierHangs(self.at(step - 1) + 1, max(step, self.step))
+
+
+@dataclass(frozen=True, slots=True)
 class Formation:
     """One group's membership in one epoch."""
 
@@ -428,6 +444,7 @@ class Formation:
     standby: bool = False  # it is only expected: `new_ranks` park after their set-up
     fallback: str = ""  # why it is not in place despite recovery.in_place
     launch: str = ""  # the `ftrain launch` that it belongs to
+    hangs: EarlierHangs = EarlierHangs()  # they extend the hang timeouts
 
     @property
     def world_size(self) -> int:

@@ -1,5 +1,5 @@
 enabled: true
-every_s: 300.0
+every_s: null  # null: 300, or more while writing is slow
 every_steps: 0  # > 0: at multiples of this step count instead
 keep_last: 2
 keep_every: 0  # > 0: also keep the first checkpoint of every so many steps

@@ -20,6 +20,7 @@ max_restarts: 3  # in a row without getting any further; the next failure ends t
 attach: false  # attach the first supported trainer that starts to train
 preload: []  # modules imported once by the fork server
 preload_imports: true  # also the libraries that the script imports first, if safe
+disabled_features: []  # optional features that the ranks leave off, or [all]
 stop_grace_s: 30.0
 drain: false  # SIGTERM to one node moves its ranks to a spare; the job goes on
 replace_timeout_s: 0.0  # the job stops if a lost node is not replaced; 0: it waits

@@ -80,7 +80,10 @@ spec:
               cpu: "64" # no limit, which would throttle snapshots and data loading
             limits:
               nvidia.com/gpu: "8"
-              memory: 512Gi # snapshots count towards this limit
+              # Nearly all of a host's memory, here of 2 TiB: lower it for smaller hosts. Snapshots
+              # may take half, and need 4 to 6 times the host's part of the model and optimizer
+              # state. See "Sizing memory" in docs/clusters.md.
+              memory: 1800Gi
           volumeMounts:
             - {name: shared, mountPath: /shared}
             - {name: shm, mountPath: /dev/shm}

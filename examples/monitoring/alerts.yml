@@ -66,7 +66,7 @@ groups:
         annotations:
           summary: The newest {{ $labels.level }} copy is more than 10 minutes and three intervals old
       - alert: FtrainCheckpointStale
-        expr: ftrain_copy_age_seconds{level="disk"} > 1800 or ftrain_copy_age_seconds{level="remote"} > 7200
+        expr: (ftrain_copy_age_seconds{level="disk"} > 1800 or ftrain_copy_age_seconds{level="remote"} > 7200) unless ftrain_copy_age_seconds < 3 * ftrain_copy_interval_seconds
         for: 5m
         labels: {severity: critical}
         annotations:

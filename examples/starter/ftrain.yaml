@@ -5,7 +5,7 @@ launch:
   run_dir: ftrain-runs/train # the same command resumes this run; --run-dir starts another
 
 checkpoint:
-  every_s: 5m
+  # every_s: 10m # by default 5m, or more while writing is slow
   keep_last: 2
   # remote: s3://bucket/prefix # also upload checkpoints
 

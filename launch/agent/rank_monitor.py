@@ -66,7 +66,9 @@ class RankMonitor:
         self._group = group
         several = len(group.formation.places) > 1
         self._first_report_s = time.monotonic() + self._config.user_warn_s if several else math.inf
-        self._observer = Observer(self._config, range(group.formation.world_size))
+        self._observer = Observer(
+            self._config, range(group.formation.world_size), group.formation.hangs
+        )
         for rank in group.ranks:
             with suppress(ProcessLookupError):  # its end is reported anyway
                 self._observer.add(rank.rank, rank.pid, rank.page)
@@ -105,7 +107,7 @@ class RankMonitor:
             rank = group.of(verdict.rank)
             if verdict.action != RESTART:
                 where = f"rank {rank.rank} (node {self._node})"
-                text = f"{where}: {verdict.evidence}; its stack is in its log"
+                text = f"{where}: {verdict.evidence}. Its stack is in its log"
                 self._coordinator.notify("warning", text)
             elif rank.alive and not rank.blamed:
                 rank.blamed = True
@@ -147,6 +149,7 @@ class RankMonitor:
                 stalled=stalled,
                 quiet=quiet,
                 findings=findings,
+                hangs=group.formation.hangs,
             )
             self._coordinator.send(report)
 

@@ -22,7 +22,7 @@ from ftrain.comms.process import available_memory_bytes, become_subreaper
 from ftrain.comms.syscalls import memfd_create, pidfd_open
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.script import check_script
-from ftrain.runtime.torch_interfaces import TESTED
+from ftrain.runtime.features.catalog import TESTED
 from ftrain.snapshot.erasure.engines import engine
 
 _PACKAGES = ("torch", "numpy", "msgspec", "xxhash", "hydra-core", "rich", "zstandard")
@@ -31,7 +31,7 @@ _SHM_BYTES_MIN = 64 << 20
 _GIB = 1 << 30
 _TORCH_QUESTIONS = """
 import json, sys, torch, torch.distributed as dist
-from ftrain.runtime.torch_interfaces import survey
+from ftrain.runtime.features.catalog import survey
 found = [(one.name, bool(one.without), text) for one, text in survey(sys.argv[1:]).items()]
 print()
 print(json.dumps([dist.is_gloo_available(), torch.cuda.device_count(), found]))

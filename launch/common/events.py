@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct, field
 
+from ftrain.checkpoint.interval import Interval
 from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.membership.protocol.replay import Decision
 from ftrain.comms.protocol.messages import Formation, Notice, RankFailure, RestorePlan, VersionId
@@ -371,6 +372,12 @@ class ScheduleEvent(TextEvent, frozen=True, kw_only=True, tag="schedule"):
     """The intervals of snapshots and parity were chosen, or fixed ones exceed the budget."""
 
     data: ScheduleData
+
+
+class IntervalEvent(TextEvent, frozen=True, kw_only=True, tag="checkpoint_interval"):
+    """The default checkpoint interval has followed the write time."""
+
+    data: Interval
 
 
 class OverheadEvent(Event, frozen=True, kw_only=True, tag="overhead"):

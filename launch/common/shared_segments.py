@@ -16,41 +16,45 @@ from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import Any
 
+from ftrain.runtime.features.catalog import SHARED_MEMORY
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded
+
 _FOLDER = Path("/dev/shm")
 _MARKER = re.compile(r"\.(?P<segment>.+)\.agent-(?P<namespace>\d+)-(?P<pid>\d+)")
 
 
+@guarded(SHARED_MEMORY)
 def mark_segments(agent_pid: int) -> None:
     """In a rank: mark the segments that it and its forked children create from now on."""
-    posix: Any = importlib.import_module("_posixshmem")
-    tracker: Any = resource_tracker
-    shm_open, register, unregister = posix.shm_open, tracker.register, tracker.unregister
     owner = f"agent-{_pid_namespace()}-{agent_pid}"
     created: dict[str, int] = {}  # inode numbers; a segment that is only opened is another's
 
     def marker(name: str) -> Path:
         return _FOLDER / f".{name.lstrip('/')}.{owner}"
 
-    def noting_open(path: str, flags: int, mode: int = 0o777) -> Any:
+    def noting_open(shm_open: Any, path: str, flags: int, mode: int = 0o777) -> Any:
         descriptor = shm_open(path, flags, mode=mode)
         if flags & os.O_EXCL:
             created[path] = os.fstat(descriptor).st_ino
         return descriptor
 
-    def marking_register(name: str, kind: str) -> None:
+    def marking_register(register: Any, name: str, rtype: str) -> None:
         if (inode := created.pop(name, None)) is not None:
             with suppress(OSError):
                 marker(name).unlink(missing_ok=True)
                 marker(name).symlink_to(str(inode))
-        register(name, kind)
+        register(name, rtype)
 
-    def unmarking_unregister(name: str, kind: str) -> None:
+    def unmarking_unregister(unregister: Any, name: str, rtype: str) -> None:
         with suppress(OSError):
             marker(name).unlink()
-        unregister(name, kind)
+        unregister(name, rtype)
 
-    posix.shm_open = noting_open
-    tracker.register, tracker.unregister = marking_register, unmarking_unregister
+    patches = Patches(SHARED_MEMORY)
+    patches.wrap(importlib.import_module("_posixshmem"), "shm_open", noting_open)
+    patches.wrap(resource_tracker, "register", marking_register)
+    patches.wrap(resource_tracker, "unregister", unmarking_unregister)
 
 
 def remove_segments() -> None:

@@ -1,22 +1,58 @@
-"""Recommends a checkpoint interval from the cost of a checkpoint and the failure rate."""
+"""Stretches the default checkpoint interval, and recommends one from the failure rate."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from typing import Any
 
-from ftrain.checkpoint.interval import best_interval_s, lost_share
+from ftrain.checkpoint.interval import Interval, best_interval_s, lost_share
 from ftrain.checkpoint.storage.retention import VersionKey
+from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.events import (
-    parse_event,
-)
-from ftrain.launch.reporting.summary import RunSummary
+from ftrain.launch.common.events import WrittenData, parse_event
+from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
 _INCIDENTS_MIN = 3  # fewer say little about how often things break
 _SECONDS_MIN = 1.0  # failures this frequent need a fix, not more checkpoints
 _GAIN_MIN = 1.1  # the configured interval loses at least so much more than the best
+
+
+def interval_of(config: CheckpointConfig, launch: LaunchSummary) -> Interval:
+    """The interval that applies, which is the one that was announced last."""
+    return launch.interval.data if launch.interval else Interval(config.every_s)
+
+
+class JobInterval:
+    """Follows the write times.  ``announce`` has to fold each notice into ``launch``."""
+
+    def __init__(
+        self, config: CheckpointConfig, launch: LaunchSummary, announce: Callable[[Notice], None]
+    ) -> None:
+        self._config, self._announce = config, announce
+        self.current = interval_of(config, launch)
+        self._write_s: dict[VersionId | None, float] = {}  # of the slowest node
+
+    def hear(self, written: WrittenData) -> None:
+        """A node has written its part of a checkpoint."""
+        known_s = self._write_s.get(written.version, 0.0)
+        self._write_s[written.version] = max(known_s, written.seconds)
+
+    def published(self, version: VersionId, reports: Sequence[NodeReport]) -> None:
+        """A checkpoint is complete; ``reports``: the newest of each node that has ranks."""
+        write_s, self._write_s = self._write_s.get(version), {}
+        if write_s is None or not all(report.state is NodeState.RUNNING for report in reports):
+            return
+        if any(report.protection.snapshot_steps for report in reports):
+            self.adopt(self.current.after_write(self._config, write_s, pauses=False))
+        else:  # snapshots are taken only for checkpoints, and must not become rarer
+            self.adopt(Interval(self._config.every_s, write_s))
+
+    def adopt(self, interval: Interval | None) -> None:
+        """Use this interval, if there is one."""
+        before, self.current = self.current, interval or self.current
+        if self.current.every_s != before.every_s:
+            self._announce(Notice("checkpoint_interval", self.current.text(), asdict(self.current)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +81,18 @@ class History:
         )
 
 
-def advise(config: CheckpointConfig, history: History) -> str:
-    """A message for the user; "" when nothing is known, or there is nothing to gain."""
+def advise(config: CheckpointConfig, history: History, every_s: float = 0.0) -> str:
+    """A message for the user; "" when nothing is known, or there is nothing to gain.
+
+    ``every_s``: the interval that applies, if not the configured one.
+    """
     mtbf_s, source = config.mtbf_s, "checkpoint.mtbf_s"
     if not mtbf_s and history.incidents >= _INCIDENTS_MIN:
         mtbf_s, source = history.elapsed_s / history.incidents, f"{history.incidents} incidents"
     if not (mtbf_s and history.cost_s and config.enabled) or config.durable_every_steps:
         return ""
     best_s = best_interval_s(history.cost_s, mtbf_s)
-    now_s = config.durable_every_s
+    now_s = every_s or config.every_s
     best, now = (lost_share(s, history.cost_s, mtbf_s) for s in (best_s, now_s))
     if now < best * _GAIN_MIN or best_s < _SECONDS_MIN:
         return ""

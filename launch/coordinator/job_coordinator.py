@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from ftrain.checkpoint.interval import stored_interval
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
@@ -94,7 +95,7 @@ from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.common.upload_orders import UploadHeartbeat, UploadResult
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.checked_incidents import CheckedIncidents
-from ftrain.launch.coordinator.checkpoint_interval import History, advise
+from ftrain.launch.coordinator.checkpoint_interval import History, JobInterval, advise
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.diagnosis import AgentMessage, JobDiagnosis
 from ftrain.launch.coordinator.first_cause import FirstCause
@@ -139,6 +140,7 @@ _RESEND_TICKS = 5
 _DISK_RETRY_S = 1.0
 _GC_ALLOCATIONS = 100_000  # at Python's 700, scanning a large job's reports costs most of the time
 _DISCOVER_EVERY_S = 0.5
+_INTERVAL_POLL_S = 1.0  # the checkpoint interval may change while it runs
 
 
 class Coordinator:
@@ -153,8 +155,7 @@ class Coordinator:
         self._store = HardStore(self._state)
         self._launch = term.stored.launch if term else str(job_path.stat().st_mtime_ns)
         config = job.config
-        folder = config.checkpoint.dir or str(Path(job.run_dir, "checkpoints"))
-        self._checkpoint_store = DurableStore(folder)
+        self._checkpoint_store = DurableStore(config.checkpoint.dir or f"{job.run_dir}/checkpoints")
         self._loop = asyncio.get_running_loop()
         self._rendezvous_task: asyncio.Task[None] | None = None
         self._fence_recorded = asyncio.Event()  # also set if recording the newest fence failed
@@ -214,6 +215,7 @@ class Coordinator:
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._effects, self._waits = self._effect_handlers(), self._make_waits(may_act)
         self._lapses = self._make_lapses()
+        self._interval = JobInterval(config.checkpoint, summary, self._notifier.announce)
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], object]]:
         return {
@@ -528,6 +530,7 @@ class Coordinator:
             seed=self._checkpoints.seed,
             cause=self._failed_starts.newest_cause(self._machine.hard),
             launch=self._launch,
+            hangs=self._machine.hard.hangs,
         )
         formation = effect.in_place(formation)
         self._log(FormationEvent(formation=formation))
@@ -596,6 +599,8 @@ class Coordinator:
                 self._machine.publish_failed, str(error), isinstance(error, IncompleteError)
             )
             return
+        if self._machine.phase is Phase.RUNNING:
+            self._interval.published(effect.version, self._machine.member_reports())
         self._input(self._machine.published, effect.fence, effect.version)
         if every := self._job.config.checkpoint.durable_every_steps:
             self._input(self._machine.request_flush, every)  # at once: it may be due already
@@ -627,6 +632,8 @@ class Coordinator:
                 if self._checkpoints.newest is not None:
                     self._input(self._machine.discovered, self._checkpoints.newest)
                 await self._as_leader(self._checkpoints.sweep)
+            if self._ranks_publish and self._machine.hard.durable is not None:
+                self._interval.adopt(await off_loop(stored_interval, self._job.config))
 
     def _make_dispatcher(self) -> UploadDispatcher:
         return UploadDispatcher(
@@ -776,6 +783,7 @@ class Coordinator:
                 self._spawn(self._grace.estimate(memory.bytes // memory.slots))
             case WrittenEvent(data=written):
                 self._grace.measured(written.seconds)
+                self._interval.hear(written)
                 if written_before is None or not written_before.data.cost_s:
                     self._advise_interval()  # the cost was unknown when the launch began
             case SaveEvent() if self._takes_snapshots:  # else the ranks write it
@@ -788,7 +796,8 @@ class Coordinator:
         write_event(self._events, event)
 
     def _advise_interval(self) -> None:
-        if advice := advise(self._job.config.checkpoint, History.of(self._events.summary)):
+        history, every_s = History.of(self._events.summary), self._interval.current.every_s
+        if advice := advise(self._job.config.checkpoint, history, every_s):
             self._notifier.announce(Notice("info", advice, {}))
 
     def _warn(self, text: str) -> None:
@@ -835,17 +844,20 @@ class Coordinator:
                 self._files.submit(partial(write_sample, self._job.run_dir, notice.data, bytes_max))
 
     async def _request_checkpoints(self) -> None:
-        config = self._job.config
-        every_s, every = config.checkpoint.durable_every_s, config.checkpoint.durable_every_steps
+        config, every = self._job.config, self._job.config.checkpoint.every_steps
         if not (config.checkpoint.enabled and config.snapshot.enabled):
             return
         while every:
             await asyncio.sleep(TICK_S)
             self._input(self._machine.request_flush, every)
-        await asyncio.sleep(every_s - self._elapsed_s(await off_loop(self._checkpoints.written_s)))
+        elapsed_s = self._elapsed_s(await off_loop(self._checkpoints.written_s))
+        began_s = time.monotonic() - elapsed_s
         while True:
+            while (left_s := began_s + self._interval.current.every_s - time.monotonic()) > 0:
+                await asyncio.sleep(min(left_s, _INTERVAL_POLL_S))
             self._input(self._machine.checkpoint_due)
-            await asyncio.sleep(every_s)
+            began_s = time.monotonic()
+            await asyncio.sleep(0)  # also with an interval that is shorter than this loop
 
     def _elapsed_s(self, last_s: float) -> float:
         """What earlier coordinators have used of an interval that began at Unix time ``last_s``,

@@ -24,6 +24,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.remote_copies import RemoteCopies
+from ftrain.launch.coordinator.checkpoint_interval import interval_of
 from ftrain.launch.reporting.lapses import lapse_text
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.lapses import FINAL, Copies, Lapse, Tier, TierWatch, next_repair
@@ -138,7 +139,7 @@ class JobLapses:
         protected = (r.protected if r.protected_in == hard.epoch else None for r in reports)
         lead_steps = max(snapshot, _LEAD_UPDATES * update)
         every = max(config.every_steps, lead_steps)
-        every_s = 0.0 if config.every_steps else config.every_s
+        every_s = 0.0 if config.every_steps else interval_of(config, self._launch).every_s
         first, copied = self._launch.account.first_step, self._summary.copied
         saved = hard.durable.step if hard.durable is not None else 0
         if copied is not None and copied.wall_s < self._launch.account.began_s:

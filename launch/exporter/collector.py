@@ -229,6 +229,8 @@ def _protection_samples(status: ProtectionStatus) -> Iterator[Sample]:
         for level, (steps, seconds) in intervals.items():
             yield "copy_interval_steps", {"level": level}, steps
             yield "copy_interval_seconds", {"level": level}, seconds
+    if status.checkpoint_every_s:
+        yield "copy_interval_seconds", {"level": "disk"}, status.checkpoint_every_s
     for failure, risk in (("rank", status.rank_loss), ("node", status.node_loss)):
         if risk is not None:
             yield "at_risk_steps", {"failure": failure}, risk.steps

@@ -136,8 +136,8 @@ def _show_launch(number: int, launch: LaunchSummary, details: _Details) -> None:
         print(f"  {problem.text}")
     for resize in launch.sizes:
         print(f"  step {resize.data.step}: {resize.text.removeprefix('ftrain: ')}")
-    if launch.schedule is not None:
-        print(f"  {one_line(launch.schedule.text)}")
+    for schedule in filter(None, (launch.schedule, launch.interval)):
+        print(f"  {one_line(schedule.text)}")
     if launch.published_steps:
         steps = ", ".join(map(str, launch.published_steps))
         print(f"  checkpoints published: steps {steps}")

@@ -52,10 +52,14 @@ class ProtectionStatus:
     rank_loss: Risk | None = None
     node_loss: Risk | None = None
     in_fleet: bool = False  # another replica group may have a newer state
+    checkpoint_every_s: float | None = None  # once the default has followed the write time
 
     def lines(self) -> list[str]:
         """For the terminal."""
         lines = [schedule_text(self.schedule)] if self.schedule else []
+        if self.checkpoint_every_s:
+            every = duration_text(self.checkpoint_every_s)
+            lines.append(f"checkpoints every {every}, following their write time")
         if self.lost_s:
             lines.append(f"protection has taken {duration_text(self.lost_s)} of this launch")
         for what, risk in (("rank", self.rank_loss), ("node", self.node_loss)):

@@ -120,7 +120,7 @@ class ScheduleRules:
         head, config = f"{self._budget_text} is too small for regular snapshots", self.checkpoint
         if not config.enabled:
             return f"{head}, and checkpoints are off: a failure costs all training. Raise it"
-        every = duration_text(config.durable_every_s)
+        every = duration_text(config.every_s)
         if config.durable_every_steps:
             every = count_text(config.durable_every_steps, "step")
         return (

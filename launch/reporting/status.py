@@ -249,11 +249,13 @@ def open_lapses(nodes: Sequence[NodeStatus], summary: RunSummary) -> tuple[Lapse
 
 def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> ProtectionStatus:
     """From the ranks of this host; only the coordinator's ``summary`` knows the checkpoints."""
+    interval = summary.latest.interval if summary.latest else None
+    every_s = interval.data.every_s if interval else None
     lost_s = sum(summary.latest.account.protection_s.values()) if summary.latest else None
     newest = max((node.epoch for node in nodes if node.agent_pid), default=0)
     ranks = [r for node in nodes if node.agent_pid and node.epoch == newest for r in node.ranks]
     if not ranks or not all(rank.pid and rank.step_s for rank in ranks):  # they are restarting
-        return ProtectionStatus(lost_s=lost_s)
+        return ProtectionStatus(lost_s=lost_s, checkpoint_every_s=every_s)
     step, step_s = max(rank.step for rank in ranks), max(rank.step_s for rank in ranks)
     slowest, schedule = max(ranks, key=lambda rank: rank.overhead), None
     if all(rank.overhead for rank in ranks):
@@ -268,6 +270,7 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
         rank_loss=Risk.of(step, step_s, memory | disk),
         node_loss=Risk.of(step, step_s, elsewhere | disk),
         in_fleet=any(rank.fleet_sent_bytes for rank in ranks),
+        checkpoint_every_s=every_s,
     )
 
 

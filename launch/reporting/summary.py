@@ -30,6 +30,7 @@ from ftrain.launch.common.events import (
     FailedStartEvent,
     FormationEvent,
     IncidentEvent,
+    IntervalEvent,
     LapseEvent,
     LaunchEvent,
     MemoryData,
@@ -204,6 +205,7 @@ class LaunchSummary:
     sizes: list[ResizeEvent] = field(default_factory=list)  # of an elastic job
     parity_reported: bool = False
     schedule: ScheduleEvent | None = None  # the newest
+    interval: IntervalEvent | None = None  # the newest; None: the configured one applies
     memory: dict[int, MemoryData] = field(default_factory=dict)  # the newest, by node
     rows: dict[str, Any] = field(default_factory=dict)  # the table printed at the end
     exit_code: int | None = None  # None: it is running, or was killed
@@ -271,6 +273,8 @@ class LaunchSummary:
                 self.lapses[lapse.tier] = lapse
             case ScheduleEvent():
                 self.schedule = event
+            case IntervalEvent():
+                self.interval = event
             case OverheadEvent():
                 self.account.protected(event)
             case MemoryEvent():

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import SECRET_CHARACTERS_MIN, SECRET_VARIABLE
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.handoff import is_own_uid
 
 SECRET_FILE = "secret"
 WRITE_S = 10.0  # for the host that created the file to fill it
@@ -60,7 +61,7 @@ def _read(path: Path) -> bytes:
     fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         status = os.fstat(fd)
-        private = status.st_uid == os.geteuid() and not status.st_mode & 0o077
+        private = not status.st_mode & 0o077 and _is_own_uid(status.st_uid, path.parent)
         if not (stat.S_ISREG(status.st_mode) and private):
             raise RunDirectoryError(
                 f"the secret file {path} must be a file that only you can access, but it is"
@@ -70,3 +71,11 @@ def _read(path: Path) -> bytes:
         return os.read(fd, _BYTES_MAX).strip()
     finally:
         os.close(fd)
+
+
+def _is_own_uid(uid: int, directory: Path) -> bool:
+    folder = os.open(directory, os.O_PATH)
+    try:
+        return is_own_uid(uid, folder)
+    finally:
+        os.close(folder)

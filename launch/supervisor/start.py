@@ -186,6 +186,7 @@ def _launch_job(
         notes += changed_arguments(job)
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear_if_untrusted()
+    notes += _handoff_notes(job.config, first=place.first)
     check_log_directory(Path(job.config.launch.log_dir))
     metrics = stack.enter_context(metrics_listener(config))
     leader = None
@@ -197,6 +198,18 @@ def _launch_job(
     return in_own_process(
         lambda: asyncio.run(_run(job, directory, listener, notes, metrics, leader))
     )
+
+
+def _handoff_notes(config: FtrainConfig, *, first: bool) -> Iterator[str]:
+    """Every host checks, because its user may differ from the first host's."""
+    for handoff, create in ((launch_handoff(config), first), (run_handoff(config), False)):
+        if problem := handoff.problem(create=create):
+            yield (
+                f"{handoff.path} can't be used ({problem}), so restarts and spares repeat the whole"
+                " set-up, compiling included, and no rank is replaced in place: launch as the same"
+                " user on every host, on a file system that keeps owners and modes"
+            )
+            return
 
 
 def _accumulation_notes(settings: LaunchConfig) -> Iterator[str]:

@@ -77,7 +77,7 @@ wire.register(RankDataset)
 
 
 class AgentLink:
-    """The runtime's :class:`~ftrain.runtime.entry.Launcher`; connects when it is first used.
+    """The runtime's :class:`~ftrain.runtime.rank_process.Launcher`; connects when it is first used.
 
     Args:
         address: of the agent's socket.

@@ -6,20 +6,20 @@ The file lock on the terminal also pauses hang detection and the supervisor's pr
 from __future__ import annotations
 
 import fcntl
-import functools
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from types import ModuleType
 from typing import Any
 
 from ftrain.comms.environment import debugger_terminal, rank_environment
 from ftrain.comms.errors import UsageError
 from ftrain.launch.common.terminal import ERASE_BELOW
 from ftrain.launch.worker.shutdown import flush_standard_streams
-from ftrain.runtime.integrations.imports import when_imported
+from ftrain.runtime.features.catalog import DEBUGGER
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded
 
 _OUTPUT_S = 0.1
 _NO_TERMINAL = (
@@ -28,27 +28,23 @@ _NO_TERMINAL = (
 )
 
 
+@guarded(DEBUGGER)
 def connect_debugger() -> None:
     """From now on, pdb and its subclasses prompt on the terminal."""
-    when_imported("pdb", _wrap_prompt)
+    patches = Patches(DEBUGGER)
+    patches.when_imported("pdb", lambda pdb: patches.wrap(pdb.Pdb, "interaction", _on_terminal))
 
 
-def _wrap_prompt(pdb: ModuleType) -> None:
-    interaction = pdb.Pdb.interaction
-
-    @functools.wraps(interaction)
-    def on_terminal(debugger: Any, *arguments: Any) -> Any:
-        if debugger.stdin is not sys.__stdin__ or not os.path.samefile("/dev/stdin", os.devnull):
-            return interaction(debugger, *arguments)  # a remote debugger, or a nested prompt
-        prefix = f"[rank{rank_environment().rank}] "
-        debugger.prompt = prefix + debugger.prompt.removeprefix(prefix)
-        with _terminal():
-            result = interaction(debugger, *arguments)
-        if getattr(debugger, "quitting", False) and arguments[0] is not None:  # no post-mortem
-            raise UsageError("the debugger was quit")  # BdbQuit would restart the ranks
-        return result
-
-    pdb.Pdb.interaction = on_terminal
+def _on_terminal(interaction: Callable[..., Any], debugger: Any, *arguments: Any) -> Any:
+    if debugger.stdin is not sys.__stdin__ or not os.path.samefile("/dev/stdin", os.devnull):
+        return interaction(debugger, *arguments)  # a remote debugger, or a nested prompt
+    prefix = f"[rank{rank_environment().rank}] "
+    debugger.prompt = prefix + debugger.prompt.removeprefix(prefix)
+    with _terminal():
+        result = interaction(debugger, *arguments)
+    if getattr(debugger, "quitting", False) and arguments[0] is not None:  # no post-mortem
+        raise UsageError("the debugger was quit")  # BdbQuit would restart the ranks
+    return result
 
 
 @contextmanager

@@ -25,7 +25,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ftrain.comms.environment import hold_secret, inherited_environment, replace_environment
+from ftrain.comms.environment import (
+    hold_secret,
+    inherited_environment,
+    launch_context,
+    replace_environment,
+)
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.local import LocalSocket, from_descriptor
 from ftrain.comms.process import (
@@ -61,6 +66,7 @@ from ftrain.launch.worker.preloader import Preloader, UnsafeImportError
 from ftrain.launch.worker.seeding import seed_rank
 from ftrain.launch.worker.tcp_store import serve_store
 from ftrain.runtime import entry
+from ftrain.runtime.features.switches import disable
 
 STACK_SIGNAL = signal.SIGRTMIN + 1  # a rank writes all its stacks to its stderr
 _AGENT_GONE = 3  # exit code of a copy
@@ -93,6 +99,7 @@ PRELOADED = (
     "ftrain.runtime.compiler.caches",
     "ftrain.runtime.monitor.main_thread",
     "ftrain.runtime.integrations.accelerate",
+    "ftrain.runtime.integrations.automatic",
     "ftrain.runtime.integrations.fabric",
     "ftrain.runtime.deepspeed.state",
 )
@@ -301,6 +308,8 @@ class ForkServer:
         _guard_descendants()
         replace_environment({**inherited_environment(), **request.environment, **spec.environment})
         hold_secret(request.secret)
+        if (context := launch_context()) is not None:
+            disable(context.config.launch.disabled_features)
         seed_rank()
         if self._preloader is not None:
             self._preloader.enter_rank(spec.environment)

@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from ftrain.comms.environment import is_rank_variable, watch_environment
+from ftrain.runtime.features.catalog import PRELOADING
+from ftrain.runtime.features.patches import Patches
 
 # Modules that keep the rank in `rank_zero_only.rank`, with the variable that they take it from.
 # `set_ranks` corrects it after the fork.
@@ -31,7 +33,8 @@ _ENVIRONMENT_SCANNERS = frozenset(
     {"subprocess", "platform", "fsspec.config", "networkx.utils.backends", "wsgiref.handlers"}
 )
 _RANDOM_DOCSTRINGS = "scipy.stats._distribution_infrastructure"  # draws samples for its examples
-_GO_BETWEENS = frozenset({"os", "collections.abc", "random", "ftrain.comms.environment", __name__})
+_GO_BETWEENS = {"os", "collections.abc", "random", "ftrain.comms.environment", __name__}
+_GO_BETWEENS.add(Patches.__module__)
 # No file position that ranks would share. NVML, which is safe to fork, keeps /dev/nvidia* open.
 _SHAREABLE_FILES = ("/dev/null", "/dev/urandom", "/dev/random", "/dev/nvidia")
 _CUDA_SUCCESS = 0
@@ -168,25 +171,17 @@ def _note_access(effects: ImportEffects, name: str | None, is_write: bool) -> No
             effects.problems.append(f"reads {name} (in {module})")
 
 
-@contextmanager
-def _spy(owner: object, name: str, on_call: Callable[..., None]) -> Iterator[None]:
+def _spy(owner: object, name: str, on_call: Callable[..., None]) -> Patches:
     """Call ``on_call(result, *arguments)`` after each call of a function."""
-    original = getattr(owner, name)
-    active = True  # an imported module may keep the wrapper
 
-    def wrapper(*arguments: Any, **keywords: Any) -> Any:
+    def around(original: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         result = original(*arguments, **keywords)
-        if active:
-            on_call(result, *arguments, *keywords.values())
+        on_call(result, *arguments, *keywords.values())
         return result
 
-    setattr(owner, name, wrapper)
-    try:
-        yield
-    finally:
-        active = False
-        if getattr(owner, name) is wrapper:
-            setattr(owner, name, original)
+    patches = Patches(PRELOADING)
+    patches.wrap(owner, name, around)
+    return patches
 
 
 def _process_state() -> dict[str, object]:

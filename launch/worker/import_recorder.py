@@ -14,11 +14,15 @@ import time
 import types
 import zlib
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from ftrain.comms.environment import changed_variables, environment_snapshot
 from ftrain.comms.source_files import is_own_file
-from ftrain.runtime.integrations import imports
+from ftrain.runtime.features import imports
+from ftrain.runtime.features.catalog import LATE_IMPORTS
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded
 
 NO_MATCH = -1  # in place of a digest
 
@@ -46,45 +50,54 @@ class ImportRecorder:
         self._changed: set[str] = set()
         self._dtype = _default_dtype()
         self._importing: list[str] = []
-        self._importlib = vars(sys.modules["importlib._bootstrap"])
-        self._original: Callable[..., object] = self._importlib.get(_LOAD, print)
-        if _LOAD in self._importlib:
-            self._importlib[_LOAD] = self._load
+        importlib, self._patches = sys.modules["importlib._bootstrap"], Patches(LATE_IMPORTS)
+        self._original: Callable[..., object] = getattr(importlib, _LOAD)
+        self._patches.replace(importlib, _LOAD, self._load)  # a wrapper's frames would show
         imports.BEFORE_ACTIONS.append(self._add_digest)
 
     def stop(self) -> None:
         """Record no more.  Any thread may call it."""
         self._thread = None
         imports.BEFORE_ACTIONS.remove(self._add_digest)
-        if self._importlib.get(_LOAD) == self._load:
-            self._importlib[_LOAD] = self._original
+        self._patches.close()
 
     def _load(self, name: str, *arguments: object) -> object:
         if threading.get_ident() != self._thread:
             return self._original(name, *arguments)
-        parent = _file_of(self._importing[-1]) if self._importing else None
-        is_nested = parent is not None and not is_own_file(parent, self._directory)
-        if not is_nested:
-            self._changed |= changed_variables(self._environment)
-        count, began_s = len(self.imports), time.thread_time()
+        loaded = self._before(name)
         self._importing.append(name)
         try:
             module = self._original(name, *arguments)
         finally:
             self._importing.pop()
-        if path := own_file_of(name, self._directory):
-            self.own_files.append(path)
-            return module
-        self.imports[count:] = [(name, tuple(self._changed))]
-        self.import_s[name] = time.thread_time() - began_s
-        self._add_digest(name)
-        if not is_nested:
-            self._environment = environment_snapshot()  # the server's import sets them too
+        if loaded is not None:
+            loaded()
         return module
 
     # Warnings, tracebacks and Dynamo skip the frames of importlib.
     _load.__code__ = _load.__code__.replace(co_filename="<frozen importlib._bootstrap>")
 
+    @guarded(LATE_IMPORTS)
+    def _before(self, name: str) -> Callable[[], None]:
+        """Returns what to call after the import."""
+        parent = _file_of(self._importing[-1]) if self._importing else None
+        is_nested = parent is not None and not is_own_file(parent, self._directory)
+        if not is_nested:
+            self._changed |= changed_variables(self._environment)
+        return partial(self._after, name, is_nested, len(self.imports), time.thread_time())
+
+    @guarded(LATE_IMPORTS)
+    def _after(self, name: str, is_nested: bool, count: int, began_s: float) -> None:
+        if path := own_file_of(name, self._directory):
+            self.own_files.append(path)
+            return
+        self.imports[count:] = [(name, tuple(self._changed))]
+        self.import_s[name] = time.thread_time() - began_s
+        self._add_digest(name)
+        if not is_nested:
+            self._environment = environment_snapshot()  # the server's import sets them too
+
+    @guarded(LATE_IMPORTS)
     def _add_digest(self, name: str) -> None:
         if name not in self.digests and threading.get_ident() == self._thread:
             self.digests[name] = NO_MATCH

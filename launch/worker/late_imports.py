@@ -20,6 +20,8 @@ from ftrain.comms.handoff import Handoff, launch_handoff
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
 from ftrain.launch.worker.messages import FileStamp, LateImports, stamp_file
+from ftrain.runtime.features.catalog import LATE_IMPORTS
+from ftrain.runtime.features.switches import guarded, is_on
 
 _RANKS_MAX = 8  # that record
 _POLL_S = 1.0
@@ -36,6 +38,7 @@ class _Record:
     import_s: dict[str, float]
 
 
+@guarded(LATE_IMPORTS)
 def record_late_imports(directory: str, files: tuple[FileStamp, ...]) -> None:
     """In a rank, before its script runs.  ``files`` are the script's, as far as they are known."""
     context = launch_context()
@@ -49,6 +52,7 @@ def record_late_imports(directory: str, files: tuple[FileStamp, ...]) -> None:
     recorder, page = ImportRecorder(directory), TelemetryPage(context.telemetry_fd)
     handoff, stamps = launch_handoff(context.config), [stamp_file(one[0]) for one in files]
 
+    @guarded(LATE_IMPORTS)
     def publish() -> None:
         pause = _thread.allocate_lock()  # a script may replace time.sleep
         pause.acquire()
@@ -58,7 +62,8 @@ def record_late_imports(directory: str, files: tuple[FileStamp, ...]) -> None:
         recorder.stop()
         paths = {one[0] for one in stamps} | set(map(os.fsencode, recorder.own_files))
         hashes = [(path, _hash(path)) for path in sorted(paths)]
-        if all(stamp_file(one[0]) == one for one in stamps):  # else they are not what has run
+        unedited = all(stamp_file(one[0]) == one for one in stamps)  # so they are what has run
+        if unedited and is_on(LATE_IMPORTS):
             imports, digests = dict(recorder.imports), recorder.digests.copy()
             import_s = {name: recorder.import_s.get(name, 0.0) for name in imports}
             record = _Record(ranks, imports, digests, hashes, import_s)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import shlex
 import subprocess
@@ -10,38 +9,39 @@ from collections.abc import Callable
 from typing import Any
 
 from ftrain.launch.common.launchers import launcher_error, refuse_launcher
+from ftrain.runtime.features.catalog import LAUNCHER_GUARD
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.integrations.automatic import is_protected
-from ftrain.runtime.integrations.imports import when_imported
 
 _ACCELERATE = ("simple_launcher", "multi_gpu_launcher", "deepspeed_launcher")
+_patches = Patches(LAUNCHER_GUARD)
 
 
+@guarded(LAUNCHER_GUARD)
 def guard_launchers() -> None:
     """Have the functions that would start a launcher raise UsageError."""
     _check_first(subprocess.Popen, "__init__", lambda _, args=(), *__, **___: _check(args))
     _check_first(os, "system", lambda command: _check(command))
     for name in ("execv", "execve"):  # the other forms call these
         _check_first(os, name, lambda path, argv, *_, **__: _check(argv))
-    when_imported("torch.distributed.run", lambda module: _check_first(module, "run", _torchrun))
-    when_imported("accelerate.commands.launch", _guard_accelerate)
+    _patches.when_imported("torch.distributed.run", lambda m: _check_first(m, "run", _torchrun))
+    _patches.when_imported("accelerate.commands.launch", _guard_accelerate)
 
 
 def _guard_accelerate(module: Any) -> None:
     for name in _ACCELERATE:
-        _check_first(module, name, _accelerate)
+        if hasattr(module, name):
+            _check_first(module, name, _accelerate)
 
 
 def _check_first(owner: Any, name: str, check: Callable[..., None]) -> None:
-    if (original := getattr(owner, name, None)) is None:
-        return
-
-    @functools.wraps(original)
-    def checked(*arguments: Any, **named: Any) -> Any:
+    def checked(original: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         if not is_protected():  # later, a launcher may well run an evaluation
             check(*arguments, **named)
         return original(*arguments, **named)
 
-    setattr(owner, name, checked)
+    _patches.wrap(owner, name, checked)
 
 
 def _check(command: Any) -> None:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import functools
 import io
 import sys
 import traceback
 from argparse import ArgumentError, ArgumentParser
+from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
 from typing import Any
 
 from ftrain.comms.environment import rank_environment
-from ftrain.runtime import entry
 from ftrain.runtime.failures import causes
+from ftrain.runtime.features.catalog import ARGUMENT_ERRORS
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.rank_process import has_session
 
 _ARGUMENT_ERRORS = {  # by package and class
     ("hydra", "ConfigCompositionException"),
@@ -31,27 +34,29 @@ class RefusedArguments(SystemExit):
         self.usage = usage
 
 
+@guarded(ARGUMENT_ERRORS)
 def quiet_argparse() -> None:
     """Have only the first rank print ``--help``, and leave usage errors to the coordinator."""
-    error, print_help = ArgumentParser.error, ArgumentParser.print_help
+    patches = Patches(ARGUMENT_ERRORS)
+    patches.wrap(ArgumentParser, "error", _refuse)
+    patches.wrap(ArgumentParser, "print_help", _print_once)
 
-    @functools.wraps(error)
-    def refuse(parser: ArgumentParser, message: str) -> None:
-        try:
-            with redirect_stderr(io.StringIO()) as usage:
-                error(parser, message)
-        except SystemExit as ended:
-            raise RefusedArguments(ended.code, usage.getvalue()) from ended.__context__
-        finally:
-            _unshown.append(usage.getvalue())
 
-    @functools.wraps(print_help)
-    def print_once(parser: ArgumentParser, file: Any = None) -> None:
-        if file is not None or rank_environment().rank == 0:
-            print_help(parser, file)
+def _refuse(error: Callable[..., None], parser: ArgumentParser, message: str) -> None:
+    if isinstance(sys.stderr, io.StringIO):  # the script captures the message
+        return error(parser, message)
+    try:
+        with redirect_stderr(io.StringIO()) as usage:
+            error(parser, message)
+    except SystemExit as ended:
+        raise RefusedArguments(ended.code, usage.getvalue()) from ended.__context__
+    finally:
+        _unshown.append(usage.getvalue())
 
-    ArgumentParser.error = refuse  # type: ignore[method-assign, assignment]
-    ArgumentParser.print_help = print_once  # type: ignore[method-assign, assignment]
+
+def _print_once(print_help: Callable[..., None], parser: ArgumentParser, file: Any = None) -> None:
+    if file is not None or isinstance(sys.stdout, io.StringIO) or rank_environment().rank == 0:
+        print_help(parser, file)
 
 
 def show_caught_usage() -> None:
@@ -67,7 +72,7 @@ def restarts_worth_trying(error: BaseException) -> int | None:
     Every start has the same arguments.  An import, a file that an argument names, or the script's
     own check of an argument may fail once because of the file system.
     """
-    if entry.has_session():
+    if has_session():
         return None
     chain = list(causes(error))
     if any(map(_is_argument_error, chain)):
@@ -89,6 +94,7 @@ def _is_argument_error(error: BaseException) -> bool:
     if kinds & _ARGUMENT_ERRORS or isinstance(error, ArgumentError):
         return True
     frames = traceback.walk_tb(error.__traceback__)
-    modules = [m for frame, _ in frames if (m := frame.f_globals.get("__name__")) != __name__]
+    names = (str(frame.f_globals.get("__name__")) for frame, _ in frames)
+    modules = [name for name in names if not name.startswith("ftrain.")]
     parsed = bool(modules) and modules[-1] in _PARSERS
     return parsed and isinstance(error, (ValueError, RefusedArguments))

@@ -73,7 +73,7 @@ class TierWatch:
         self._saved = lapse.saved_step if lapse else -1
         self._step, self._seen_s, self._step_s = -1, 0.0, 0.0
         self.cause = lapse.cause if lapse else ""  # the caller sets it
-        self._every_steps = 0  # the longest interval since the newest copy
+        self._every_steps, self._every_s = 0, 0.0  # the longest intervals since the newest copy
         self._trained_s = self._unpromised_s = 0.0
         self._remind_steps = 4 * lapse.at_risk_steps if lapse else 0
         self._repair_in_s, self._repair_in_steps = 0.0, 0
@@ -86,7 +86,8 @@ class TierWatch:
         """All ranks have completed the update of ``step``.  Returns a lapse that has just begun,
         ended, or grown to four times the size that was last reported."""
         grace_s = GRACE_S[self.tier]
-        limit_s = max(grace_s, INTERVALS * max(copies.every_s, copies.takes_s))
+        self._every_s = max(self._every_s, copies.every_s)
+        limit_s = max(grace_s, INTERVALS * max(self._every_s, copies.takes_s))
         steps = max(0, step - self._step)
         trained_s = min(now_s - self._seen_s, _PAUSE_SHARE * limit_s) if steps else 0.0
         if step != self._step:
@@ -138,7 +139,7 @@ class TierWatch:
 
     def _restart_count(self, saved: int) -> Lapse | None:
         ended, self.lapsed, self._saved, self.cause = self.lapsed, False, saved, ""
-        self._trained_s = self._repair_in_s = 0.0
+        self._trained_s = self._repair_in_s = self._every_s = 0.0
         self._every_steps = self._remind_steps = self._repair_in_steps = 0
         return self.state(ended=True) if ended else None
 

@@ -12,6 +12,13 @@ quarters of the limit (the rest is for sampling and for the restart itself):
 ``stall``    all ranks wait in collectives that each of them joined; or user code that took
              ``user_stall_s``, warned about with action ``warn`` after ``user_warn_s``.
 
+Work is not a hang.  The ``gil`` and ``stall`` timeouts stand still while a rank *works*: its GPU
+completes kernels, or a process that it has started in this step uses CPU time or I/O.  Older
+children, such as DataLoader workers, say nothing about the rank.  Its own CPU time counts only
+where it may be compiling: in its first steps, and in a step that has hung before.  A busy loop
+looks like work, so each kind of work counts for a limited time.  ``timeouts.py`` extends both
+timeouts at a step that has hung before.
+
 Before the first step of a Session, and in a script without one, only ``stopped`` applies here;
 ``diagnosis/idle_ranks.py`` has the job-wide rule for those phases.
 A restore stalls only while it uses neither CPU time nor I/O.  Where a host waits says nothing while
@@ -28,20 +35,25 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from ftrain.comms.protocol.messages import FailureKind
+from ftrain.comms.protocol.messages import EarlierHangs, FailureKind
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.protocol.timeouts import Timeout
 
 RESTART = "restart"
 WARN = "warn"
 
 _SECOND_NS = 1_000_000_000
-_PATIENCE = 0.75  # share of the limit for which evidence must hold
 _GAP_POLLS = 4  # longest gap between two observations that counts in full, in polls
 _BEAT_FRESH_NS = _SECOND_NS  # `where` is believed only if sampled by a beat this young
 _IDLE_SHARE = 0.05  # of a core: threads that wait for the GIL wake 200 times a second
 _IDLE_NS = 20_000_000  # and two ticks of the kernel's CPU accounting
 _BOUNDARIES_KEPT = 64
+_FIRST_STEPS = 3  # of a process, in which it compiles
+_COMPILE_TIMEOUTS = 5  # a rank's own CPU time counts as work for so many times user_stall_s
+_WORK_TIMEOUTS = 36  # and that of its children and its GPU for so many
+_WORK_LASTS_NS = _SECOND_NS  # after each sign of it
+_CHILD_LOG_BYTES = 32 * 1024  # a child's I/O counts in these units: a log line is not work
 
 _STOPPED_STATES = frozenset("Tt")
 _BUSY_STATES = frozenset("RD")  # wants a core, or waits for a disk
@@ -81,6 +93,10 @@ class RankSample:
     gpu_events: int = 0  # counts up while the GPU makes progress
     gpu_behind: bool = False  # it has work, and the job-wide rules can tell what it waits for
     idle_allowed: bool = False  # inside ftrain.allow_idle()
+    gpu_work: int = 0  # counts up while the GPU completes kernels between two of its events
+    child_cpu_ns: int = 0  # of the processes started in this step, and their descendants
+    child_io_bytes: int = 0
+    child_runnable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,12 +138,15 @@ class Stillness:
 class _Track:
     """What was seen of one rank over time, in watched nanoseconds."""
 
-    __slots__ = ("_spot", "beat_since_ns", "main", "process", "sample", "since_ns", "stopped_ns")
-
     def __init__(self, sample: RankSample, now_ns: int) -> None:
         self.sample = sample
         self.main = Stillness()
         self.process = Stillness()
+        self._children = Stillness()
+        self._children.update(now_ns, 0, 0, "S")
+        self.child_worked_ns = self.gpu_worked_ns = self.worked_ns = -_WORK_LASTS_NS  # last seen
+        self.stalled_ns = 0  # at this spot, without work
+        self.frozen_ns = 0  # since the last beat, without work
         self._spot: tuple[object, ...] = ()
         self.stopped_ns = -1  # since when it is stopped; -1: it is not
         self.beat_since_ns = now_ns
@@ -141,20 +160,44 @@ class _Track:
         elif self.stopped_ns < 0:
             self.stopped_ns = now_ns
         if stopped or sample.gil_beat != self.sample.gil_beat:
-            self.beat_since_ns = now_ns
+            self.beat_since_ns, self.frozen_ns = now_ns, 0
         # While stopped, everything stands still for that one reason: no evidence of another.
         state = "R" if stopped else sample.state
         self.main.update(now_ns, sample.main_cpu_ns, 0, state)
         self.process.update(now_ns, sample.process_cpu_ns, sample.io_bytes, state)
+        child_io = sample.child_io_bytes // _CHILD_LOG_BYTES
+        child_state = "R" if sample.child_runnable else "S"
+        self._children.update(now_ns, sample.child_cpu_ns, child_io, child_state)
+        if sample.child_cpu_ns and self._children.since_ns == now_ns:
+            self.child_worked_ns = now_ns
+        if sample.gpu_work != self.sample.gpu_work:
+            self.gpu_worked_ns = now_ns
         in_collective = sample.where is not Where.USER
         progress = sample.step, sample.steps_done, sample.collectives, sample.gpu_events
         spot = (sample.phase, progress, in_collective, stopped, sample.idle_allowed)
         moved = spot != self._spot
         if moved:
             self._spot = spot
-            self.since_ns = now_ns
+            self.since_ns, self.stalled_ns = now_ns, 0
         self.sample = sample
         return moved
+
+    def works(self, now_ns: int, stall_ns: float) -> bool:
+        """Whether its GPU, or a process that it has started in this step, is working."""
+        return (
+            self.sample.phase in _LOOP_PHASES
+            and now_ns - max(self.child_worked_ns, self.gpu_worked_ns) < _WORK_LASTS_NS
+            and now_ns - self.since_ns < _WORK_TIMEOUTS * stall_ns
+        )
+
+    def computes(self, now_ns: int, stall_ns: float) -> bool:
+        """Whether it uses CPU time or I/O itself, other than to wait for its GPU or a disk."""
+        return (
+            self.sample.phase in _LOOP_PHASES
+            and self.process.since_ns == now_ns
+            and not (self.sample.gpu_behind or self.sample.state in "DTt")
+            and now_ns - self.since_ns < _COMPILE_TIMEOUTS * stall_ns
+        )
 
     def beat_frozen_ns(self, now_ns: int) -> int:
         """How long no Python thread of the rank ran; 0 where that says nothing."""
@@ -166,12 +209,14 @@ class _Track:
     def waits(self, now_ns: int, patience_ns: float) -> bool:
         """Whether the main thread has been asleep in a collective, or in backward, for so long."""
         sample = self.sample
+        # A GPU's backward runs, and compiles, in another thread.
+        worked_ns = self.worked_ns if sample.where is not Where.COLLECTIVE else 0
         return (
             sample.alive
             and sample.phase in _LOOP_PHASES
             and sample.where is not Where.USER
             and now_ns - self.beat_since_ns < _BEAT_FRESH_NS
-            and now_ns - max(self.main.since_ns, self.since_ns) > patience_ns
+            and now_ns - max(self.main.since_ns, self.since_ns, worked_ns) > patience_ns
         )
 
     @property
@@ -191,8 +236,11 @@ class Watchdog:
     group stay silent; none of them guesses.
     """
 
-    def __init__(self, config: DetectionConfig, ranks: Iterable[int]) -> None:
-        self._config = config
+    def __init__(
+        self, config: DetectionConfig, ranks: Iterable[int], hangs: EarlierHangs | None = None
+    ) -> None:
+        self._config, self._hangs = config, hangs or EarlierHangs()
+        self._stall = Timeout.of(config, "user_stall_s")
         self._ranks = frozenset(ranks)
         self._now_ns = 0  # watched time
         self._last_ns: int | None = None
@@ -214,9 +262,11 @@ class Watchdog:
         """Take samples in, all taken at about ``now_ns``; returns what is new to say."""
         if not self._config.enabled:
             return []
+        before_ns = self._now_ns
         self._advance(now_ns)
         for sample in samples:
             self._take(sample)
+        self._count_time(self._now_ns - before_ns)
         verdicts = list(self._judge())
         fresh = [v for v in verdicts if (v.rank, v.kind, v.action) not in self._said]
         self._said.update((v.rank, v.kind, v.action) for v in fresh)
@@ -240,6 +290,41 @@ class Watchdog:
         for step, collectives in sample.boundaries:
             self.record_boundary(sample.rank, step, collectives)
 
+    def _count_time(self, elapsed_ns: int) -> None:
+        """Run the timeouts of the ranks that don't work."""
+        now_ns, tracks = self._now_ns, self._tracks.values()
+        builds = any(t.child_worked_ns == now_ns and self.works(t.sample.rank) for t in tracks)
+        for track in tracks:
+            sample, may_compile = track.sample, self._may_compile(track.sample)
+            if self.works(sample.rank) or (may_compile and track.computes(now_ns, self._stall.ns)):
+                track.worked_ns = now_ns
+            elif builds and (may_compile or sample.pending):
+                # It may wait for the rank that runs the compiler, at a lock file or with the GIL.
+                track.frozen_ns = 0
+            else:
+                track.stalled_ns += min(elapsed_ns, now_ns - track.since_ns)
+                track.frozen_ns += min(elapsed_ns, now_ns - track.beat_since_ns)
+
+    def _may_compile(self, sample: RankSample) -> bool:
+        return sample.steps_done < _FIRST_STEPS or self._hangs.at(sample.step) > 0
+
+    def _extended(self, timeout: Timeout, step: int) -> Timeout:
+        return timeout.extended(self._config, self._hangs, step)
+
+    def is_slow(self, rank: int) -> bool:
+        """Whether ``rank`` has not moved for a while, so that its children are worth a look."""
+        track = self._tracks.get(rank)
+        return (
+            track is not None
+            and track.sample.phase in _LOOP_PHASES
+            and self._now_ns - track.since_ns > track.sample.step_median_ns
+        )
+
+    def works(self, rank: int) -> bool:
+        """Whether the GPU of ``rank``, or a process that it has started in this step, works."""
+        track = self._tracks.get(rank)
+        return track is not None and track.works(self._now_ns, self._stall.ns)
+
     @property
     def now_ns(self) -> int:
         """The time that has been watched."""
@@ -252,32 +337,36 @@ class Watchdog:
         return max(self._config.hang_s * _SECOND_NS, self._config.hang_steps * median_ns)
 
     def _judge(self) -> Iterator[Verdict]:
-        patience_ns = _PATIENCE * self.limit_ns
+        hang = Timeout.of_hang(self._config, self.limit_ns / _SECOND_NS)
         obstructed = False  # a rank that can't run explains what the others wait for
         for track in self._tracks.values():
             frozen = track.beat_frozen_ns(self._now_ns) > _BEAT_FRESH_NS
             obstructed = obstructed or frozen or track.stopped_ns >= 0
-            yield from self._judge_stopped(track, patience_ns)
-            yield from self._judge_gil(track, patience_ns)
+            yield from self._judge_stopped(track, hang)
+            yield from self._judge_gil(track, hang)
             yield from self._judge_user(track)
         yield from self._judge_counts()
         if not obstructed:
-            yield from self._judge_waiting(patience_ns)
+            yield from self._judge_waiting(hang)
 
-    def _judge_stopped(self, track: _Track, patience_ns: float) -> Iterator[Verdict]:
+    def _judge_stopped(self, track: _Track, hang: Timeout) -> Iterator[Verdict]:
         held_ns = self._now_ns - track.stopped_ns
-        if track.stopped_ns >= 0 and held_ns > patience_ns:
+        if track.stopped_ns >= 0 and held_ns > hang.ns:
             by = "a debugger" if track.sample.state == "t" else "a signal"
-            how = f"the process has been stopped by {by} for {_seconds(held_ns)}"
+            how = f"the process has been stopped by {by} for {_seconds(held_ns)} ({hang.setting})"
             yield Verdict(track.sample.rank, FailureKind.STOPPED, how, RESTART)
 
-    def _judge_gil(self, track: _Track, patience_ns: float) -> Iterator[Verdict]:
-        frozen_ns = track.beat_frozen_ns(self._now_ns)
-        still_ns = min(frozen_ns, self._now_ns - track.process.since_ns)
-        if still_ns > patience_ns:
-            how = f"the GIL has been held for {_seconds(frozen_ns)} without CPU time or I/O"
-        elif frozen_ns > self._config.gil_busy_s * _SECOND_NS:
-            how = f"the GIL has been held for {_seconds(frozen_ns)}, with CPU time or I/O going on"
+    def _judge_gil(self, track: _Track, hang: Timeout) -> Iterator[Verdict]:
+        held_ns = track.beat_frozen_ns(self._now_ns)
+        frozen_ns = min(held_ns, track.frozen_ns)
+        still_ns = min(frozen_ns, self._now_ns - max(track.process.since_ns, track.worked_ns))
+        asleep = self._extended(hang, track.sample.step)
+        busy = self._extended(Timeout.of(self._config, "gil_busy_s"), track.sample.step)
+        how = f"the GIL has been held for {_seconds(held_ns)}"
+        if still_ns > asleep.ns:
+            how += f" without CPU time or I/O ({asleep.setting})"
+        elif frozen_ns > busy.ns:
+            how += f", with CPU time or I/O going on ({busy.setting})"
         else:
             return
         yield Verdict(track.sample.rank, FailureKind.GIL, how, RESTART)
@@ -292,15 +381,24 @@ class Watchdog:
         may_wait = sample.phase in _LOOP_PHASES or sample.phase is Phase.SAVING
         if may_wait and (sample.where is not Where.USER or sample.pending):
             return  # whoever it waits for is to blame, or nobody
-        held_ns = self._now_ns - track.since_ns
-        if sample.phase in (Phase.RESTORING, Phase.SAVING):
+        held_ns, timeout = self._now_ns - track.since_ns, self._stall
+        if sample.phase in _LOOP_PHASES:
+            timeout = self._extended(timeout, sample.step)
+        else:
             held_ns = min(held_ns, self._now_ns - track.process.since_ns)
         phase = sample.phase.name.lower()
         how = f"no progress in phase {phase} after step {sample.step} for {_seconds(held_ns)}"
         # A restart does not help a rank whose file system has stalled.
-        if held_ns > self._config.user_stall_s * _SECOND_NS and sample.phase is not Phase.SAVING:
-            yield Verdict(sample.rank, FailureKind.STALL, how, RESTART)
+        restarts = sample.phase is not Phase.SAVING
+        if restarts and min(held_ns, track.stalled_ns) > timeout.ns:
+            yield Verdict(sample.rank, FailureKind.STALL, f"{how} ({timeout.setting})", RESTART)
         elif held_ns > self._config.user_warn_s * _SECOND_NS:
+            if not restarts:
+                how += " (detection.user_warn_s)"
+            elif track.worked_ns == self._now_ns:
+                how += f"; it is working, which delays the restart ({timeout.setting})"
+            else:
+                how += f"; a restart follows at {timeout.seconds:g} s ({timeout.setting})"
             yield Verdict(sample.rank, FailureKind.STALL, how, WARN)
 
     def _judge_counts(self) -> Iterator[Verdict]:
@@ -321,13 +419,12 @@ class Watchdog:
                 yield Verdict(rank, FailureKind.DESYNC, how, RESTART)
             return
 
-    def _judge_waiting(self, patience_ns: float) -> Iterator[Verdict]:
+    def _judge_waiting(self, timeout: Timeout) -> Iterator[Verdict]:
         """Ranks that are missing from a collective in which all others wait."""
         tracks = self._tracks
-        config = self._config
         if not all(track.sample.steps_done for track in tracks.values()):
-            patience_ns = config.user_stall_s * _SECOND_NS  # compiling, downloading, connecting
-        waiting = {r: t for r, t in tracks.items() if t.waits(self._now_ns, patience_ns)}
+            timeout = self._stall  # compiling, downloading, connecting
+        waiting = {r: t for r, t in tracks.items() if t.waits(self._now_ns, timeout.ns)}
         if not waiting or len(tracks) < 2:
             return
         if any(t.sample.gpu_behind for t in tracks.values()) and not any(
@@ -343,11 +440,11 @@ class Watchdog:
             return  # somebody still works: slowness, no evidence
         if ahead:
             how = f"the other ranks have waited in a collective of step {least} for"
-            yield from self._blame(ahead, f"{how} {_seconds(patience_ns)}; this rank left it out")
+            yield from self._blame(ahead, f"{how} {_seconds(timeout.ns)}; this rank left it out")
         elif self._ranks <= tracks.keys():
-            yield from self._judge_all_waiting(patience_ns)
+            yield from self._judge_all_waiting(timeout, least)
 
-    def _judge_all_waiting(self, patience_ns: float) -> Iterator[Verdict]:
+    def _judge_all_waiting(self, timeout: Timeout, step: int) -> Iterator[Verdict]:
         """All ranks of the group wait in collectives of one step."""
         tracks = self._tracks
         counts = {rank: track.sample.collectives for rank, track in tracks.items()}
@@ -359,11 +456,13 @@ class Watchdog:
             return
         # Nobody is missing.  Where it is not known that all did join (a compile inside backward
         # looks the same), give them longer.
+        timeout = self._extended(timeout, step)
         if not all(track.joined for track in tracks.values()):
-            patience_ns = max(patience_ns, self._config.user_warn_s * _SECOND_NS)
+            timeout = max(timeout, Timeout.of(self._config, "user_warn_s"))
         since_ns = max(max(t.process.since_ns, t.since_ns) for t in tracks.values())
-        if self._now_ns - since_ns > patience_ns:
-            how = f"every rank has waited in the same collective for {_seconds(patience_ns)}"
+        if self._now_ns - since_ns > timeout.ns:
+            how = f"every rank has waited in the same collective for {_seconds(timeout.ns)}"
+            how += f" ({timeout.setting})"
             yield from (Verdict(rank, FailureKind.STALL, how, RESTART) for rank in sorted(tracks))
 
     def _blame(self, ranks: Iterable[int], how: str) -> Iterator[Verdict]:

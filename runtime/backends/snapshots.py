@@ -255,7 +255,7 @@ class SnapshotBackend:
 
     def _pin(self, slot: memoryview) -> PageLock:
         """Only for state on a GPU: offloaded state gains nothing from it."""
-        return pin_or_warn(slot, gpus_of(one.tensor for one in self._newest), self._note)
+        return pin_or_warn(slot, gpus_of(self._newest), self._note)
 
     def _show_progress(self) -> None:
         """The snapshot manager works for this rank, which the watchdog must not take for idle."""

@@ -26,6 +26,7 @@ from ftrain.checkpoint.capture.slots import FinishRequest
 from ftrain.checkpoint.device import gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.manifest import DurableVersion
+from ftrain.checkpoint.interval import Interval, store_interval, stored_interval
 from ftrain.checkpoint.pinning import PinnedPieces
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
@@ -210,7 +211,8 @@ class StandaloneBackend:
         retention = Retention(self._config.keep_last, self._config.keep_every)
         self._publisher = Publisher(self._store, self._run_id, retention, on_warning=note)
         self._agreement = Agreement()
-        self._looks = Looks(self._config.durable_every_s / 4)
+        self._looks = Looks(self._config.every_s / 4)
+        self._interval = Interval(self._config.every_s)  # rank 0's counts
         self._answer: Callable[[], list[int]] | None = None  # of the ranks, on its way from a GPU
         self._slots = LocalSlots(note)
         self._engine: CaptureEngine | None = None
@@ -242,6 +244,8 @@ class StandaloneBackend:
     def restore(self, state: TrainingState) -> dict[str, Any] | None:
         """Go on from the newest durable version that verifies on every rank, if there is one."""
         self._topology = state.topology()
+        if self._environment.context is not None and self._environment.rank == 0:
+            self._interval = stored_interval(self._environment.config) or self._interval
         if self._planned is not None and self._environment.context is not None:
             return self._restore_as_planned(state, self._planned, self._environment.context)
         in_use = self._hold_versions()
@@ -370,7 +374,10 @@ class StandaloneBackend:
         if self._due(step) or last or crossed(self._config.durable_every_steps, previous, step):
             self._refusal = ""
             with self._writing():
+                saved_step, began_s = self._saved_step, time.monotonic()
                 self._write(step, tensors, small, collectives)
+                if self._saved_step != saved_step and not (last or self.stop_here(step)):
+                    self._follow_write(time.monotonic() - began_s)
             self.unsaved = ""
             if last and self._refusal:
                 self.unsaved = f"step {step}, the end of the run, is not saved: {self._refusal}"
@@ -456,7 +463,7 @@ class StandaloneBackend:
         now_s = time.monotonic()
         first = self._environment.rank == 0
         timed = first and not self._config.durable_every_steps
-        late = timed and now_s - self._saved_at > self._config.durable_every_s
+        late = timed and now_s - self._saved_at > self._interval.every_s
         return self._agreement.start_most(
             [
                 int(self.stop_asked),
@@ -487,6 +494,17 @@ class StandaloneBackend:
             if self._agreement.everyone(self._publish(version) if first else True):
                 self._saved_step = step
         self._saved_at = time.monotonic()
+
+    def _follow_write(self, write_s: float) -> None:
+        """A coordinator must know the interval, or it would take a longer one for a lapse."""
+        environment, before = self._environment, self._interval
+        interval = before.after_write(self._config, write_s, pauses=True)
+        if environment.rank or interval == before:
+            return
+        if environment.context is None or store_interval(environment.config, interval):
+            self._interval = interval
+        if self._interval.every_s != before.every_s:
+            self._tell(interval.text())
 
     def _write_file(
         self,

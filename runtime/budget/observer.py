@@ -5,18 +5,16 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.budget.stalls import RunQueue, Stall
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.features.catalog import BUDGET
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepControl
 from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
 from ftrain.snapshot.protocol.costs import CostMeter, Costs, Update
-from ftrain.snapshot.protocol.schedule import NEVER, Wish
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
+from ftrain.snapshot.protocol.schedule import Wish
 
 _REVIEW_EVERY_S = 0.2
 _REPEAT_WISH_S = 1.0
@@ -37,10 +35,13 @@ class _PendingUpdate:
     end_step: int = 0
 
 
+@observer(Order.COSTS, BUDGET)
 class BudgetObserver(StepObserver):
-    """The last of the observers, so that it sees the snapshots that the others take."""
+    """Idle without a snapshot manager."""
 
-    def __init__(self, lifecycle: StepLifecycle) -> None:
+    _lifecycle: StepControl
+
+    def __init__(self, lifecycle: StepControl) -> None:
         super().__init__(lifecycle)
         self._config = self._generation.environment.config
         self._backend: SnapshotBackend | None = None
@@ -67,7 +68,6 @@ class BudgetObserver(StepObserver):
         """End the update, if the optimizer has stepped."""
         if (backend := self._backend) is None:
             return
-        backend.pacer.every_update = bool(self._page[Word.EVERY_UPDATE])
         update = self._open.update
         update.steps += 1
         update.delay_s += max(0.0, self._run_queue.waited_s() - self._waited_s)
@@ -93,7 +93,7 @@ class BudgetObserver(StepObserver):
         """Stop measuring."""
         if self._backend is not None:
             self._backend.stalls = self._lifecycle.bookkeeping = None
-            self._backend = None
+            self._backend, self._generation.records.on_duration = None, lambda timed: None
             self._run_queue.close()
 
     def _end_update(self, backend: SnapshotBackend) -> None:
@@ -135,10 +135,7 @@ class BudgetObserver(StepObserver):
         page, pacer, strategy = self._page, backend.pacer, self._lifecycle.strategy
         groups = len(strategy.groups) if strategy.has_live_copy else 1
         needs = Needs(pacer.client.needs_parity, pacer.client.lean, groups)
-        never = pacer.every >= NEVER
         parity_every = parity_steps(pacer.every, pacer.parity_every)
-        page[Word.SNAPSHOT_EVERY] = 0 if never else pacer.every
-        page[Word.PARITY_EVERY] = parity_every if needs.parity and not never else 0
         if self._meter.snapshots < _SNAPSHOTS_MIN or (costs := self._meter.costs()) is None:
             return
         if self._config.snapshot.fixed:

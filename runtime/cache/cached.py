@@ -6,25 +6,29 @@ import functools
 import secrets
 import sys
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
+from contextlib import ExitStack
+from types import ModuleType
 from typing import Any, ParamSpec, TypeVar
+
+import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import rank_environment
-from ftrain.comms.errors import CorruptionError, StateError, UsageError
+from ftrain.comms.errors import ConfigError, StateError, UsageError
 from ftrain.runtime.cache import dependencies
 from ftrain.runtime.cache.fingerprint import Fingerprint
 from ftrain.runtime.cache.places import announce_result, results_directory
-from ftrain.runtime.cache.results import load_result, save_result
+from ftrain.runtime.cache.results import load_result, save_result, stored_copy
+from ftrain.runtime.features.catalog import CACHED
+from ftrain.runtime.features.switches import contained, is_on
 from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 from ftrain.runtime.state.random_state import random_state, set_random_state
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
-_FORMAT = 1  # part of each key, so that a later release computes again what it can't read
+_FORMAT = 2  # part of each key, so that a later release computes again what it can't read
 
 
 def cached(function: Callable[_P, _R]) -> Callable[_P, _R]:
@@ -32,7 +36,9 @@ def cached(function: Callable[_P, _R]) -> Callable[_P, _R]:
 
     A call runs again if its arguments, the code or values that it uses, or the files and
     environment variables that it read have changed.  A stored result also advances the global
-    random generators as the call did.  What can't be cached safely runs each time, with a warning.
+    random generators as the call did.  If ftrain can't follow what a call reads, as with child
+    processes or the network, it warns, and only restarts of the same launch reuse the result.
+    What can't be cached safely runs each time, with a warning.
     """
     if not callable(function):
         raise UsageError(
@@ -42,7 +48,7 @@ def cached(function: Callable[_P, _R]) -> Callable[_P, _R]:
 
     @functools.wraps(function)
     def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
-        if dependencies.is_watching():  # the outer call must see all that this one uses
+        if dependencies.is_watching() or not is_on(CACHED):  # an outer call must see all reads
             return function(*args, **kwargs)
         result: _R = _Call(function, args, kwargs).result()
         return result
@@ -54,78 +60,155 @@ class _Call:
     """One call.  Its entry names the result's file, and what the result depends on."""
 
     def __init__(self, function: Callable[..., Any], args: Any, kwargs: Any) -> None:
+        self._call = function, args, kwargs
         self._run = functools.partial(function, *args, **kwargs)
         self._name = getattr(function, "__qualname__", type(function).__qualname__)
-        self._place = rank_environment()
-        self._directory = results_directory(self._place.config, self._place.run_dir)
-        # A function may ask for its rank.
-        self._inputs = _FORMAT, self._place.rank, self._place.world_size, function, args, kwargs
 
     def result(self) -> Any:
-        """The stored result, or else a new one."""
+        """The stored result, or else a new one.  Only the function's own errors are raised."""
+        watching, is_watched = ExitStack(), False
         try:
-            key = Fingerprint(self._inputs)
-        except StateError as error:
+            self._identify()
+            if found := self._look_up():
+                return found[0]
+            self._variables, self._generators = dependencies.variable_stamps(), _generator_digests()
+            self._collectives = collectives_enqueued()
+            accesses = watching.enter_context(dependencies.watch_accesses())
+            is_watched = True
+        except Exception as error:  # the script must not fail because of its cache
             self._warn(error)
+        if not is_watched:
             return self._run()
-        path = self._directory / f"{key.digest}.call"
-        with suppress(OSError, CorruptionError, StateError, LookupError, TypeError):  # runs again
-            entry = decode_tree(path.read_bytes())
-            changed = _what_changed(entry, self._stamps(key.files))
-            if not changed:
-                result = load_result(self._directory, entry["result"])
-                set_random_state(random_state() | entry["random_after"])
-                announce_result(self._place, entry["result"])
-                return result
-            if self._place.rank == 0:
-                sys.stderr.write(f"ftrain: {self._name}() runs again: {changed} has changed\n")
-        return self._compute(key, path)
-
-    def _compute(self, key: Fingerprint, path: Path) -> Any:
-        variables, collectives = dependencies.variable_stamps(), collectives_enqueued()
-        before = _generator_digests()
-        with dependencies.watch_accesses() as accesses:
+        with watching:
             result = self._run()
+            try:
+                watching.close()
+                return self._store(result, accesses)
+            except Exception as error:  # as above
+                self._warn(error)
+        return result
+
+    def _identify(self) -> None:
+        self._place = place = rank_environment()
+        self._launch = place.context.formation.launch if place.context else ""
+        self._directory = results_directory(place.config, place.run_dir)
+        ranks = place.rank, place.world_size, place.local_rank  # a function may ask for them
+        defaults = str(torch.get_default_dtype()), torch.get_default_device().type
+        self._inputs = _FORMAT, sys.version_info[:3], ranks, defaults, self._call
+        self._key = Fingerprint(self._inputs)
+        self._path = self._directory / f"{self._key.digest}.call"
+
+    def _look_up(self) -> tuple[Any] | None:
+        try:
+            entry = decode_tree(self._path.read_bytes())
+            if entry["launch"] not in (None, self._launch):
+                return None
+            if changed := _what_changed(entry, self._stamps(self._key.files)):
+                if self._place.rank == 0:
+                    sys.stderr.write(f"ftrain: {self._name}() runs again: {changed} has changed\n")
+                return None
+            result = load_result(self._directory, entry["result"])
+        except Exception:  # a missing or damaged entry is computed again
+            return None
+        announce_result(self._place, entry["result"])
+        set_random_state(random_state() | entry["random_after"])
+        return (result,)
+
+    def _store(self, result: Any, accesses: dependencies.Accesses) -> Any:
+        self._require_no_effects(accesses)
+        accesses.note_code(self._key)
+        if accesses.unfollowed:
+            reason, advice = accesses.unfollowed
+            when = "in each launch" if self._launch else "each time"
+            _notice(
+                f"{self._name}() runs again {when}, because ftrain can't tell whether its input "
+                f"has changed: {reason}. To keep its result, {advice}"
+            )
+            if not self._launch:  # a restart can't be told from a later launch
+                return result
+        entry = self._entry(accesses)
+        copy = stored_copy(result)
+        self._directory.mkdir(parents=True, exist_ok=True)
+        entry["result"] = save_result(self._directory, result)
+        temporary = self._directory / f"{secrets.token_hex(8)}.new"
+        write_atomically(self._path, encode_tree(entry), temporary)
+        announce_result(self._place, entry["result"])
+        return copy
+
+    def _require_no_effects(self, accesses: dependencies.Accesses) -> None:
+        if accesses.error:
+            raise accesses.error
+        if collectives_enqueued() != self._collectives:
+            raise StateError("it calls a collective, which other ranks would wait for")
+        if Fingerprint(self._inputs).digest != self._key.digest:
+            raise StateError("it changes an argument or a variable outside itself")
+        for (module, name), before in accesses.attributes.items():
+            now = dependencies.attribute_stamp(module, name)
+            value = vars(sys.modules[module]).get(name)
+            is_imported = not before and (callable(value) or isinstance(value, ModuleType))
+            if now != (before.digest if before else "") and not is_imported:
+                raise StateError(f"it changes {module}.{name}")
+
+    def _entry(self, accesses: dependencies.Accesses) -> dict[str, Any]:
+        before = self._generators
         used = [name for name, now in _generator_digests().items() if now != before.get(name)]
-        paths = {*accesses.paths, *key.files, *dependencies.module_files()}
-        entry = {
-            "files": self._stamps(paths),
-            "variables": {name: variables.get(name) for name in sorted(accesses.variables)},
+        named = [path for one in accesses.attributes.values() if one for path in one.files]
+        files = self._stamps({*self._key.files, *named, *dependencies.module_files()})
+        return {
+            "launch": self._launch if accesses.unfollowed else None,  # the only one that may use it
+            "files": files | accesses.contents,
+            "statuses": accesses.statuses,
+            "variables": {name: self._variables.get(name) for name in sorted(accesses.variables)},
+            "attributes": [
+                (*at, one.digest if one else "") for at, one in accesses.attributes.items()
+            ],
+            "imported": sorted(accesses.imported),
+            "not_imported": {
+                name: dependencies.import_stamp(name)
+                for name in sorted(accesses.tried_imports - sys.modules.keys())
+            },
             "random_before": {name: before.get(name) for name in used},
             "random_after": {name: state for name, state in random_state().items() if name in used},
         }
-        try:
-            if collectives_enqueued() != collectives:
-                raise StateError("it calls a collective, which other ranks would wait for")
-            if Fingerprint(self._inputs).digest != key.digest:
-                raise StateError("it changes an argument or a variable outside itself")
-            self._directory.mkdir(parents=True, exist_ok=True)
-            digest = save_result(self._directory, result)
-            result = load_result(self._directory, digest)  # as a restart will get it
-            temporary = self._directory / f"{secrets.token_hex(8)}.new"
-            write_atomically(path, encode_tree(entry | {"result": digest}), temporary)
-            announce_result(self._place, digest)
-        except (OSError, StateError, CorruptionError) as error:
-            self._warn(error)
-        return result
 
     def _stamps(self, paths: set[str]) -> dict[str, str]:
         return dependencies.file_stamps(paths, ignored=str(self._directory))
 
     def _warn(self, error: Exception) -> None:
-        notice(f"{self._name}() is not cached, and runs again at each restart: {error}")
+        if isinstance(error, StateError | ConfigError | OSError):
+            _notice(f"{self._name}() is not cached, and runs again at each restart: {error}")
+            return
+        with contained(CACHED):
+            raise error
+
+
+def _notice(text: str) -> None:
+    try:
+        notice(text)
+    except ConfigError:  # the rank is unknown
+        sys.stderr.write(f"ftrain: {text}\n")
 
 
 def _what_changed(entry: dict[str, Any], named_files: dict[str, str]) -> str:
     if new := named_files.keys() - entry["files"].keys():
         return str(min(new))
-    for path, stamp in entry["files"].items():
-        if dependencies.file_stamp(path) != stamp:
-            return str(path)
+    for kind, stamp_of in (
+        ("files", dependencies.file_stamp),
+        ("statuses", dependencies.status_stamp),
+        ("not_imported", dependencies.import_stamp),
+    ):
+        for name, stamp in entry[kind].items():
+            if stamp_of(name) != stamp:
+                return str(name)
+    for module, name, stamp in entry["attributes"]:
+        if dependencies.attribute_stamp(module, name) != stamp:
+            return f"{module}.{name}"
+    if early := sys.modules.keys() & entry["imported"]:  # the script may have changed its values
+        return f"the place where {min(early)} is first imported"
     variables, generators = dependencies.variable_stamps(), _generator_digests()
     for name, stamp in entry["variables"].items():
         if variables.get(name) != stamp:
-            return "the command line" if name == "sys.argv" else f"the environment variable {name}"
+            return str(name) if "." in name else f"the environment variable {name}"
     for name, stamp in entry["random_before"].items():
         if generators.get(name) != stamp:
             return f"the state of the {name} random generator"

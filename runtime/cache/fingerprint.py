@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import abc
 import copyreg
+import dis
 import functools
+import inspect
 import json
 import os
 import sys
 import types
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import PurePath
@@ -29,17 +32,33 @@ from ftrain.comms.source_files import is_own_file
 _NUMBERS = frozenset({type(None), bool, int, float, complex})
 _PATH_CHARACTERS_MAX = 4096
 _READ_NATIVELY = (".safetensors", ".parquet", ".arrow", ".feather", ".h5", ".hdf5", ".model")
+_STATS_MAX = 8  # for more names in one directory, listing it is cheaper
+# These can read without a trace: by mapping a file, with their own sockets, or only a few bytes.
+_READERS = frozenset(
+    {"cffi", "ctypes", "cv2", "datasets", "dbm", "duckdb", "faiss", "grpc", "h5py", "lmdb"}
+    | {"netCDF4", "polars", "psycopg", "psycopg2", "pyarrow", "pycurl", "ray", "safetensors"}
+    | {"sentencepiece", "shelve", "soundfile", "tensorstore"}
+    | {"posix.access", "posix.lstat", "posix.stat"}  # imported by name, so they can't be watched
+)
+_READING_NAMES = frozenset({"from_file", "stdin"})  # of torch, tokenizers and sys
+_MEMOIZED = type(functools.cache(int))
 
 
 class Fingerprint:
-    """The ``digest`` of a value, and the existing ``files`` that strings and paths in it name.
+    """The ``digest`` of a value, and what its code could read that the digest does not cover.
+
+    Attributes:
+        memoized: the ``functools`` caches in it that hold results, with their numbers of hits.
 
     Raises:
         StateError: a part can't be taken apart, such as an open file or a generator.
     """
 
     def __init__(self, value: object) -> None:
-        self.files: set[str] = set()
+        self.memoized: dict[Any, int] = {}
+        self._texts: set[str] = set()
+        self._readers: set[str] = set()
+        self._defined: set[str] = set()  # the names of the user's functions
         self._hasher = xxhash.xxh3_128()
         self._seen: dict[int, tuple[int, object]] = {}  # the object is held, so its id stays taken
         try:
@@ -47,6 +66,19 @@ class Fingerprint:
         except RecursionError:
             raise StateError("it uses a value that is nested too deeply") from None
         self.digest: str = self._hasher.hexdigest()
+
+    @property
+    def files(self) -> set[str]:
+        """The files that its strings and paths name now."""
+        absolute = [text.lstrip("/") for text in self._texts if text.startswith("/")]
+        relative = [text for text in self._texts if not text.startswith("/")]
+        found = (*_files_named("/", absolute), *_files_named(".", relative))
+        return set(map(os.path.abspath, found))
+
+    @property
+    def readers(self) -> set[str]:
+        """The libraries and functions in it whose reads Python does not see."""
+        return self._readers - (self._defined & _READING_NAMES)
 
     def _write(self, kind: str, data: Any) -> None:
         self._hasher.update(f"{kind} {len(data)}:".encode())
@@ -59,8 +91,8 @@ class Fingerprint:
         elif kind is str or isinstance(value, PurePath):
             text = str(value)
             self._write(kind.__name__, text.encode(errors="surrogatepass"))
-            if len(text) < _PATH_CHARACTERS_MAX and "\n" not in text:
-                self.files.update(map(os.path.abspath, _files_named(text)))
+            if 0 < len(text) < _PATH_CHARACTERS_MAX and "\n" not in text:
+                self._texts.add(text)
         elif kind in (bytes, bytearray):
             self._write(kind.__name__, value)
         elif kind is tuple:
@@ -87,7 +119,10 @@ class Fingerprint:
             self._add_all("dict", [part for item in value.items() for part in item])
         elif kind in (set, frozenset):  # their order differs between processes
             members = [Fingerprint(member) for member in value]
-            self.files.update(*(member.files for member in members))
+            for member in members:
+                self.memoized |= member.memoized
+                self._texts |= member._texts
+                self._readers |= member.readers
             self._write("set", "".join(sorted(member.digest for member in members)).encode())
         elif kind in (torch.Tensor, torch.nn.Parameter) and is_plain(value):
             flat = value.detach().cpu().resolve_conj().resolve_neg().flatten()
@@ -96,17 +131,67 @@ class Fingerprint:
         elif isinstance(value, np.ndarray) and kind is not np.ma.MaskedArray and _is_raw(value):
             data = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
             self._write(f"{value.dtype} {value.shape}", data)
+        elif _package(kind) in _READERS and not callable(value):  # data, such as an Arrow table
+            readers = set(self._readers)
+            self._add_all("object", _parts(value))
+            self._readers = readers
         else:
+            self._note_hidden_reads(value)
             self._add_all("object", _parts(value))
 
+    def _note_hidden_reads(self, value: Any) -> None:
+        if isinstance(value, types.FunctionType) and is_own_file(value.__code__.co_filename):
+            self._defined.add(value.__name__)
+        self._readers |= hidden_readers(value)
+        is_memoized = isinstance(value, _MEMOIZED) and value.cache_info().currsize
+        if is_memoized and _package(value) not in sys.stdlib_module_names:
+            self.memoized[value] = value.cache_info().hits
 
-def _files_named(text: str) -> list[str]:
-    """A file, or those in a directory whose readers open them where Python can't see it."""
-    if os.path.isfile(text):
-        return [text]
-    with suppress(OSError, ValueError):
-        return [os.path.join(text, one) for one in os.listdir(text) if one.endswith(_READ_NATIVELY)]
-    return []
+
+def hidden_readers(value: Any) -> set[str]:
+    """The libraries and functions with unseen reads that a value is, or that its own code names."""
+    if isinstance(value, types.FunctionType) and is_own_file(value.__code__.co_filename):
+        imported = (
+            one.argval.partition(".")[0]
+            for code in _code_in(value.__code__)
+            for one in dis.get_instructions(code)
+            if one.opname == "IMPORT_NAME"
+        )
+        names = _READING_NAMES.intersection(_names_in(value.__code__))
+        return {*names, *_READERS.intersection(imported)}
+    if isinstance(value, type | types.ModuleType) or inspect.isroutine(value):
+        package = _package(value)
+        return {package, f"{package}.{getattr(value, '__name__', '')}"} & _READERS
+    return set()
+
+
+def _package(value: Any) -> str:
+    name = getattr(value, "__name__" if isinstance(value, types.ModuleType) else "__module__", "")
+    return str(name).partition(".")[0]
+
+
+def _files_named(directory: str, paths: Iterable[str]) -> Iterator[str]:
+    """The files among relative paths, and in their directories those that native code reads.
+
+    Most strings are no paths, so the file system is asked per directory, not per string.
+    """
+    below = defaultdict(list)
+    for path in paths:
+        name, _, rest = path.partition("/")
+        below[name].append(rest.lstrip("/"))
+    names = set(below) - {""}
+    if "" in below or len(names) > _STATS_MAX:
+        with suppress(OSError):
+            listed = os.listdir(directory)
+            names &= {".", "..", *listed}
+            for name in listed if "" in below else ():
+                if name.endswith(_READ_NATIVELY):
+                    yield os.path.join(directory, name)
+    for name in names:
+        if os.path.isdir(path := os.path.join(directory, name)):
+            yield from _files_named(path, below[name])
+        elif "" in below[name] and os.path.isfile(path):
+            yield path
 
 
 def _is_raw(array: np.ndarray[Any, Any]) -> bool:
@@ -170,7 +255,8 @@ def _function_parts(function: types.FunctionType) -> list[object]:
         if is_module and is_own_file(vars(one).get("__file__")):
             modules[one.__name__] = attributes = _named(vars(one), names)
             found += attributes.values()
-    return [code, function.__defaults__, function.__kwdefaults__, cells, used, modules]
+    defaults = function.__defaults__, function.__kwdefaults__
+    return [code, defaults, cells, used, modules, _named(vars(function), vars(function))]
 
 
 def _named(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
@@ -179,10 +265,14 @@ def _named(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
 
 
 def _names_in(code: types.CodeType) -> Iterator[str]:
-    yield from code.co_names
+    return (name for one in _code_in(code) for name in one.co_names)
+
+
+def _code_in(code: types.CodeType) -> Iterator[types.CodeType]:
+    yield code
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
-            yield from _names_in(constant)
+            yield from _code_in(constant)
 
 
 def _class_parts(kind: type) -> list[object]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+import fcntl
 import os
 import secrets
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +19,58 @@ from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.runtime.state.nested import mapped
 
 _TENSOR, _ARRAY = "ftrain.cached.tensor", "ftrain.cached.array"  # keys of the dicts for them
-_CHUNK_BYTES = 4 * 1024 * 1024
 
 
 def save_result(directory: Path, result: object) -> str:
-    """Write a result and return its digest.  Raises StateError for its type, or OSError."""
+    """Return a result's digest, and write its file unless another rank has done or is doing so.
+
+    Raises StateError for its type, or OSError.
+    """
+    tensors = _flattened(result)
+    digest = _digest(tensors)
+    path, lock_path = directory / f"{digest}.pt", directory / f"{digest}.lock"
+    if path.exists():
+        return digest
+    with lock_path.open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a killed writer releases it
+        except BlockingIOError:
+            return digest
+        except OSError:  # a file system without locks: each rank writes
+            pass
+        temporary = directory / f"{secrets.token_hex(8)}.new"
+        try:
+            if not path.exists():
+                with temporary.open("wb") as file:
+                    torch.save(tensors, file)
+                os.replace(temporary, path)
+        except RuntimeError as error:  # torch's form of a failed write
+            raise OSError(str(error)) from None
+        finally:
+            temporary.unlink(missing_ok=True)
+            lock_path.unlink(missing_ok=True)
+    return digest
+
+
+def load_result(directory: Path, digest: str) -> Any:
+    """What :func:`save_result` wrote.  Raises CorruptionError, StateError or OSError."""
+    path, found = directory / f"{digest}.pt", ""
+    with path.open("rb") as file, suppress(Exception):  # damage raises almost any type
+        tensors = torch.load(file, weights_only=True)
+        found = _digest(tensors)
+    if found != digest:
+        path.unlink(missing_ok=True)  # so that it is written again
+        raise CorruptionError(f"{path} is damaged")
+    return _rebuilt(tensors)
+
+
+def stored_copy(result: object) -> Any:
+    """What :func:`load_result` will return for a result, without reading its file."""
+    return _rebuilt(copy.deepcopy(_flattened(result)))
+
+
+def _flattened(result: object) -> list[torch.Tensor]:
+    """The encoded tree, and then the tensors and arrays in it."""
     tensors: list[torch.Tensor] = []
     places: dict[int, dict[str, int]] = {}
 
@@ -29,29 +79,15 @@ def save_result(directory: Path, result: object) -> str:
             return value
         if id(value) not in places and (tensor := _as_tensor(value)) is not None:
             places[id(value)] = {_TENSOR if tensor is value else _ARRAY: len(tensors)}
-            tensors.append(tensor)
+            tensors.append(tensor.detach())  # without its Python attributes
         return places.get(id(value)) or mapped(value, lambda _, __, one: take_out(one, depth + 1))
 
     tree = bytearray(encode_tree(take_out(result, 0), "its result"))
-    temporary = directory / f"{secrets.token_hex(8)}.new"
-    try:
-        with temporary.open("wb") as file:
-            torch.save([torch.frombuffer(tree, dtype=torch.uint8), *tensors], file)
-        digest = _file_digest(temporary)
-        os.replace(temporary, directory / f"{digest}.pt")
-    except RuntimeError as error:  # torch's form of a failed write
-        raise OSError(str(error)) from None
-    finally:
-        temporary.unlink(missing_ok=True)
-    return digest
+    return [torch.frombuffer(tree, dtype=torch.uint8), *tensors]
 
 
-def load_result(directory: Path, digest: str) -> Any:
-    """What :func:`save_result` wrote.  Raises CorruptionError, StateError or OSError."""
-    path = directory / f"{digest}.pt"
-    if _file_digest(path) != digest:
-        raise CorruptionError(f"{path} is damaged")
-    tree, *tensors = torch.load(path, weights_only=True)
+def _rebuilt(flattened: list[torch.Tensor]) -> Any:
+    tree, *tensors = flattened
 
     def put_back(value: Any) -> Any:
         if type(value) is dict and _TENSOR in value:
@@ -77,9 +113,17 @@ def _as_tensor(value: Any) -> torch.Tensor | None:
     return None
 
 
-def _file_digest(path: Path) -> str:
-    hasher = xxhash.xxh3_128()
-    with path.open("rb") as file:
-        while chunk := file.read(_CHUNK_BYTES):
-            hasher.update(chunk)
+def _digest(tensors: list[torch.Tensor]) -> str:
+    """Of what ``torch.save`` keeps: whole storages, and each tensor's view of its storage."""
+    hasher, numbers = xxhash.xxh3_128(), dict[int, int]()
+    for tensor in tensors:
+        storage = tensor.untyped_storage()
+        if storage.nbytes() and storage.data_ptr() not in numbers:
+            numbers[storage.data_ptr()] = len(numbers)
+            hasher.update(
+                torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage).numpy().data
+            )
+        view = tensor.dtype, tensor.shape, tensor.stride(), tensor.storage_offset()
+        flags = tensor.is_conj(), tensor.is_neg()
+        hasher.update(repr((numbers.get(storage.data_ptr()), view, flags)).encode())
     return hasher.hexdigest()

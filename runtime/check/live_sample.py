@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache, partial
 
 import numpy as np
 import torch
@@ -17,6 +18,7 @@ from ftrain.checkpoint.capture.late_tree import SmallState, packed
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import StateTensor
+from ftrain.checkpoint.weak_tensor import WeakTensor
 from ftrain.comms.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
 from ftrain.runtime.check.digests import WORD_BYTES, SampledWords, SnapshotSampler
 
@@ -38,22 +40,24 @@ class LiveSampler:
     def __init__(self, plan: ImagePlan, tensors: tuple[StateTensor, ...]) -> None:
         self.tensors = tensors
         self._sampler = SnapshotSampler(plan)
-        by_name = {one.name: one.tensor for one in tensors}
+        by_name = {one.name: one for one in tensors}
         # By device and bytes per word, which are fewer in a scalar: the words and their places.
-        self._views: dict[tuple[torch.device, int], list[_View]] = defaultdict(list)
+        self._views: dict[tuple[torch.device, int], list[Callable[[], torch.Tensor]]] = defaultdict(
+            list
+        )
         self._rows: dict[tuple[torch.device, int], list[int]] = defaultdict(list)
         self._words = 0
         for words in self._sampler.words:
-            tensor = by_name[words.segment.name].detach()
+            tensor = by_name[words.segment.name].weak
             key = tensor.device, words.width
-            self._views[key].append(_view(tensor, words))
+            self._views[key].append(_reader(tensor, words))
             self._rows[key] += range(self._words, self._words + words.count)
             self._words += words.count
 
     def start(self, step: int, small: SmallState) -> PendingSample:
         """Enqueue the copies in the current stream; ``small`` is that of the same boundary."""
         small = packed(small)  # here: the result may be taken in another thread
-        parts = [torch.cat([_read(one) for one in views]) for views in self._views.values()]
+        parts = [torch.cat([read() for read in views]) for views in self._views.values()]
         copies = [copy_to_host(part) for part in parts]
         arrived = StreamEvents({*gpus_of(parts), *getattr(small, "gpus", ())})
 
@@ -68,21 +72,18 @@ class LiveSampler:
         return PendingSample(self._sampler, arrived.gpus, result)
 
 
-# The words' bytes, in place; or a tensor that is not contiguous, and the words' elements in it.
-_View = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
-
-
-def _view(tensor: torch.Tensor, words: SampledWords) -> _View:
+def _reader(tensor: WeakTensor, words: SampledWords) -> Callable[[], torch.Tensor]:
+    """A function that returns the words' bytes, and keeps no view of GPU memory."""
     first, stride = words.segment.start + words.first * WORD_BYTES, words.stride * WORD_BYTES
-    if tensor.is_contiguous():
-        data = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)[first:]
-        return data.as_strided((words.count, words.width), (stride, 1))
-    tensor = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    item = tensor.element_size()
+    if tensor.is_contiguous:
+        view = partial(tensor.strided_bytes, (words.count, words.width), (stride, 1), first)
+        return cache(view) if tensor.device.type == "cpu" else view
+    item = tensor.dtype.to_real().itemsize
     starts = torch.arange(words.count, device=tensor.device) * (stride // item) + first // item
-    within = torch.arange(words.width // item, device=tensor.device)
-    return tensor.view(_INTEGERS[item]), starts[:, None] + within
+    elements = starts[:, None] + torch.arange(words.width // item, device=tensor.device)
 
+    def take() -> torch.Tensor:
+        whole = torch.view_as_real(tensor.get()) if tensor.dtype.is_complex else tensor.get()
+        return whole.view(_INTEGERS[item]).take(elements).view(torch.uint8)
 
-def _read(view: _View) -> torch.Tensor:
-    return view if isinstance(view, torch.Tensor) else torch.take(*view).view(torch.uint8)
+    return take

@@ -5,8 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from contextlib import closing, suppress
 
 import torch
 
@@ -28,11 +27,11 @@ from ftrain.runtime.check.digests import (
     tensors_digest,
 )
 from ftrain.runtime.check.live_sample import LiveSampler, PendingSample
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.features.catalog import RESTART_CHECK
+from ftrain.runtime.features.switches import guarded, is_on
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.state.sharding import GroupView
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
 
 _OPEN_STEPS = 8  # whose loss or snapshot may still arrive
 
@@ -49,7 +48,7 @@ class RestartCheckObserver(StepObserver):
     its successor therefore still compares with the first run.
     """
 
-    def __init__(self, lifecycle: StepLifecycle, context: RankContext) -> None:
+    def __init__(self, lifecycle: StepView, context: RankContext) -> None:
         super().__init__(lifecycle)
         self._context = context
         self._lock = threading.Lock()
@@ -62,6 +61,7 @@ class RestartCheckObserver(StepObserver):
         self._steps: dict[int, StepFingerprint] = {}
         self._sample: StateSample | None = None  # the newest, during the comparison
         self._error: RestartDiffersError | None = None
+        self._result_due = not context.formation.restore.unchecked
         self._updates: deque[tuple[int, int]] = deque(maxlen=_OPEN_STEPS)  # first step, boundary
 
     def loop_started(self) -> None:
@@ -69,8 +69,7 @@ class RestartCheckObserver(StepObserver):
         context, run, plan = self._context, self._run, self._context.formation.restore
         rank = run.training.rank
         self._updates.append((run.step, run.step))
-        writer = Writer.of(rank, run.training.world_size, context.epoch, plan.parent)
-        self._log = FingerprintLog(context.telemetry_fd, writer)
+        self._log = self._open_log()
         self._generation.records.on_step_loss = self._loss_read
         if isinstance(backend := self._generation.backend, SnapshotBackend):
             backend.watch_snapshots(self._snapshot_complete)
@@ -83,7 +82,7 @@ class RestartCheckObserver(StepObserver):
             rank,
             run.step,
             DETERMINISTIC if exact else NONDETERMINISTIC,
-            lambda: self._lifecycle.unsaved_names,
+            lambda: run.unsaved_names,
             [name for name, one in run.training.objects.items() if run.data.is_part(one)],
             run.unsaved_optimizer,
         )
@@ -138,7 +137,11 @@ class RestartCheckObserver(StepObserver):
         self._raise_if_stopped()
 
     def close(self) -> None:
-        """Unmap the records."""
+        """Unmap the records.  After an error here, the agent still waits for a result."""
+        if self._result_due and not is_on(RESTART_CHECK):
+            result = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, "the check failed")
+            with closing(self._open_log()) as log:
+                log.put_result(result)
         if self._waiter is not None:
             self._waiter.join(_SAMPLE_TIMEOUT_S)
         self.discarding()
@@ -150,11 +153,18 @@ class RestartCheckObserver(StepObserver):
                 self._log.close()
             self._log = self._comparison = self._live = None
 
+    def _open_log(self) -> FingerprintLog:
+        context, training = self._context, self._run.training
+        parent = context.formation.restore.parent
+        writer = Writer.of(training.rank, training.world_size, context.epoch, parent)
+        return FingerprintLog(context.telemetry_fd, writer)
+
     def _finish_snapshot(self) -> None:
         """Once per restart, so that the comparison sees snapshots and steps in their order."""
         if self._comparison is not None and self._steps:
             self._generation.backend.drain()
 
+    @guarded(RESTART_CHECK)
     def _loss_read(self, step: int, loss: float) -> None:
         with self._lock:
             if (now := self._steps.get(step)) is not None:
@@ -178,6 +188,7 @@ class RestartCheckObserver(StepObserver):
         )
         self._waiter.start()
 
+    @guarded(RESTART_CHECK)
     def _await_sample(self, pending: PendingSample) -> None:
         with suppress(RuntimeError):  # the GPU has failed, which the training thread reports
             use_in_thread(pending.gpus[0])
@@ -187,6 +198,7 @@ class RestartCheckObserver(StepObserver):
         sample = pending.result()
         self._record_state(pending.sampler, sample, sampled=sample_digest(sample))
 
+    @guarded(RESTART_CHECK)
     def _snapshot_complete(self, step: int, writer: ImageWriter) -> None:
         """Raises RestartDiffersError, so that the snapshot is not kept, if the job has to stop."""
         if self._sampler is None or self._sampler.plan is not writer.plan:
@@ -232,6 +244,7 @@ class RestartCheckObserver(StepObserver):
         assert self._log is not None
         self._comparison = None
         self._log.put_result(check)
+        self._result_due = False
         if check.outcome == CheckOutcome.DIFFERS and self._context.config.recovery.check == "stop":
             self._error = RestartDiffersError(
                 f"the restart is not exact, and recovery.check is stop: {check.reason} differs "
@@ -245,3 +258,12 @@ class RestartCheckObserver(StepObserver):
     def _raise_if_stopped(self) -> None:
         if self._error is not None:
             raise self._error
+
+
+@observer(Order.CHECKS + 2, RESTART_CHECK)
+def _observe(lifecycle: StepView) -> StepObserver | None:
+    context = lifecycle.generation.environment.context
+    if context is None or context.telemetry_fd < 0 or context.config.fleet.coordinator:
+        return None
+    checked = context.config.recovery.check != "off"
+    return RestartCheckObserver(lifecycle, context) if checked else None

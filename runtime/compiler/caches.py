@@ -10,7 +10,7 @@ Nor is Dynamo's ``caching_precompile``: it drops the guards on functions, so it 
 
 from __future__ import annotations
 
-import functools
+import itertools
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -26,11 +26,15 @@ from ftrain.runtime.compiler.files import (
     digest_of,
     install_first_ranks,
 )
-from ftrain.runtime.integrations.imports import when_imported
+from ftrain.runtime.features.catalog import COMPILE_CACHES, check, missing
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.integrations.notices import notice
-from ftrain.runtime.torch_interfaces import COMPILE_CACHES, check, missing
+
+_patches = Patches(COMPILE_CACHES)
 
 
+@guarded(COMPILE_CACHES)
 def share_compile_caches(handoff: Handoff, rank: int) -> None:
     """In a rank, before its script runs.  Nothing is read or written until it compiles."""
 
@@ -40,7 +44,7 @@ def share_compile_caches(handoff: Handoff, rank: int) -> None:
             build_atomically(codecache.CppBuilder)
             _RankCaches(handoff, rank, codecache).wrap_torch()
 
-    when_imported("torch._inductor.codecache", wrap)
+    _patches.when_imported("torch._inductor.codecache", wrap)
 
 
 def build_atomically(builder_class: Any) -> None:
@@ -49,10 +53,8 @@ def build_atomically(builder_class: Any) -> None:
     Inductor takes any file that exists for complete, so every start after a kill would load the
     truncated library, and fail.
     """
-    original = builder_class.build
 
-    @functools.wraps(original)
-    def build(builder: Any) -> None:
+    def build(original: Any, builder: Any) -> None:
         target, output = builder.get_target_file_path(), builder._output
         if not output.endswith(f" {target}"):  # also if this is wrapped twice
             original(builder)
@@ -64,7 +66,7 @@ def build_atomically(builder_class: Any) -> None:
             builder._output = output
         os.replace(f"{target}.partial", target)
 
-    builder_class.build = build
+    _patches.wrap(builder_class, "build", build)
 
 
 class _RankCaches:
@@ -86,11 +88,13 @@ class _RankCaches:
         from torch._inductor.remote_cache import LocalCacheBackend
         from torch.compiler._cache import CacheArtifactManager
 
-        _wrap(self._codecache.GuardedCache, "iterate_over_candidates", self._candidates)
-        _wrap(self._codecache.CppCodeCache, "_load_library", self._load_library)
-        _wrap(VecISA, "_probe_load", self._load_library)  # tests an instruction set of the CPU
-        _wrap(CacheArtifactManager, "record_artifact", self._record)
-        _wrap(LocalCacheBackend, "_get", self._read_autotuned)
+        _patches.wrap(self._codecache.GuardedCache, "iterate_over_candidates", self._candidates)
+        _patches.wrap(self._codecache.CppCodeCache, "_load_library", self._load_library)
+        _patches.wrap(
+            VecISA, "_probe_load", self._load_library
+        )  # tests an instruction set of the CPU
+        _patches.wrap(CacheArtifactManager, "record_artifact", self._record)
+        _patches.wrap(LocalCacheBackend, "_get", self._read_autotuned)
 
     def _candidates(
         self, original: Any, cache: Any, local: bool, remote: Any, key: str
@@ -100,8 +104,8 @@ class _RankCaches:
             self._install()
             self._folders[key] = cache._get_tmp_dir_for_key(key)
         entries = original(cache, local, None, key)
-        yield from sorted(entries, key=lambda one: -self._used.get(digest_of(one[1]), -1))
-        yield from original(cache, False, remote, key)
+        ordered = sorted(entries, key=lambda one: -self._used.get(digest_of(one[1]), -1))
+        return itertools.chain(ordered, original(cache, False, remote, key))
 
     def _install(self) -> None:
         with self._lock:
@@ -143,6 +147,7 @@ class _RankCaches:
             return
         self._queued = number = self._queued + 1
 
+        @guarded(COMPILE_CACHES)
         def copy() -> None:
             with suppress(OSError):  # the cache directory was removed
                 files.add(path, read())
@@ -156,14 +161,3 @@ class _RankCaches:
 
     def _relative(self, path: str) -> str:
         return os.path.relpath(path, self._directory())
-
-
-def _wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method or class method by ``wrapper(original function, *arguments)``."""
-    method = vars(owner)[name]
-    function = getattr(method, "__func__", method)
-
-    def call(*arguments: Any, **named: Any) -> Any:
-        return wrapper(function, *arguments, **named)
-
-    setattr(owner, name, classmethod(call) if isinstance(method, classmethod) else call)

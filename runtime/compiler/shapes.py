@@ -22,7 +22,8 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.torch_interfaces import DYNAMIC_SHAPES, missing
+from ftrain.runtime.features.catalog import DYNAMIC_SHAPES, missing
+from ftrain.runtime.features.patches import Patches
 
 _Table = dict[str, dict[str, dict[str, Any]]]  # by function, kind of call and input: its sizes
 _DEPTH_MAX = 3
@@ -33,7 +34,6 @@ class DynamicShapes:
 
     def __init__(self) -> None:
         self._pgo: Any = None
-        self._original: Any = None
         self._graph: tuple[int, str] = -1, ""  # that is being traced, and its kind of call
         self._begin({})
 
@@ -49,8 +49,8 @@ class DynamicShapes:
         self._begin({})
         pgo: Any = sys.modules.get("torch._dynamo.pgo")
         if self._pgo is None and pgo is not None and not missing(DYNAMIC_SHAPES):
-            self._pgo, self._original = pgo, pgo.update_automatic_dynamic
-            pgo.update_automatic_dynamic = self._update
+            self._pgo = pgo
+            Patches(DYNAMIC_SHAPES).wrap(pgo, "update_automatic_dynamic", self._update)
 
     def state(self) -> bytes:
         """The table; empty if nothing was compiled."""
@@ -77,16 +77,16 @@ class DynamicShapes:
             restored.get(name, one) != one for name, one in self._own[function][call].items()
         )
 
-    def _update(self, tx: Any, name: str, seen: Any, **options: Any) -> Any:
+    def _update(self, update: Any, tx: Any, name: str, seen: Any, **options: Any) -> Any:
         """Called for each input that Dynamo meets; returns which of its sizes are symbolic."""
         if "._parameters[" in name or not torch._dynamo.config.automatic_dynamic_shapes:
-            return self._original(tx, name, seen, **options)  # static, and most of the inputs
+            return update(tx, name, seen, **options)  # static, and most of the inputs
         function, call = _function_name(tx), self._kind_of_call(tx.output)
         calls = self._restored.get(function, {})
         earlier = {one: self._entry(names[name]) for one, names in calls.items() if name in names}
         for entry in earlier.values():
-            self._original(tx, name, entry, **options)
-        result = self._original(tx, name, seen, **options)
+            update(tx, name, entry, **options)
+        result = update(tx, name, seen, **options)
         compile_id = tx.output.dynamo_compile_id
         is_first = self._first_compile.setdefault((function, call), compile_id) == compile_id
         if is_first and call in earlier:

@@ -28,6 +28,7 @@ from ftrain.runtime.config.keys import is_override as is_override
 from ftrain.runtime.config.option_values import count_ranks, expand_short_forms
 from ftrain.runtime.config.sources import UserConfig
 from ftrain.runtime.config.values import converted, escaped, unit_hint
+from ftrain.runtime.features.catalog import OPTIONAL
 
 _CREDENTIALS = re.compile(r"(?<=://)[^\s'\"]*@")
 _WEB_URL = re.compile(r"https?://[^\s'\"]+")
@@ -62,6 +63,7 @@ def resolve(
         config: FtrainConfig = _typed(tree, FtrainConfig, "", overrides)
         _check_ranges(config)
         _check_places(config)
+        config = _without_disabled_features(config)
     except ConfigError as error:
         message = _CREDENTIALS.sub("", _located(str(error), origins))
         if "notif" in message.lower():  # a webhook's whole URL is a credential
@@ -369,6 +371,35 @@ def _check_ranges(config: FtrainConfig) -> None:
             f"launch.node_rank={launch.node_rank} must be below launch.nnodes={launch.nnodes}"
             f"{spares}: it tells apart nodes on several machines (--nnodes)"
         )
+
+
+def _without_disabled_features(config: FtrainConfig) -> FtrainConfig:
+    """Expand ``all``, and set the keys from which agents and coordinators learn of a feature."""
+    key, names = "launch.disabled_features", config.launch.disabled_features
+    if unknown := next((name for name in names if name not in ("all", *OPTIONAL)), None):
+        raise ConfigError(
+            f"{key} has no '{unknown}'{nearest(unknown, tuple(OPTIONAL))}: the optional features"
+            f" are {', '.join(sorted(OPTIONAL))}, or all"
+        )
+    off = tuple(sorted(OPTIONAL)) if "all" in names else names
+    for name, setting, is_set in (
+        ("spikes", "numerics=rewind", config.numerics.rewinds_max),
+        ("restart_check", "recovery.check=stop", config.recovery.check == "stop"),
+        ("diagnosis", "detection.stragglers=swap", config.detection.stragglers == "swap"),
+    ):
+        if is_set and name in off:
+            raise ConfigError(f"{key} turns off {name}, which {setting} needs: leave one out")
+    recovery, diagnosis = config.recovery, config.detection.diagnosis and "diagnosis" not in off
+    return dataclasses.replace(
+        config,
+        launch=dataclasses.replace(config.launch, disabled_features=off),
+        detection=dataclasses.replace(config.detection, diagnosis=diagnosis),
+        recovery=dataclasses.replace(
+            recovery,
+            check="off" if "restart_check" in off else recovery.check,
+            skip_init=recovery.skip_init and "skip_init" not in off,
+        ),
+    )
 
 
 def _check_places(config: FtrainConfig) -> None:

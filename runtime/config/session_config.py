@@ -25,6 +25,7 @@ STANDALONE_KEYS = frozenset(
     {
         "launch.run_dir",
         "launch.global_accumulation",
+        "launch.disabled_features",
         "checkpoint.enabled",
         "checkpoint.dir",
         "checkpoint.durable_every_s",

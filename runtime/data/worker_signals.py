@@ -6,7 +6,6 @@ so that signal can't simply be ignored: it counts only if the worker's parent se
 
 from __future__ import annotations
 
-import functools
 import multiprocessing
 import os
 import signal
@@ -17,25 +16,27 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.torch_interfaces import WORKER_SIGNALS, missing
+from ftrain.runtime.features.catalog import WORKER_SIGNALS, missing
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded
 
 _protected_pid = 0
 
 
+@guarded(WORKER_SIGNALS)
 def protect_forked_workers() -> None:
     """Call :func:`protect_worker` in the workers of every loader that this process forks."""
-    if missing(WORKER_SIGNALS):
-        return
-    handling: Any = torch.utils.data._utils.signal_handling
-    set_handlers = handling._set_worker_signal_handlers
 
-    def set_and_protect() -> None:
+    def set_and_protect(set_handlers: Callable[[], None]) -> None:
         set_handlers()
         protect_worker()
 
-    handling._set_worker_signal_handlers = set_and_protect
+    if not missing(WORKER_SIGNALS):
+        handling = torch.utils.data._utils.signal_handling
+        Patches(WORKER_SIGNALS).wrap(handling, "_set_worker_signal_handlers", set_and_protect)
 
 
+@guarded(WORKER_SIGNALS)
 def protect_worker() -> None:
     """Ignore the stop signals of other processes; call it in a worker's main thread."""
     global _protected_pid
@@ -50,8 +51,7 @@ def protect_worker() -> None:
     threading.Thread(target=_obey_parent, name="ftrain-sigterm", daemon=True).start()
     # The dataset's own child processes would inherit the block, and terminate() would not work.
     os.register_at_fork(after_in_child=lambda: _block(False))
-    popen: Any = subprocess.Popen
-    popen.__init__ = _unblocked(popen.__init__)
+    Patches(WORKER_SIGNALS).wrap(subprocess.Popen, "__init__", _unblocked)
 
 
 def _obey_parent() -> None:
@@ -67,13 +67,9 @@ def _block(blocked: bool) -> bool:
     return signal.SIGTERM in signal.pthread_sigmask(how, {signal.SIGTERM})
 
 
-def _unblocked(function: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        before = _block(False)
-        try:
-            return function(*args, **kwargs)
-        finally:
-            _block(before)
-
-    return call
+def _unblocked(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    before = _block(False)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _block(before)

@@ -17,6 +17,8 @@ from ftrain.comms.process import die_with_parent
 from ftrain.runtime.data.parts import DataParts, has_state
 from ftrain.runtime.data.sampling import BatchIndices, ResumableSampler
 from ftrain.runtime.data.worker_signals import protect_worker
+from ftrain.runtime.features.catalog import DATA_LOADER
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.state.random_state import mix, seed_everything
 
 _EPOCH, _BASE_SEED = range(2)  # fields of the tensor that a rank shares with its workers
@@ -135,13 +137,14 @@ class _WorkerSetup:
         self.shared[_BASE_SEED] = info.seed - worker
         if self.user_init is not None:
             self.user_init(worker)
-        kinds: Any = torch.utils.data._DatasetKind
-        create, first_epoch = kinds.create_fetcher, int(self.shared[_EPOCH])
+        first_epoch = int(self.shared[_EPOCH])
         libraries = DataParts(info.dataset).libraries.values()
         for library in libraries:
             library.start_in_worker(worker)
 
-        def create_fetcher(kind: Any, dataset: Any, batched: bool, collate: Any, *more: Any) -> Any:
+        def create_fetcher(
+            create: Any, kind: Any, dataset: Any, batched: bool, collate: Any, *more: Any
+        ) -> Any:
             if dataset is not info.dataset:  # a loader inside the dataset
                 return create(kind, dataset, batched, collate, *more)
             parts, epoch = DataParts(_Fetched(dataset, collate)), int(self.shared[_EPOCH])
@@ -158,7 +161,7 @@ class _WorkerSetup:
             fetcher.fetch = _SeededFetch(fetcher.fetch, parts)
             return fetcher
 
-        kinds.create_fetcher = staticmethod(create_fetcher)
+        Patches(DATA_LOADER).wrap(torch.utils.data._DatasetKind, "create_fetcher", create_fetcher)
 
 
 @dataclass

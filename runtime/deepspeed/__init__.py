@@ -10,7 +10,6 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +19,14 @@ from ftrain.comms.errors import RestoreError, RunDirectoryError, UsageError
 from ftrain.runtime.deepspeed import tags
 from ftrain.runtime.deepspeed.engine import DurableEngine, Options, Statistics
 from ftrain.runtime.deepspeed.reading import read_state
+from ftrain.runtime.features.catalog import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.monitor.step_counter import report_step
-from ftrain.runtime.torch_interfaces import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
 
 __all__ = ["DurableEngine", "Statistics", "complete_tags", "export", "use", "verify"]
 
 _SHM = "deepspeed_shm_comm"
-_MARK = "_ftrain_chooses_tags"
+_patches = Patches(DEEPSPEED_SAVES)
 
 
 def use(*, lazy: bool = True, bytes_per_s: float = 0.0, build_operators: bool = False) -> None:
@@ -66,75 +66,51 @@ def use(*, lazy: bool = True, bytes_per_s: float = 0.0, build_operators: bool = 
     # What DeepSpeed's class has and ours lacks, in versions to come, is inherited.
     kind = type(DurableEngine.name, (DurableEngine, base), {})
 
-    def create(config_params: Any = None, *unused: Any, **also_unused: Any) -> Any:
+    def create(_: Any, config_params: Any = None, *unused: Any, **also_unused: Any) -> Any:
         return kind(config_params, lambda: engines.TorchCheckpointEngine(config_params), options)
 
-    engine.create_checkpoint_engine = create
-    if not hasattr(engine.DeepSpeedEngine, _MARK):  # once
-        setattr(engine.DeepSpeedEngine, _MARK, True)
-        _leave_out_script(engine.DeepSpeedEngine)
-        _choose_tags(engine.DeepSpeedEngine)
-        _report_progress(engine.DeepSpeedEngine)
+    _patches.close()  # of an earlier call
+    _patches.wrap(engine, "create_checkpoint_engine", create)
+    _patches.wrap(engine.DeepSpeedEngine, "_copy_recovery_script", _copy_script)
+    _patches.wrap(engine.DeepSpeedEngine, "load_checkpoint", _load_chosen)
+    _patches.wrap(engine.DeepSpeedEngine, "_take_model_step", _update_and_report)
 
 
-def _leave_out_script(engine: Any) -> None:
+def _copy_script(copy: Any, engine: Any, save_path: str) -> None:
     """DeepSpeed puts zero_to_fp32.py beside its files; it can't read ours, and a full disk that
     keeps it from being copied would end the run."""
-    copy = engine._copy_recovery_script
-
-    @wraps(copy)
-    def copy_for_own(self: Any, save_path: str) -> None:
-        if not isinstance(self.checkpoint_engine, DurableEngine):
-            copy(self, save_path)
-
-    engine._copy_recovery_script = copy_for_own
+    if not isinstance(engine.checkpoint_engine, DurableEngine):
+        copy(engine, save_path)
 
 
-def _choose_tags(engine: Any) -> None:
+def _load_chosen(load: Any, engine: Any, *args: Any, **kwargs: Any) -> Any:
     """A rank that finds a damaged file in the middle of loading would leave the others waiting in
     a collective; so all of them look first, and agree on a tag."""
-    load = engine.load_checkpoint
-    signature = inspect.signature(load)
-
-    @wraps(load)
-    def load_chosen(self: Any, *args: Any, **kwargs: Any) -> Any:
-        call = signature.bind(self, *args, **kwargs)
-        call.apply_defaults()
-        given, own = call.arguments, self.checkpoint_engine
-        if isinstance(own, DurableEngine) and not self.load_universal_checkpoint():
-            tag = own.choose_tag(given["load_dir"], given["tag"])
-            given["tag"] = tag
-            if tag is not None and _reads_files_itself(self, given):
-                folder = Path(given["load_dir"]) / tag
-                if tags.read_manifest(folder) is not None:
-                    raise UsageError(
-                        "this DeepSpeed loads ZeRO-3 without optimizer states from torch files "
-                        f"only: install deepspeed>=0.20.3, or convert {folder} with "
-                        "ftrain.runtime.deepspeed.export"
-                    )
-        return load(*call.args, **call.kwargs)
-
-    engine.load_checkpoint = load_chosen
+    call = inspect.signature(load).bind(engine, *args, **kwargs)
+    call.apply_defaults()
+    given, own = call.arguments, engine.checkpoint_engine
+    if isinstance(own, DurableEngine) and not engine.load_universal_checkpoint():
+        tag = own.choose_tag(given["load_dir"], given["tag"])
+        given["tag"] = tag
+        if tag is not None and _reads_files_itself(engine, given):
+            folder = Path(given["load_dir"]) / tag
+            if tags.read_manifest(folder) is not None:
+                raise UsageError(
+                    "this DeepSpeed loads ZeRO-3 without optimizer states from torch files "
+                    f"only: install deepspeed>=0.20.3, or convert {folder} with "
+                    "ftrain.runtime.deepspeed.export"
+                )
+    path, client_state = load(*call.args, **call.kwargs)
+    step = engine.global_steps  # stays 0 if only the weights are loaded
+    if path and step and report_step(step, resumed=True) and engine.global_rank == 0:
+        sys.stderr.write(f"ftrain: DeepSpeed resumes at step {step} from {Path(path).parent}\n")
+    return path, client_state
 
 
-def _report_progress(engine: Any) -> None:
-    """Tell ``ftrain launch`` the engine's step count, and the step that it resumes at."""
-    load, update = engine.load_checkpoint, engine._take_model_step
-
-    @wraps(load)
-    def load_and_report(self: Any, *args: Any, **kwargs: Any) -> Any:
-        path, client_state = load(self, *args, **kwargs)
-        step = self.global_steps  # stays 0 if only the weights are loaded
-        if path and step and report_step(step, resumed=True) and self.global_rank == 0:
-            sys.stderr.write(f"ftrain: DeepSpeed resumes at step {step} from {Path(path).parent}\n")
-        return path, client_state
-
-    @wraps(update)
-    def update_and_report(self: Any, *args: Any, **kwargs: Any) -> None:
-        update(self, *args, **kwargs)
-        report_step(self.global_steps)
-
-    engine.load_checkpoint, engine._take_model_step = load_and_report, update_and_report
+def _update_and_report(update: Any, engine: Any, *args: Any, **kwargs: Any) -> None:
+    """Tell ``ftrain launch`` the engine's step count."""
+    update(engine, *args, **kwargs)
+    report_step(engine.global_steps)
 
 
 def _reads_files_itself(engine: Any, given: dict[str, Any]) -> bool:

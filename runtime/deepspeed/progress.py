@@ -8,6 +8,9 @@ from typing import Any
 
 from torch.utils.hooks import RemovableHandle
 
+from ftrain.runtime.features.catalog import DEEPSPEED_SESSION
+from ftrain.runtime.features.patches import Patches
+
 _COUNTERS = (
     "global_steps",
     "global_samples",
@@ -29,9 +32,9 @@ class EngineStepHooks:
     def __init__(self, engine: Any) -> None:
         self._before: OrderedDict[int, _Hook] = OrderedDict()
         self._after: OrderedDict[int, _Hook] = OrderedDict()
-        self._engine, self._update = engine, engine._take_model_step
+        self._engine = engine
         self._cancelled = False
-        engine._take_model_step = self._step
+        Patches(DEEPSPEED_SESSION).wrap(engine, "_take_model_step", self._step)
 
     @property
     def dropped_update(self) -> bool:
@@ -53,12 +56,12 @@ class EngineStepHooks:
         """From a pre-hook: leave the weights as they are in this update."""
         self._cancelled = True
 
-    def _step(self, *args: Any, **kwargs: Any) -> None:
+    def _step(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._cancelled = False
         for hook in self._before.values():
             hook(self)
         if not self._cancelled:
-            self._update(*args, **kwargs)
+            update(*args, **kwargs)
         for hook in self._after.values():
             hook(self)
 

@@ -16,7 +16,6 @@ from ftrain.checkpoint.boxes import Box, Placement
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime import torch_interfaces as private
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.deepspeed.partitions import PartitionedOptimizer, full_shape, shard_of
 from ftrain.runtime.deepspeed.progress import (
@@ -31,6 +30,7 @@ from ftrain.runtime.deepspeed.support import (
     require_engines,
     require_supported,
 )
+from ftrain.runtime.features import catalog as private
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.sharding import Holding, key_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState, named

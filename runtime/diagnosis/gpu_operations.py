@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Any
 
 from ftrain.comms.rank_tables import RankTables, Status
 from ftrain.runtime.diagnosis.gpu_progress import Mark
@@ -45,7 +44,6 @@ class GpuOperation:
     nbytes: int
     call: Span | None  # None: it is only counted
     wait: Span | None = None  # the operation is complete after it
-    work: Any = None  # only until the script waits, since it keeps GPU memory allocated
     storage: int = 0  # the address of its result, by which functional collectives are waited for
     in_backward: bool = False
 

@@ -53,8 +53,9 @@ class GpuProgress:
         self._phases: deque[tuple[Mark, Phase]] = deque()  # the mark ends the phase
         self._opaque_streams: set[device.Stream] = set()
         self._probe: device.Event | None = None
-        self._probing = False
+        self._probing = self._probe_follows_work = False
         self._since_ns = self._query_began_ns = 0
+        self._published_ns = time.monotonic_ns()
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -104,6 +105,9 @@ class GpuProgress:
                 copied := self.copy_progress()
             ) != self._copied:  # the steps' stream may wait for it
                 self._copied, self._since_ns = copied, now_ns
+            if now_ns - self._published_ns > _STALE_NS:  # a held GIL has stopped the queries too
+                self._since_ns = now_ns
+            self._published_ns = now_ns
             stalled_ns = now_ns - self._since_ns if self._has_work() else 0
             stale = 0 < self._query_began_ns < now_ns - _STALE_NS
             page[Word.GPU_OPAQUE] = self.has_graphs or stale or bool(self._opaque_streams)
@@ -145,6 +149,7 @@ class GpuProgress:
                 self._pass(stream, marks[:count])
         if self._probe is not None and device.has_passed(self._probe):
             self._probe = None
+            self._page[Word.GPU_WORK_DONE] += self._probe_follows_work
             with self._lock:
                 self._probing, self._since_ns = False, time.monotonic_ns()
 
@@ -161,7 +166,8 @@ class GpuProgress:
     def _probe_if_quiet(self) -> None:
         """A host that a stuck GPU blocks records no more marks, so this thread adds an event.
 
-        Passing it is not progress, because an idle GPU passes it too.
+        An idle GPU passes it too, so it shows work only if kernels were ahead of it.  A GPU
+        that is stuck, or spins in a collective, does not pass it.
         """
         stream, now_ns = self.stream, time.monotonic_ns()
         if stream is None or not device.is_default_stream(stream):
@@ -170,4 +176,5 @@ class GpuProgress:
             if self._has_work() or now_ns - self._since_ns < _STALLED_AFTER_NS:
                 return
             self._probing, self._since_ns = True, now_ns  # first: a full launch queue blocks it
+        self._probe_follows_work = not device.is_idle(stream)
         self._probe = device.timing_event_in(stream)

@@ -24,15 +24,17 @@ from ftrain.runtime.collective_kernels import (
     library,
     never_compiled,
     work_of,
-    wrap_method,
 )
 from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, Span
 from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
 from ftrain.runtime.diagnosis.step_timer import StepTimer
+from ftrain.runtime.features.catalog import DIAGNOSIS
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import guarded, shielded
 
 _WITH_PEER = ("send", "recv_")
-_LAYERS_ABOVE = "ftrain.runtime.in_place."
+_LAYERS_ABOVE = "ftrain.runtime.in_place.", "ftrain.runtime.features.", __name__
 
 
 class CollectiveHooks:
@@ -55,13 +57,18 @@ class CollectiveHooks:
         self._queue_callback = torch.autograd.Variable._execution_engine.queue_callback
         self._below = keys_below()
         with contextlib.ExitStack() as undo:
+            self._patches = patches = undo.enter_context(Patches(DIAGNOSIS))
             undo.enter_context(intercepting(self._collective_kernel))
-            kernel = never_compiled(self._wait_tensor_kernel())
+            wait_tensor = torch.ops._c10d_functional.wait_tensor.default.redispatch
+            kernel = self._kernel(self._wait_tensor, wait_tensor)
             library("_c10d_functional", undo).impl("wait_tensor", kernel, KEY, with_keyset=True)
-            wrap_method(dist.Work, "wait", self._timed_wait, undo)
-            wrap_method(dist.Work, "get_future", self._timed_future, undo)
-            wrap_method(dist.ProcessGroup, "_start_coalescing", self._start_coalescing, undo)
-            wrap_method(dist.ProcessGroup, "_end_coalescing", self._end_coalescing, undo)
+            for owner, name, around in (
+                (dist.Work, "wait", self._timed_wait),
+                (dist.Work, "get_future", self._timed_future),
+                (dist.ProcessGroup, "_start_coalescing", self._start_coalescing),
+                (dist.ProcessGroup, "_end_coalescing", self._end_coalescing),
+            ):
+                never_compiled(patches.wrap(owner, name, around))
             never_compiled(self._gradients_computed)
             never_compiled(self._end_wait)
             self._undo = undo.pop_all()
@@ -73,9 +80,13 @@ class CollectiveHooks:
     def _in_training_thread(self) -> bool:
         return threading.get_ident() == self._thread or self._graph_task() >= 0
 
-    def _collective_kernel(self, operator: Operator, redispatch: Kernel) -> Kernel:
+    def _kernel(self, around: Callable[..., Any], below: Kernel) -> Kernel:
+        call, lower_keys = shielded(DIAGNOSIS, around), self._below
+        return never_compiled(lambda keys, *a, **k: call(below, keys & lower_keys, *a, **k))
+
+    def _collective_kernel(self, operator: Operator, below: Kernel) -> Kernel:
         if not operator.operation:
-            return redispatch
+            return below
         name, position = operator.name, operator.position
         operation = OPERATIONS.index(operator.operation)
         unbox_group = dist.ProcessGroup.unbox
@@ -83,7 +94,7 @@ class CollectiveHooks:
         has_peer = name in _WITH_PEER
 
         # The step leaves the caches cold, so each call in here costs microseconds.
-        def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
+        def kernel(redispatch: Kernel, keys: Any, *args: Any, **kwargs: Any) -> Any:
             tensors = flat(args[0]) or flat(args[position - 1])
             group, task, recorded = unbox_group(args[position]), graph_task(), None
             tracked = task >= 0 or threading.get_ident() == self._thread
@@ -92,7 +103,7 @@ class CollectiveHooks:
                 for tensor in tensors:  # `nbytes` refuses sparse tensors
                     nbytes += tensor.numel() * tensor.element_size()
                 if tensors[0].is_cuda:
-                    call = functools.partial(redispatch, keys & self._below, *args, **kwargs)
+                    call = functools.partial(redispatch, keys, *args, **kwargs)
                     if name == "allreduce_" and task >= 0 and _called_by_autograd():
                         call = functools.partial(_with_future, call)
                     return self._call_on_gpu(call, group, tensors[0], operation, nbytes, peer)
@@ -100,11 +111,11 @@ class CollectiveHooks:
                     group, tensors[0].device, operation, nbytes, peer, tracked
                 )
             if recorded is None:
-                return redispatch(keys & self._below, *args, **kwargs)
+                return redispatch(keys, *args, **kwargs)
             if tracked:
                 timer.begin_wait()
             try:
-                result = redispatch(keys & self._below, *args, **kwargs)
+                result = redispatch(keys, *args, **kwargs)
             except BaseException:  # passed on: a refused operation must not stay pending
                 recorder.finished(recorded)
                 raise
@@ -115,7 +126,7 @@ class CollectiveHooks:
             recorder.submitted(recorded, group, work_of(result), in_backward)
             return result
 
-        return kernel
+        return self._kernel(kernel, below)
 
     def _call_on_gpu(
         self,
@@ -147,10 +158,11 @@ class CollectiveHooks:
             if recorded is not None and self._coalesced is not None:
                 self._coalesced.append(recorded)
             if recorded is not None and (work is not None or self._coalesced):
-                recorded.wait, recorded.work = None, work
+                recorded.wait = None
                 recorded.storage, recorded.in_backward = _storage_of(tensor), in_backward
                 self._recorder.expect_wait(recorded)
                 self._newest = recorded
+            self._recorder.launched(work, [recorded] if recorded is not None else [])
             return result
         finally:
             self._end_wait(span)
@@ -167,9 +179,10 @@ class CollectiveHooks:
             self._timer.begin_wait(mark)
         elif not self._times_stream_waits:
             self._times_stream_waits = True
-            wrap_method(Stream, "wait_event", self._timed_stream_wait, self._undo)
+            never_compiled(self._patches.wrap(Stream, "wait_event", self._timed_stream_wait))
         return span
 
+    @guarded(DIAGNOSIS)
     def _end_wait(self, span: Span | None) -> None:
         if span is None:
             self._timer.end_wait()
@@ -178,97 +191,72 @@ class CollectiveHooks:
         if span.begin.stream == self._progress.stream:
             self._timer.end_wait(span.end)
 
-    def _timed_stream_wait(self, wait_event: Callable[..., None]) -> Callable[..., None]:
+    def _timed_stream_wait(self, wait_event: Callable[..., None], stream: Any, event: Any) -> None:
         """Collectives in another stream, as FSDP's are, hold up a step only where it waits."""
+        if stream != self._progress.stream or not self._in_training_thread():
+            return wait_event(stream, event)
+        self._timer.begin_wait()
+        try:
+            return wait_event(stream, event)
+        finally:
+            self._timer.end_wait()
 
-        @functools.wraps(wait_event)
-        def timed(stream: Any, event: Any) -> None:
-            if stream != self._progress.stream or not self._in_training_thread():
-                return wait_event(stream, event)
-            self._timer.begin_wait()
-            try:
-                return wait_event(stream, event)
-            finally:
-                self._timer.end_wait()
-
-        return timed
-
-    def _timed_future(self, get_future: Callable[..., Any]) -> Callable[..., Any]:
+    def _timed_future(self, get_future: Callable[..., Any], work: Any) -> Any:
         """With nccl2, asking for the future already makes the current stream wait."""
+        newest = self._newest
+        if newest is None or not self._in_training_thread():
+            return get_future(work)
+        if newest not in self._recorder.operations_of(work):
+            return get_future(work)
+        span = self._begin_wait()
+        try:
+            return get_future(work)
+        finally:
+            self._end_wait(span)
+            if span is not None and newest.call is not None:
+                newest.call.end = span.end
 
-        @functools.wraps(get_future)
-        def timed(work: Any) -> Any:
-            newest = self._newest
-            if newest is None or newest.work is not work or not self._in_training_thread():
-                return get_future(work)
-            span = self._begin_wait()
-            try:
-                return get_future(work)
-            finally:
-                self._end_wait(span)
-                if span is not None and newest.call is not None:
-                    newest.call.end = span.end
+    def _start_coalescing(self, start: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._in_training_thread():
+            self._coalesced = []
+        return start(*args, **kwargs)
 
-        return timed
+    def _end_coalescing(self, end: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self._in_training_thread():
+            return end(*args, **kwargs)
+        operations, self._coalesced = self._coalesced or [], None
+        work = end(*args, **kwargs)
+        self._recorder.launched(work, operations)
+        return work
 
-    def _start_coalescing(self, start: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(start)
-        def started(*args: Any, **kwargs: Any) -> Any:
-            if self._in_training_thread():
-                self._coalesced = []
-            return start(*args, **kwargs)
-
-        return started
-
-    def _end_coalescing(self, end: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(end)
-        def ended(*args: Any, **kwargs: Any) -> Any:
-            if not self._in_training_thread():
-                return end(*args, **kwargs)
-            operations, self._coalesced = self._coalesced or [], None
-            work = end(*args, **kwargs)
-            for operation in operations:
-                operation.work = work
-            return work
-
-        return ended
-
-    def _wait_tensor_kernel(self) -> Callable[..., Any]:
+    def _wait_tensor(self, redispatch: Callable[..., Any], keys: Any, tensor: torch.Tensor) -> Any:
         """Functional collectives, as of DTensor and compiled graphs, are waited for in C++."""
-        redispatch = torch.ops._c10d_functional.wait_tensor.default.redispatch
+        if not self._in_training_thread():
+            return redispatch(keys, tensor)
+        self._recorder.awaiting(None)
+        storage = _storage_of(tensor) if tensor.is_cuda else -1
+        span = self._begin_wait(self._recorder.take_unwaited(lambda o: o.storage == storage))
+        try:
+            return redispatch(keys, tensor)
+        finally:
+            self._end_wait(span)
 
-        def kernel(keys: Any, tensor: torch.Tensor) -> Any:
-            if not self._in_training_thread():
-                return redispatch(keys & self._below, tensor)
-            self._recorder.awaiting(None)
-            storage = _storage_of(tensor) if tensor.is_cuda else -1
-            span = self._begin_wait(self._recorder.take_unwaited(lambda o: o.storage == storage))
-            try:
-                return redispatch(keys & self._below, tensor)
-            finally:
-                self._end_wait(span)
-
-        return kernel
-
-    def _timed_wait(self, wait: Callable[..., bool]) -> Callable[..., bool]:
-        @functools.wraps(wait)
-        def timed(work: Any, *args: Any, **kwargs: Any) -> bool:
-            if not self._in_training_thread():
-                return wait(work, *args, **kwargs)
-            recorded = self._recorder.awaiting(work)
-            if self._gpu is None:
-                span = None
-                self._timer.begin_wait()
-            else:
-                span = self._begin_wait(self._recorder.take_unwaited(lambda one: one.work is work))
-            try:
-                return wait(work, *args, **kwargs)
-            finally:
-                self._end_wait(span)
-                if recorded is not None:
-                    self._recorder.finished(recorded)
-
-        return timed
+    def _timed_wait(self, wait: Callable[..., bool], work: Any, *args: Any, **kwargs: Any) -> bool:
+        if not self._in_training_thread():
+            return wait(work, *args, **kwargs)
+        recorded = self._recorder.awaiting(work)
+        if self._gpu is None:
+            span = None
+            self._timer.begin_wait()
+        else:
+            operations = self._recorder.operations_of(work)
+            span = self._begin_wait(self._recorder.take_unwaited(operations.__contains__))
+        try:
+            return wait(work, *args, **kwargs)
+        finally:
+            self._end_wait(span)
+            if recorded is not None:
+                self._recorder.finished(recorded)
 
     def _watch_backward(self) -> bool:
         """Whether a backward pass is running, whose final callbacks are then timed.
@@ -282,6 +270,7 @@ class CollectiveHooks:
                 self._queue_callback(self._gradients_computed)
         return task >= 0
 
+    @guarded(DIAGNOSIS)
     def _gradients_computed(self) -> None:
         operations = self._recorder.take_unwaited(lambda one: one.in_backward)
         span = self._begin_wait(operations or None)

@@ -7,6 +7,7 @@ counted, but never pending, so they are no evidence of a hang.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import threading
 import time
@@ -95,6 +96,7 @@ class CollectiveRecorder:
         self._open: list[Operation] = []
         self._gpu_streams: list[_Stream] = []
         self._unwaited: list[GpuOperation] = []
+        self._by_work: dict[int, list[GpuOperation]] = {}  # by _address_of()
 
     def enqueue(
         self, pg: Any, device: torch.device, operation: int, nbytes: int, peer: int, tracked: bool
@@ -175,6 +177,15 @@ class CollectiveRecorder:
         with self._lock:
             self._unwaited.append(operation)
 
+    def launched(self, work: Any, operations: list[GpuOperation]) -> None:
+        """``work`` stands for these operations.  It is not kept, because it owns their tensors."""
+        if work is not None:
+            self._by_work[_address_of(work)] = operations
+
+    def operations_of(self, work: Any) -> list[GpuOperation]:
+        """What :meth:`launched` was told about ``work`` in this step."""
+        return self._by_work.get(_address_of(work), [])
+
     def take_unwaited(self, wanted: Callable[[GpuOperation], bool]) -> list[GpuOperation]:
         """The asynchronous operations that the script is about to wait for."""
         if not self._unwaited:
@@ -183,12 +194,11 @@ class CollectiveRecorder:
             taken = [operation for operation in self._unwaited if wanted(operation)]
             if taken:
                 self._unwaited = [one for one in self._unwaited if one not in taken]
-            for operation in taken:
-                operation.work = None
             return taken
 
     def end_step(self) -> None:
         """Release the operations that were not waited for, and with them their tensors."""
+        self._by_work.clear()
         if not self._open and not self._unwaited:
             return
         with self._lock:
@@ -270,6 +280,14 @@ class CollectiveRecorder:
         if (row := self._tables.add_group(name, members[0], stride, len(members))) is None:
             return None
         return self._streams.setdefault(name, _Stream(row, time.monotonic_ns()))
+
+
+def _address_of(work: Any) -> int:
+    """The address of the C++ object, which is the first field of pybind11's Python object.
+
+    A weak reference can't identify a Work: the script gets a new Python object for it.
+    """
+    return ctypes.c_size_t.from_address(id(work) + object.__basicsize__).value
 
 
 def _describe(pg: Any, device: torch.device) -> _Group | None:

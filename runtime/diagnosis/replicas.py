@@ -10,6 +10,8 @@ import torch
 import xxhash
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
+from ftrain.checkpoint.tensors import tensor_view
+from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest
 from ftrain.runtime.diagnosis.recorder import identifier
 from ftrain.runtime.state.sharding import holdings, local_part, ranks_of
@@ -66,7 +68,10 @@ def start_replica_digest(
         return None
     [(ranks, nbytes)] = sizes.most_common(1)
     tensors = [local for key, local in shared if key == ranks]
-    arrived, digest = start_digest([*tensors, *optimizer_state(ranks)])
+    try:
+        arrived, digest = start_digest([*tensors, *optimizer_state(ranks)])
+    except TensorGoneError:  # the script has offloaded the state
+        return None
     replicas, count = identifier(ranks, nbytes), len(ranks_of(ranks))
     return StartedDigest(arrived, lambda: ReplicaDigest(rank, step, replicas, count, digest()))
 
@@ -77,7 +82,7 @@ def start_digest(tensors: Iterable[torch.Tensor]) -> tuple[StreamEvents, Callabl
     on_gpu = []
     for data in map(_bytes_of, filter(_is_dense, tensors)):
         if data.device.type == "cpu":
-            digest.update(data.numpy().data)
+            digest.update(tensor_view(data))
         else:  # an exact integer sum changes with any single bit, and copies no parameter
             words = data.view(torch.int32) if _aligned(data) else data
             on_gpu.append(words.sum(dtype=words.dtype))
@@ -95,7 +100,9 @@ def start_digest(tensors: Iterable[torch.Tensor]) -> tuple[StreamEvents, Callabl
 
 def _is_dense(tensor: torch.Tensor) -> bool:
     plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
-    return plain and not (tensor.is_meta or tensor.is_quantized) and tensor.numel() > 0
+    if not plain or tensor.is_meta or tensor.is_quantized:
+        return False
+    return tensor.numel() > 0 and tensor.data_ptr() != 0
 
 
 def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:

@@ -24,8 +24,9 @@ from ftrain.runtime.diagnosis.hooks import CollectiveHooks
 from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
 from ftrain.runtime.diagnosis.replicas import StartedDigest, role_of, start_replica_digest
 from ftrain.runtime.diagnosis.step_timer import StepTimer
+from ftrain.runtime.features.catalog import DIAGNOSIS, missing
+from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.process_group import backends, is_observable
-from ftrain.runtime.torch_interfaces import DIAGNOSIS, missing
 from ftrain.snapshot.protocol.schedule import crossed
 
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
@@ -90,14 +91,7 @@ class RankTelemetry:
         wanted = detection.enabled and detection.diagnosis and environment.world_size > 1
         if not wanted or environment.context is None or missing(DIAGNOSIS):
             return None
-        try:
-            return RankTelemetry(page, environment, models, warn)
-        except (AttributeError, RuntimeError) as error:
-            warn(
-                f"collectives can't be recorded with torch {torch.__version__} ({error}), so slow "
-                "ranks and hangs across nodes are not diagnosed"
-            )
-            return None
+        return RankTelemetry(page, environment, models, warn)
 
     def _warn_of_backend(self, group: Any, device: torch.device) -> None:
         name = backends(group).get(device.type, "unknown")
@@ -164,6 +158,7 @@ class RankTelemetry:
         if self._progress.has_graphs:
             self._warn(f"diagnosis can't follow collectives in CUDA graphs: {_WITHOUT_EVIDENCE}")
 
+    @guarded(DIAGNOSIS)
     def poll(self) -> None:
         """Called by the heartbeat thread: note what the backends have completed."""
         self._recorder.poll()

@@ -25,7 +25,7 @@ from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 
 from ftrain.comms.environment import rank_environment, temporary_variable
 from ftrain.comms.protocol.messages import Formation
-from ftrain.runtime.integrations.patching import Patches
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.process_group import backend_for, backends, current_group, replacements
 
 _OWN = "ftrain-"  # begins the name of a replacement

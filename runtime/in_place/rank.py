@@ -19,17 +19,17 @@ import torch.distributed.utils
 
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.protocol.messages import Formation
-from ftrain.runtime import entry
+from ftrain.runtime import rank_process
+from ftrain.runtime.features.catalog import IN_PLACE
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.in_place.groups import Groups, meet, open_store
 from ftrain.runtime.in_place.router import Collective, Router
 from ftrain.runtime.in_place.set_up import Player, Recorder, read_record
-from ftrain.runtime.integrations.imports import when_imported
-from ftrain.runtime.integrations.patching import Patches
 
 _current: InPlaceRank | None = None
 
 
-def install(context: RankContext, launcher: entry.Launcher) -> None:
+def install(context: RankContext, launcher: rank_process.Launcher) -> None:
     """In a rank, before its script runs."""
     global _current
     _current = InPlaceRank(context, launcher)
@@ -37,18 +37,18 @@ def install(context: RankContext, launcher: entry.Launcher) -> None:
 
 def installed() -> InPlaceRank | None:
     """None without ``recovery.in_place``, and in the processes that a rank forks."""
-    return _current if entry.launcher() is not None else None
+    return _current if rank_process.launcher() is not None else None
 
 
 class InPlaceRank:
     """Lives as long as the process."""
 
-    def __init__(self, context: RankContext, launcher: entry.Launcher) -> None:
+    def __init__(self, context: RankContext, launcher: rank_process.Launcher) -> None:
         formation, rank = context.formation, rank_environment().rank
         self.launcher = launcher
         self.discarding = False  # the current step's values are wrong
         is_new = formation.regroup
-        self._patches = patches = Patches()  # freeing it would remove the kernels
+        self._patches = patches = Patches(IN_PLACE)  # freeing it would remove the kernels
         self._set_up: Recorder | Player | None
         if not is_new:
             self._set_up = Recorder(context, rank)
@@ -171,8 +171,8 @@ class InPlaceRank:
         patches.wrap(torch.serialization, "_open_zipfile_writer", before("calls torch.save"))
         patches.wrap(torch.serialization, "_save", before_end_of_file)
         patches.wrap(dist.distributed_c10d, "_tensor_to_object", before("exchanges objects"))
-        when_imported("safetensors.torch", guard_safetensors)
+        patches.when_imported("safetensors.torch", guard_safetensors)
 
     def _require_true_step(self, what: str) -> None:
-        if self.discarding and entry.launcher() is not None:
+        if self.discarding and rank_process.launcher() is not None:
             self.launcher.restart(f"a step that is discarded {what}")

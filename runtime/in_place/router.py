@@ -21,10 +21,10 @@ from ftrain.runtime.collective_kernels import (
     flat,
     intercepting,
     keys_below,
+    never_compiled,
     work_of,
-    wrap_method,
 )
-from ftrain.runtime.integrations.patching import Patches
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.process_group import backends, current_group
 
 _core: Any = torch._C
@@ -91,15 +91,11 @@ class Router:
         self.unsupported = ""  # something that the script has used, and that can't be aborted
         patches.enter_context(intercepting(self._kernel))
         for name in ("_start_coalescing", "_end_coalescing"):
-            wrap_method(dist.ProcessGroup, name, self._coalescing, patches)
+            never_compiled(patches.wrap(dist.ProcessGroup, name, self._coalescing))
 
-    def _coalescing(self, method: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(method)
-        def routed(group: Any, *args: Any, **kwargs: Any) -> Any:
-            self.unsupported = "coalesced operations"
-            return method(current_group(group), *args, **kwargs)
-
-        return routed
+    def _coalescing(self, method: Callable[..., Any], group: Any, *args: Any, **kwargs: Any) -> Any:
+        self.unsupported = "coalesced operations"
+        return method(current_group(group), *args, **kwargs)
 
     def _kernel(self, operator: Operator, below: Kernel) -> Kernel:
         lower_keys, unbox = keys_below(), dist.ProcessGroup.unbox

@@ -8,27 +8,44 @@ from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from ftrain.comms.protocol.messages import Park
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.in_place.rank import InPlaceRank
+from ftrain.runtime.in_place.rank import InPlaceRank, installed
+from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import peer_failed
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
+from ftrain.runtime.rollback import RollbackControl
 
 _ORDER_S = 5.0  # on top of the times for noticing a lost node and for completing snapshots
 
 
-class Survivor:
+class Survivor(StepObserver):
     """The router's error handler in one generation.  Any thread may call its methods."""
 
-    def __init__(self, lifecycle: StepLifecycle, rank: InPlaceRank) -> None:
-        self._lifecycle, self._rank = lifecycle, rank
+    _lifecycle: RollbackControl
+
+    def __init__(self, lifecycle: RollbackControl, rank: InPlaceRank) -> None:
+        super().__init__(lifecycle)
+        self._rank = rank
         self._lock = threading.Lock()
         self._answered = False
         self._deadline_s = 0.0  # for the order, after the first error
+
+    def ready(self) -> None:
+        """Take the router's errors, and watch for the order in the heartbeat's thread."""
+        self._rank.router.errors = self
+        self._generation.polls.insert(0, self.poll)
+
+    def objection(self, *, regroup: bool) -> str:
+        """Why the process groups can't be replaced."""
+        if regroup and any(module.static_graph for module in self._run.ddp.modules):
+            return self._rank.obstacle() or "its DDP has static_graph"
+        return self._rank.obstacle() if regroup else ""
+
+    def before_parking(self) -> None:
+        """The order may have come since the last heartbeat."""
+        self.poll()
 
     @property
     def active(self) -> bool:
@@ -64,3 +81,8 @@ class Survivor:
     def fail(self, error: RuntimeError) -> NoReturn:
         """End the rank."""
         self._rank.launcher.fail(error)
+
+
+@observer(Order.STATE + 5)
+def _observe(lifecycle: RollbackControl) -> StepObserver | None:
+    return None if (rank := installed()) is None else Survivor(lifecycle, rank)

@@ -15,6 +15,8 @@ import torch
 from torch.autograd import profiler
 from torch.overrides import TorchFunctionMode, handle_torch_function
 
+from ftrain.runtime.features.catalog import SKIP_INIT
+from ftrain.runtime.features.switches import shielded
 from ftrain.runtime.initial_weights.record import Record
 from ftrain.runtime.initial_weights.storages import (
     Contents,
@@ -87,6 +89,7 @@ class DeferredInit(TorchFunctionMode):
         self._storages, self._record, self._skips = storages, record, skips
         self._give_up, self._calls_left = give_up, _CALLS_FREE
         self.ended = False
+        self._shielded = shielded(SKIP_INIT, self._intercept)
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
@@ -97,6 +100,12 @@ class DeferredInit(TorchFunctionMode):
             func = _called(func, caller.f_back)
         if self.ended:
             return func(*args, **kwargs)
+        self._calling = func, caller.f_globals.get("__name__")
+        return self._shielded(func, *args, **kwargs)
+
+    def _intercept(self, run: _Call, /, *args: Any, **kwargs: Any) -> Any:
+        """``run`` makes the script's call, whose errors are not this feature's."""
+        func, caller = self._calling
         name = getattr(func, "__name__", "")
         if is_property := name in ("__get__", "__set__"):
             name = getattr(func.__self__, "__name__", None) or func.__self__.fget.__name__
@@ -104,16 +113,16 @@ class DeferredInit(TorchFunctionMode):
         if self._calls_left < 0 or profiler._is_profiler_enabled:  # it reads data pointers
             self._give_up()
         if self.ended or (name in _PROPERTIES if is_property else func in _METADATA):
-            return func(*args, **kwargs)
+            return run(*args, **kwargs)
         storages = self._storages
-        if name in _COMPARE and caller.f_globals.get("__name__") in _COMPARE[name]:
+        if name in _COMPARE and caller in _COMPARE[name]:
             with storages.unguarded(args[0].untyped_storage()):
-                return func(*args, **kwargs)
+                return run(*args, **kwargs)
         # torch.nn.init passes the tensor by name.
         tensor = args[0] if args else kwargs.get("tensor")
         if is_plain(tensor) and not _has_other_modes():
             others = kwargs if args else {k: v for k, v in kwargs.items() if k != "tensor"}
-            if (result := self._defer(func, name, tensor, args[1:], others)) is not _UNHANDLED:
+            if (result := self._defer(func, run, name, tensor, args[1:], others)) is not _UNHANDLED:
                 return result
         for one in tensors_in((args, kwargs)):
             storage = storage_of(one)
@@ -123,19 +132,25 @@ class DeferredInit(TorchFunctionMode):
                 storages.materialize(storage)
                 if name in _POINTERS:
                     storages.escaped.add(storage)
-        return func(*args, **kwargs)
+        return run(*args, **kwargs)
 
     def _defer(
-        self, func: _Call, name: str, tensor: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
+        self,
+        func: _Call,
+        run: _Call,
+        name: str,
+        tensor: Any,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
     ) -> Any:
         """Carry out a call without reading tracked values, if that is possible."""
         if name in _INIT_FILLS and getattr(func, "__globals__", None) is vars(torch.nn.init):
-            return self._fill(func, tensor, args, kwargs)
+            return self._fill(func, run, tensor, args, kwargs)
         records_graph = torch.is_grad_enabled() and tensor.requires_grad
         if func in _FILLS and not records_graph:
-            return self._fill(func, tensor, args, kwargs)
+            return self._fill(func, run, tensor, args, kwargs)
         if func is torch.Tensor.copy_ and args and is_plain(args[0]):
-            return self._copy(tensor, args, kwargs)
+            return self._copy(run, tensor, args, kwargs)
         contents = self._storages.get(storage_of(tensor))
         if contents is None:
             return _UNHANDLED
@@ -147,7 +162,7 @@ class DeferredInit(TorchFunctionMode):
         if not is_view and not (contents.whole and (func in _CONVERSIONS or func in _ELEMENTWISE)):
             return _UNHANDLED
         with self._storages.unguarded(storage := tensor.untyped_storage()):
-            result = func(tensor, *args, **kwargs)
+            result = run(tensor, *args, **kwargs)
         if func in _ELEMENTWISE:
             self._storages.append(tensor, lambda view: func(view, *args, **kwargs))
         elif not is_view and storage_of(result) is not storage:
@@ -157,7 +172,12 @@ class DeferredInit(TorchFunctionMode):
         return result
 
     def _fill(
-        self, func: _Call, tensor: torch.Tensor, args: Sequence[Any], kwargs: Mapping[str, Any]
+        self,
+        func: _Call,
+        run: _Call,
+        tensor: torch.Tensor,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
     ) -> Any:
         storages, record = self._storages, self._record
         settings = {key: value for key, value in kwargs.items() if key != "generator"}
@@ -183,7 +203,7 @@ class DeferredInit(TorchFunctionMode):
         else:
             try:
                 with _core.DisableTorchFunction():
-                    func(tensor, *args, **kwargs)
+                    run(tensor, *args, **kwargs)
             except BaseException:  # passed on: nothing was filled
                 if earlier:
                     storages.track(storage, earlier)
@@ -196,7 +216,9 @@ class DeferredInit(TorchFunctionMode):
         storages.track(storage, Contents(((view, fill),), span, span[1], present=after is None))
         return tensor
 
-    def _copy(self, target: torch.Tensor, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    def _copy(
+        self, run: _Call, target: torch.Tensor, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
         storages, source = self._storages, args[0]
         contents, earlier = storages.get(storage_of(source)), storages.get(storage_of(target))
         if (contents is None and earlier is None) or (span := storages.span_of(target)) is None:
@@ -209,9 +231,9 @@ class DeferredInit(TorchFunctionMode):
         storages.untrack(storage)
         try:
             if contents is None:
-                return target.copy_(*args, **kwargs)
+                return run(target, *args, **kwargs)
             with storages.unguarded(source.untyped_storage()):
-                target.copy_(*args, **kwargs)
+                run(target, *args, **kwargs)
         except BaseException:  # passed on: nothing was copied
             if earlier:
                 storages.track(storage, earlier)

@@ -79,6 +79,10 @@ class Record:
         """Something that ftrain doesn't intercept accesses initial weights."""
         self._flag(_OFF)
 
+    def turn_off(self) -> bool:
+        """Like :meth:`unsafe`; returns whether skipping was on until now, and no longer is."""
+        return self._files.read(_OFF) is None and self._files.write(_OFF, b"1")
+
     def restart(self) -> NoReturn:
         """This rank needs values that it can't compute, such as those of another rank."""
         self.unsafe()

@@ -7,12 +7,12 @@ disturb: a module's forward pass, compiled code, a thread or a fork.
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
@@ -21,7 +21,9 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from ftrain.comms.environment import RankContext
 from ftrain.comms.handoff import launch_handoff
-from ftrain.runtime import torch_interfaces as private
+from ftrain.runtime.features.catalog import SKIP_INIT, missing
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import contained, guarded, on_failure
 from ftrain.runtime.initial_weights.broadcast import receiving, sending
 from ftrain.runtime.initial_weights.mode import (
     ELEMENTS_MIN,
@@ -49,7 +51,8 @@ class Skipping:
         self._elements = 0
         self._may_begin = True
         self._mode: DeferredInit | None = None
-        self._until_end, self._until_close = ExitStack(), ExitStack()
+        self._until_end, self._until_close = Patches(SKIP_INIT), Patches(SKIP_INIT)
+        on_failure[SKIP_INIT.key] = self._failed
         hook = register_module_parameter_registration_hook(self._on_parameter)
         self._until_close.callback(hook.remove)
         if restores:  # other ranks may skip, whatever this one does
@@ -62,6 +65,12 @@ class Skipping:
     def _in_owner(self) -> bool:
         return self._owner == (os.getpid(), threading.get_ident())
 
+    def _failed(self) -> None:
+        """After an error in this feature, a rank that may lack some weights can't go on."""
+        if (self._record.turn_off() or self._mode is not None) and self._restores:
+            self._record.restart()
+
+    @guarded(SKIP_INIT)
     def _on_parameter(self, module: torch.nn.Module, name: str, parameter: Any) -> None:
         if torch.compiler.is_compiling() or not self._may_begin or not is_plain(parameter):
             return
@@ -75,14 +84,14 @@ class Skipping:
         if not self._in_owner() or not all(map(_is_harmless, others)):
             return
         self._may_begin = False
-        if private.missing(private.SKIP_INIT) or has_wrapped_methods() or not self._record.open():
+        if missing(SKIP_INIT) or has_wrapped_methods() or not self._record.open():
             return
         self._mode = DeferredInit(self._storages, self._record, self.end, skips=self._restores)
         _insert_mode(self._mode)
-        undo = self._until_end
-        _replace(undo, torch.nn.Module, "_call_impl", _BeforeForward(self.end))
-        _wrap(undo, threading.Thread, "start", self._start_thread)
-        _wrap(undo, torch.nn.init, "_no_grad_trunc_normal_", _as_one_operation)
+        undo, fill = self._until_end, torch.nn.init._no_grad_trunc_normal_
+        undo.replace(torch.nn.Module, "_call_impl", _BeforeForward(self.end))
+        undo.wrap(threading.Thread, "start", self._start_thread)
+        undo.replace(torch.nn.init, "_no_grad_trunc_normal_", partial(_as_one_operation, fill))
         self._watch_compiler()
         os.register_at_fork(before=self.end)
         if not self._restores:
@@ -94,10 +103,10 @@ class Skipping:
         if (mode := self._mode) is None or not self._in_owner():
             return
         if not mode.ended:
-            with _core.DisableTorchFunction():
+            with contained(SKIP_INIT), _core.DisableTorchFunction():
                 self._storages.materialize_all()
+                self._record.close()
             mode.ended = True
-            self._record.close()
         if _remove_mode(mode):  # else it is handling a call: try again later
             self._mode = None
             self._until_end.close()
@@ -105,12 +114,13 @@ class Skipping:
     def close(self, saved: Iterable[torch.Tensor] = ()) -> None:
         """The set-up is over.  ``saved``: the tensors that a later attempt's restore overwrites."""
         if self._tracking:
-            with _core.DisableTorchFunction():
+            with contained(SKIP_INIT), _core.DisableTorchFunction():
                 for storage, contents in self._storages.covered_by(saved).items():
                     if contents.present:
                         self._storages.untrack(storage)
         self.end()
         self._until_close.close()
+        on_failure.pop(SKIP_INIT.key, None)
 
     @contextmanager
     def overwriting(self, tensors: Iterable[torch.Tensor]) -> Iterator[None]:
@@ -119,13 +129,14 @@ class Skipping:
             yield
             return
         storages, written = self._storages, list(tensors_in(tensors))
-        covered = storages.covered_by(written)
+        covered = {}
         try:
-            for storage in covered:
-                storages.untrack(storage)
-            for tensor in written:
-                if (partly_written := storage_of(tensor)) is not None:
-                    storages.materialize(partly_written)
+            with contained(SKIP_INIT):
+                for storage in (covered := storages.covered_by(written)):
+                    storages.untrack(storage)
+                for tensor in written:
+                    if (partly_written := storage_of(tensor)) is not None:
+                        storages.materialize(partly_written)
             yield
         except BaseException:  # passed on: the script may catch it and use the initial weights
             for storage, contents in covered.items():
@@ -149,11 +160,11 @@ class Skipping:
                 self.end()
             return choose(callback)
 
-        _wrap(self._until_end, eval_frame, "_callback_from_stance", entering)
+        self._until_end.wrap(eval_frame, "_callback_from_stance", entering)
 
-    def _watch_broadcasts(self, undo: ExitStack) -> None:
+    def _watch_broadcasts(self, undo: Patches) -> None:
         if hasattr(dist, "_broadcast_coalesced"):
-            _wrap(undo, dist, "_broadcast_coalesced", self._broadcast)
+            undo.wrap(dist, "_broadcast_coalesced", self._broadcast)
 
     def _broadcast(
         self, call: Callable[..., None], group: Any, tensors: Any, size: int, src: int = 0
@@ -224,27 +235,7 @@ def _push_modes(modes: Iterable[Any]) -> None:
         _core._push_on_torch_function_stack(mode)
 
 
-def _wrap(undo: ExitStack, owner: Any, name: str, around: Callable[..., Any]) -> None:
-    original = vars(owner)[name]
-
-    @functools.wraps(original)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return around(original, *args, **kwargs)
-
-    _replace(undo, owner, name, wrapper)
-
-
-def _replace(undo: ExitStack, owner: Any, name: str, value: Any) -> None:
-    original = vars(owner)[name]
-
-    def restore() -> None:
-        if vars(owner).get(name) is value:  # else a library has wrapped it in turn
-            setattr(owner, name, original)
-
-    setattr(owner, name, value)
-    undo.callback(restore)
-
-
+@guarded(SKIP_INIT)
 def watch(context: RankContext, rank: int, fail: Callable[[Exception], NoReturn]) -> None:
     """Start :class:`Skipping` before a rank's script."""
     global _current

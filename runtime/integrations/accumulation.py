@@ -8,7 +8,7 @@ from typing import Any
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.data.accumulation import KEY, steps_per_epoch, too_few
-from ftrain.runtime.integrations.patching import Patches
+from ftrain.runtime.features.patches import Patches
 
 _Call = Callable[..., Any]
 

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.failures import recorded
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
-from ftrain.runtime.integrations.patching import Patches
 from ftrain.runtime.integrations.registry import adapter_for, all_adapters
 from ftrain.runtime.integrations.versions import check_version
 

@@ -16,17 +16,17 @@ from types import ModuleType
 from typing import Any
 
 from ftrain.comms.environment import launch_context
-from ftrain.runtime.entry import has_session
 from ftrain.runtime.failures import recorded
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.attach import attached_class, connect, is_attached
-from ftrain.runtime.integrations.imports import when_imported
 from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter, main_module
 from ftrain.runtime.integrations.notices import notice
-from ftrain.runtime.integrations.patching import Patches
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
+from ftrain.runtime.rank_process import has_session
 
 _wrappers: set[Callable[..., Any]] = set()
 _watching = False
+_patches = Patches()
 
 
 def watch_trainers(program: str) -> None:
@@ -35,7 +35,7 @@ def watch_trainers(program: str) -> None:
     _watching = True
     for adapter in all_adapters():
         module = adapter.trainer.partition(":")[0]
-        when_imported(module, functools.partial(_watch_module, adapter))
+        _patches.when_imported(module, functools.partial(_watch_module, adapter))
         if module == program:
             _watch_main(adapter)
 
@@ -104,15 +104,14 @@ def _watch_module(adapter: TrainerAdapter, module: ModuleType) -> None:
 
 def _watch_main(adapter: TrainerAdapter) -> None:
     """The program itself defines the class, and trains before its module has been executed."""
-    build = builtins.__build_class__
 
-    def build_class(body: Any, name: str, /, *bases: Any, **named: Any) -> Any:
+    def build_class(build: Any, body: Any, name: str, /, *bases: Any, **named: Any) -> Any:
         kind = build(body, name, *bases, **named)
         if body.__globals__.get("__name__") == "__main__" and adapter.trainer.endswith(f":{name}"):
             _watch_class(kind, adapter.method)
         return kind
 
-    builtins.__build_class__ = build_class
+    _patches.wrap(builtins, "__build_class__", build_class)
 
 
 def _watch_class(base: Any, method: str) -> None:
@@ -127,7 +126,7 @@ def _watch_class(base: Any, method: str) -> None:
         (own.__get__(None, kind) if own else super(base, kind).__init_subclass__)(**named)
         _wrap(kind, method)
 
-    base.__init_subclass__ = classmethod(init_subclass)
+    _patches.replace(base, "__init_subclass__", classmethod(init_subclass))
 
 
 def _wrap(kind: Any, method: str) -> None:
@@ -136,8 +135,7 @@ def _wrap(kind: Any, method: str) -> None:
         return
     inherited = method not in vars(kind)  # from a mixin, whose other users are left alone
 
-    @functools.wraps(found)
-    def wrapper(trainer: Any, /, *arguments: Any, **named: Any) -> Any:
+    def around(_: Any, trainer: Any, /, *arguments: Any, **named: Any) -> Any:
         if inherited:
             train = getattr(super(kind, trainer), method)
         else:
@@ -145,8 +143,7 @@ def _wrap(kind: Any, method: str) -> None:
         run = _attach_if_first(trainer, method)
         return train(*arguments, **named) if run is None else run(train, *arguments, **named)
 
-    _wrappers.add(wrapper)
-    setattr(kind, method, wrapper)
+    _wrappers.add(_patches.wrap(kind, method, around))
 
 
 def _attach_if_first(trainer: Any, method: str) -> Callable[..., Any] | None:

@@ -253,8 +253,8 @@ class StepDriver:
     def _report(self, warning: str, unsaved: str) -> None:
         if warning:
             self.lifecycle.warn(warning)
-        if unsaved and unsaved not in self.lifecycle.unsaved_names:
-            self.lifecycle.unsaved_names.append(unsaved)
+        if unsaved and unsaved not in self.lifecycle.run.unsaved_names:
+            self.lifecycle.run.unsaved_names.append(unsaved)
 
     # ---- as an object of the Session
 
@@ -386,7 +386,7 @@ class StepDriver:
         self._attribute_state()  # finds what has changed since the newest snapshot
         if self.position is None or not self.position.rewindable_by_replay:
             return "its data can't be rewound"
-        unsaved = self.lifecycle.unsaved_names
+        unsaved = self.lifecycle.run.unsaved_names
         return f"{unsaved[0]} is not saved" if unsaved else ""
 
     def flags(self) -> list[object]:

@@ -17,13 +17,13 @@ from torch.utils.data import DataLoader
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.accumulation import set_up_huggingface
 from ftrain.runtime.integrations.driver import RolledBack, StepDriver
 from ftrain.runtime.integrations.huggingface_groups import join_trainer, require_supported_in_group
 from ftrain.runtime.integrations.huggingface_state import TrainerProgress, stateless_callbacks
 from ftrain.runtime.integrations.interface import Attachment
-from ftrain.runtime.integrations.patching import Patches
 from ftrain.runtime.integrations.trl import subclass_of
 
 _Call = Callable[..., Any]
@@ -100,16 +100,13 @@ class HuggingFaceAdapter:
 
     def _ignore_checkpoint_of_subclass(self, patches: Patches) -> None:
         """An override of ``train()`` may choose a checkpoint itself, and pass it to ``super()``."""
-        base = self._module.Trainer
-        original = base.train
 
-        def train(trainer: Any, /, *arguments: Any, **named: Any) -> Any:
+        def train(original: Any, trainer: Any, /, *arguments: Any, **named: Any) -> Any:
             if trainer is self._trainer:
                 return self._without_checkpoint(original.__get__(trainer), *arguments, **named)
             return original(trainer, *arguments, **named)
 
-        patches.callback(setattr, base, "train", original)
-        base.train = train
+        patches.wrap(self._module.Trainer, "train", train)
 
     def _on_train_begin(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
         trainer, driver = self._trainer, self._driver

@@ -15,8 +15,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.groups import TrainerGroup, refusal, unshardable
-from ftrain.runtime.integrations.patching import Patches
 
 _Call = Callable[..., Any]
 _WRITERS = ("save_model", "save_state", "save_metrics", "create_model_card", "push_to_hub")

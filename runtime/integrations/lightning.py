@@ -18,11 +18,11 @@ from torch.optim.swa_utils import AveragedModel
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.accumulation import set_up_lightning
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_fit
 from ftrain.runtime.integrations.lightning_state import FitProgress, callbacks_of, stateless_objects
-from ftrain.runtime.integrations.patching import Patches
 
 _Call = Callable[..., Any]
 _STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy")

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.groups import TrainerGroup, refusal
-from ftrain.runtime.integrations.patching import Patches
 
 _Call = Callable[..., Any]
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.interface import Attachment
-from ftrain.runtime.integrations.patching import Patches
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import driven
 from ftrain.runtime.state.kept import KEPT

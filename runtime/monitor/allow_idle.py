@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from ftrain.comms.environment import launch_context
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime import entry
+from ftrain.runtime import rank_process
 
 
 @contextlib.contextmanager
@@ -17,7 +17,7 @@ def allow_idle() -> Iterator[None]:
     Use it around a wait for something outside the job, such as a remote evaluation.  It needs no
     Session, and has no effect without ``ftrain launch``.
     """
-    context = launch_context() if entry.launcher() is not None else None
+    context = launch_context() if rank_process.launcher() is not None else None
     with contextlib.closing(TelemetryPage(context.telemetry_fd if context else -1)) as page:
         page[Word.IDLE_ALLOWED] += 1
         try:

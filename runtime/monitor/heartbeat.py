@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import faulthandler
-import functools
 import math
 import threading
 import time
@@ -16,6 +15,8 @@ import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Where, Word
+from ftrain.runtime.features.catalog import COLLECTIVE_COUNT
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.monitor.frames import read_stack
 from ftrain.runtime.process_group import current_group
 
@@ -37,27 +38,22 @@ def collectives_enqueued() -> int:
         return -1
 
 
-def _counting(transfer: Callable[..., Any]) -> Callable[..., Any]:
+def _counted(transfer: Callable[..., Any], group: Any, *args: Any, **kwargs: Any) -> Any:
     """Count the sends or receives that advance a group's sequence number, as gloo's and
     nccl2's do.  They are no collectives: a middle stage of a pipeline makes twice as many."""
-
-    @functools.wraps(transfer)
-    def counted(group: Any, *args: Any, **kwargs: Any) -> Any:
-        if group is not dist.group.WORLD:
-            return transfer(group, *args, **kwargs)
-        before = collectives_enqueued()
-        work = transfer(group, *args, **kwargs)
-        group = current_group(group)
-        _transfers[group] = _transfers.get(group, 0) + (collectives_enqueued() > before)
-        return work
-
-    return counted
+    if group is not dist.group.WORLD:
+        return transfer(group, *args, **kwargs)
+    before = collectives_enqueued()
+    work = transfer(group, *args, **kwargs)
+    group = current_group(group)
+    _transfers[group] = _transfers.get(group, 0) + (collectives_enqueued() > before)
+    return work
 
 
 if dist.is_available():  # at import, because a script may send before it creates its Session
     for _name in ("send", "recv", "recv_anysource", "_end_coalescing"):
         if hasattr(dist.ProcessGroup, _name):
-            setattr(dist.ProcessGroup, _name, _counting(getattr(dist.ProcessGroup, _name)))
+            Patches(COLLECTIVE_COUNT).wrap(dist.ProcessGroup, _name, _counted)
 
 
 def place_of(frame: FrameType | None) -> Where:
@@ -112,6 +108,7 @@ class Heartbeat:
 
     def _run(self) -> None:
         page = self._page
+        page[Word.HEARTBEAT_THREAD] = threading.get_native_id()
         while not self._stop.wait(_BEAT_S):
             for poll in self._polls:
                 poll()

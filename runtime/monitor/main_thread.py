@@ -12,6 +12,8 @@ from ftrain.comms.environment import RankContext
 from ftrain.comms.protocol.phases import Where
 from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
+from ftrain.runtime.features.catalog import DIAGNOSIS
+from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.monitor.frames import read_stack
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 
@@ -20,6 +22,7 @@ _COMMUNICATES = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
 _WRITES_FILES = "/torch/distributed/checkpoint/"
 
 
+@guarded(DIAGNOSIS)
 def start_sampling(context: RankContext) -> None:
     """Sample the calling thread until the process ends, and write its stack on request."""
     config, fd = context.config.detection, context.telemetry_fd
@@ -31,6 +34,7 @@ def start_sampling(context: RankContext) -> None:
     _thread.start_new_thread(_run, (TelemetryPage(fd), _thread.get_ident(), interval_s))
 
 
+@guarded(DIAGNOSIS)
 def _run(page: TelemetryPage, thread: int, interval_s: float) -> None:
     pause = _thread.allocate_lock()  # a script may replace time.sleep
     pause.acquire()

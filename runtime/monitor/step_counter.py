@@ -12,6 +12,7 @@ import os
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,8 @@ from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
 from ftrain.recovery.injection.step_holds import HoldReader
-from ftrain.runtime.integrations.automatic import report_unprotected_steps
+from ftrain.runtime.features.catalog import STEP_COUNTER
+from ftrain.runtime.features.switches import contained, guarded
 from ftrain.runtime.state.sharding import local_part
 
 _SAMPLED_TENSORS = 4
@@ -39,19 +41,27 @@ _HASH_BYTES = 8
 _counter: StepCounter | None = None
 
 
-def start_counting(context: RankContext, rank: int) -> None:
-    """Count in this rank, unless its run is already known to have a Session."""
+@guarded(STEP_COUNTER)
+def start_counting(
+    context: RankContext, rank: int, on_training: Callable[[], None] = lambda: None
+) -> None:
+    """Count in this rank, unless its run is already known to have a Session.
+
+    ``on_training`` is called once, inside an early optimizer step.
+    """
     global _counter
     if context.formation.restore.version is None and not context.config.fleet.numbers:
         path = Path(context.run_dir, "state", f"weight-hashes-{rank}")
         _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, HoldReader(context, rank))
+        _counter.on_training = on_training
 
 
 def stop_counting() -> None:
     """A Session's loop takes over: remove the hooks and discard the count."""
     global _counter
     if _counter is not None:
-        _counter.close()
+        with contained(STEP_COUNTER):
+            _counter.close()
         _counter = None
 
 
@@ -76,6 +86,7 @@ class StepCounter:
 
     def __init__(self, page: TelemetryPage, history: Path, holds: HoldReader | None = None) -> None:
         self.page = page
+        self.on_training: Callable[[], None] = lambda: None
         self._holds = holds
         self._history = WeightHistory(history)
         self._pid = os.getpid()
@@ -106,6 +117,7 @@ class StepCounter:
         elif self.page[Word.COUNTED_STEP]:
             self.page[Word.COUNTED_STEP] = step
 
+    @guarded(STEP_COUNTER)
     def _before(self, optimizer: Optimizer, *_: Any) -> None:
         if torch.compiler.is_compiling() or os.getpid() != self._pid or in_cuda_graph():
             return
@@ -118,6 +130,7 @@ class StepCounter:
         self._inject_fault(Phase.STEP)
         self._inject_fault(Phase.OPTIMIZER)
 
+    @guarded(STEP_COUNTER)
     def _after(self, optimizer: Optimizer, *_: Any) -> None:
         if torch.compiler.is_compiling() or not self._in_step:
             return
@@ -136,7 +149,7 @@ class StepCounter:
             if not page[Word.FIRST_STEP_NS]:
                 page[Word.FIRST_STEP_NS] = now_ns = time.monotonic_ns()
                 page.set_phase(Phase.UNTRACKED, now_ns)
-                report_unprotected_steps()
+                self.on_training()
         self._stepped = {turn}
         self._taken += 1
         if self._verify is not None and self._taken > self._verify.steps:

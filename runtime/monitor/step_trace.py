@@ -15,8 +15,10 @@ import torch
 import xxhash
 
 from ftrain.checkpoint.formats.codec import Item
-from ftrain.comms.environment import VerifyPlan
+from ftrain.comms.environment import VerifyPlan, verify_plan
 from ftrain.recovery.protocol.divergence import Component, TraceRecord
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.run_state import RunState
@@ -157,3 +159,40 @@ def _tensor_digest(tensor: torch.Tensor) -> str:
     hasher = xxhash.xxh3_64(f"{local.dtype}{local.shape}".encode())
     hasher.update(flat.view(torch.uint8).numpy().data)
     return hasher.hexdigest()
+
+
+class _VerifyObserver(StepObserver):
+    """Traces each step for ``ftrain verify``, and ends the script after the planned steps."""
+
+    _lifecycle: StepControl
+
+    def __init__(self, lifecycle: StepControl, plan: VerifyPlan) -> None:
+        super().__init__(lifecycle)
+        self._plan = plan
+
+    def ready(self) -> None:
+        self._trace = StepTrace(self._plan, self._run)
+        self._lifecycle.flush_records = True  # the trace may kill this rank at the next step
+        self._lifecycle.captures = self._plan.captures
+
+    def step_began(self, now_ns: int) -> None:
+        self._trace.step_began(self._lifecycle.batch)
+
+    def body_ended(self) -> None:
+        self._trace.kill_if_due(self._generation.backend.drain)
+
+    def before_snapshot(self) -> None:
+        self._trace.step_ended()
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        if self._trace.complete:
+            self._lifecycle.finish()
+            raise SystemExit(0)  # the code after the loop must not save a half-trained model
+
+    def objection(self, *, regroup: bool) -> str:
+        return "ftrain verify traces it"
+
+
+@observer(Order.CHECKS + 3)
+def _observe(lifecycle: StepControl) -> StepObserver | None:
+    return None if (plan := verify_plan()) is None else _VerifyObserver(lifecycle, plan)

@@ -18,6 +18,11 @@ import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 
 from ftrain.checkpoint.device import cuda_in_use, new_stream, on_stream, rank_gpu
+from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.features.catalog import SESSION
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepControl
 
 _current: weakref.ref[JoinWatch] | None = None
 
@@ -115,24 +120,57 @@ def _counts_differ(join: Any, counts: tuple[int, int] | None) -> bool:
 
 @functools.cache
 def _wrap_join() -> None:
-    def wrapped(original: Callable[[Any], Any], method: Callable[..., Any]) -> Callable[[Any], Any]:
-        def call(joinable: Any) -> Any:
-            watch = _current() if _current is not None else None
-            if watch is not None:
-                return method(watch, original, joinable)
-            result = original(joinable)
-            if method is JoinWatch.mirror and not result:
-                _counts_differ(joinable, None)  # other ranks may not have collected their Session
-            return result
+    def watched(method: Callable[..., Any], original: Callable[[Any], Any], joinable: Any) -> Any:
+        watch = _current() if _current is not None else None
+        if watch is not None:
+            return method(watch, original, joinable)
+        result = original(joinable)
+        if method is JoinWatch.mirror and not result:
+            _counts_differ(joinable, None)  # other ranks may not have collected their Session
+        return result
 
-        return call
+    def notify(original: Callable[[Any], Any], joinable: Any) -> Any:
+        """Every DDP forward calls this, also under torch.compile: without join() it is trivial."""
+        if not joinable._join_config.enable:
+            return original(joinable)
+        return watched(JoinWatch.forward, original, joinable)
 
-    join: Any = Join
-    notify = join.notify_join_context
-    watched = wrapped(notify, JoinWatch.forward)
-    # Every DDP forward calls this, also under torch.compile: without join() it stays trivial.
-    join.notify_join_context = staticmethod(
-        lambda joinable: (watched if joinable._join_config.enable else notify)(joinable)
-    )
-    join.__enter__ = wrapped(join.__enter__, JoinWatch.enter)
-    join._get_num_nonjoined_procs = wrapped(join._get_num_nonjoined_procs, JoinWatch.mirror)
+    patches = Patches(SESSION)
+    patches.wrap(Join, "notify_join_context", notify)
+    patches.wrap(Join, "__enter__", functools.partial(watched, JoinWatch.enter))
+    patches.wrap(Join, "_get_num_nonjoined_procs", functools.partial(watched, JoinWatch.mirror))
+
+
+@observer(Order.STATE + 2)
+class _JoinObserver(StepObserver):
+    """Ends the snapshots once ranks take different numbers of steps under DDP's ``join()``."""
+
+    _lifecycle: StepControl
+
+    def __init__(self, lifecycle: StepControl) -> None:
+        super().__init__(lifecycle)
+        self._watch = JoinWatch(
+            self._run.ddp.modules,
+            lambda: (lifecycle.run.step, lifecycle.optimizer_steps),
+            lambda: lifecycle.in_phase(Phase.UNTRACKED),
+            self._on_uneven,
+        )
+
+    def step_counted(self) -> None:
+        self._watch.end_step()
+
+    def defers_last_snapshot(self, take: Callable[[], None]) -> bool:
+        if self._watch.inside:  # other ranks may have more steps, and saving may be a collective
+            self._watch.when_all_joined = take
+        return self._watch.inside
+
+    def objection(self, *, regroup: bool) -> str:
+        return "it uses join()" if self._watch.uneven or self._run.ddp.joining else ""
+
+    def _on_uneven(self) -> None:
+        self._lifecycle.stop_snapshots()
+        self._lifecycle.warn(
+            "the ranks take different numbers of steps under join(), so later steps are not "
+            "saved, and a restart repeats them: to protect the whole run, give every rank the "
+            "same number of batches, as DistributedSampler does"
+        )

@@ -7,7 +7,8 @@ from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.unsaved.changes import sample_digest, sample_tensors
 
 _GAPS_KEPT = 4
@@ -15,12 +16,15 @@ _QUIET_STEPS_MIN = 8
 _LOOK_EVERY_NS = 1_000_000_000
 
 
+@observer(Order.PROGRESS + 1)
 class UpdateObserver(StepObserver):
     """Snapshots rely on the optimizer's hooks, so this observer must not rely on them alone.
 
     After unusually many steps without a hook, it looks whether the weights change all the same.
     That waits for a GPU, at most once a second.
     """
+
+    _lifecycle: StepControl
 
     def loop_started(self) -> None:
         """Count from the restored step."""

@@ -10,23 +10,20 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import torch
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.protocol.audit import Auditor, Outcome, Run, Verdict
-from ftrain.runtime import entry
+from ftrain.runtime import rank_process
 from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.monitor.step_trace import computed_digests
 from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import Agreement, peer_failed
+from ftrain.runtime.rollback import RollbackControl
 from ftrain.runtime.state.sharding import local_part
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -34,7 +31,9 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 class AuditObserver(StepObserver):
     """Whether a rank enters a collective here depends only on what all ranks know."""
 
-    def __init__(self, lifecycle: StepLifecycle) -> None:
+    _lifecycle: RollbackControl
+
+    def __init__(self, lifecycle: RollbackControl) -> None:
         super().__init__(lifecycle)
         self._own = _OwnValues()
         self._obstacle = ""
@@ -117,7 +116,7 @@ class AuditObserver(StepObserver):
         return exact and isinstance(backend, SnapshotBackend) and backend.holds(start)
 
     def _go_back(self, start: int) -> None:
-        backend, launcher = self._generation.backend, entry.launcher()
+        backend, launcher = self._generation.backend, rank_process.launcher()
         assert isinstance(backend, SnapshotBackend)
         assert launcher is not None
         try:
@@ -135,10 +134,16 @@ class AuditObserver(StepObserver):
             return
         seconds = self._waited_s + time.monotonic() - self._first_ended_s
         verdict = replace(verdict, epoch=self._generation.backend.epoch, seconds=seconds)
-        if (launcher := entry.launcher()) is not None:
+        if (launcher := rank_process.launcher()) is not None:
             launcher.report_audit(verdict)
         else:
             self._lifecycle.warn(str(verdict))
+
+
+@observer(Order.CHECKS + 4)
+def _observe(lifecycle: RollbackControl) -> StepObserver | None:
+    every = lifecycle.generation.environment.config.numerics.audit_every_steps
+    return AuditObserver(lifecycle) if every else None
 
 
 class _OwnValues:

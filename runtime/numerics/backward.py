@@ -6,17 +6,20 @@ copied, pickled and compiled with them.  So ``torch.autograd.backward`` is wrapp
 
 from __future__ import annotations
 
-import functools
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
+from torch._subclasses import fake_tensor
+from torch.fx.experimental.proxy_tensor import get_proxy_mode
 
 from ftrain.checkpoint.device import in_cuda_graph
+from ftrain.runtime.features.catalog import BACKWARD
+from ftrain.runtime.features.patches import Patches
 
-Listener = Callable[[Sequence[torch.Tensor]], Sequence[torch.Tensor]]
-"""Gets the tensors that a backward pass starts from, and returns those to use."""
+Listener = Callable[[Sequence[torch.Tensor]], Sequence[torch.Tensor] | None]
+"""Gets the tensors that a backward pass starts from, and may return others to use."""
 
 _listeners: list[Listener] = []
 _wrapped = False
@@ -26,8 +29,15 @@ def add_listener(listener: Listener) -> None:
     """Call it before each backward pass, ahead of the listeners that were added earlier."""
     global _wrapped
     _listeners.insert(0, listener)
-    if not _wrapped:  # never undone: another library may have wrapped the wrapper since
-        _wrapped, torch.autograd.backward = True, _with_listeners(torch.autograd.backward)
+    if not _wrapped:  # never undone: that would recompile its callers
+        _wrapped, disable = True, cast("Any", torch.compiler.disable)
+        notify = disable(_notify)
+
+        def call(backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
+            backward(notify(tensors) if _listeners else tensors, *args, **kwargs)
+
+        # In a compiled training step, neither the wrapper nor the listeners are compiled.
+        Patches(BACKWARD).wrap(torch.autograd, "backward", disable(call, recursive=False))
 
 
 def remove_listener(listener: Listener) -> None:
@@ -36,26 +46,19 @@ def remove_listener(listener: Listener) -> None:
         _listeners.remove(listener)
 
 
-def _with_listeners(backward: Callable[..., None]) -> Any:
-    """In a compiled training step, neither the wrapper nor the listeners are compiled."""
-    disable: Any = torch.compiler.disable
-    notify = disable(_notify)
-
-    @functools.wraps(backward)
-    def call(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        backward(notify(tensors) if _listeners else tensors, *args, **kwargs)
-
-    return disable(call, recursive=False)
-
-
 def _notify(tensors: Any) -> Any:
     roots: Any = (tensors,) if isinstance(tensors, torch.Tensor) else tensors
     plain = isinstance(roots, list | tuple) and all(map(torch.is_tensor, roots))
-    if not plain or in_cuda_graph():
+    if not plain or in_cuda_graph() or not all(map(has_values, roots)):
         return tensors
     for listener in tuple(_listeners):
-        roots = listener(roots)
+        roots = listener(roots) or roots
     return roots
+
+
+def has_values(tensor: torch.Tensor) -> bool:
+    """False while the script only traces or measures, as in ``make_fx`` or a fake mode."""
+    return not (tensor.is_meta or fake_tensor.is_fake(tensor)) and get_proxy_mode() is None
 
 
 def parameters_behind(roots: Sequence[torch.Tensor]) -> list[torch.Tensor]:

@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 import torch
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
+from ftrain.runtime.features.catalog import NAN_ORIGIN
+from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.state.modules import buffers_of
 
 
@@ -20,6 +22,7 @@ class BufferWatch:
         self._pending: list[tuple[list[str], torch.Tensor]] = []
         self._arrived, self._step = StreamEvents(()), 0
 
+    @guarded(NAN_ORIGIN)
     def start(self, step: int) -> None:
         """Begin a check of the buffers at boundary ``step``, without waiting for a GPU."""
         by_device: dict[torch.device, dict[str, torch.Tensor]] = {}
@@ -35,6 +38,7 @@ class BufferWatch:
         if not stacked and self._known is None:
             self._known = set()
 
+    @guarded(NAN_ORIGIN)
     def poll(self, *, wait: bool = False) -> None:
         """Report the check's result, if it has arrived."""
         if not self._pending or not (wait or self._arrived.query()):

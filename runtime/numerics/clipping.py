@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any
 
 import torch
 
 from ftrain.checkpoint.device import in_cuda_graph
+from ftrain.runtime.features.catalog import SPIKES
+from ftrain.runtime.features.patches import Patches
 
 _listener: Callable[[torch.Tensor], None] | None = None
 _wrapped = False
@@ -18,19 +19,14 @@ def set_listener(listener: Callable[[torch.Tensor], None] | None) -> None:
     """Call it with the total norm whenever torch clips gradients by their norm."""
     global _listener, _wrapped
     _listener = listener
-    if listener is not None and not _wrapped:
-        _wrapped, utils = True, torch.nn.utils
+    if listener is not None and not _wrapped:  # never undone: that would recompile its callers
+        _wrapped, utils, patches = True, torch.nn.utils, Patches(SPIKES)
         # clip_grad_norm_ looks up the first at each call, however the script has imported it.
-        places = (utils.clip_grad, "_clip_grads_with_norm_"), (utils, "clip_grads_with_norm_")
-        for module, name in places:
-            setattr(module, name, _with_listener(getattr(module, name)))
+        wrapper = patches.wrap(utils.clip_grad, "_clip_grads_with_norm_", _clip)
+        patches.replace(utils, "clip_grads_with_norm_", wrapper)
 
 
-def _with_listener(clip: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(clip)
-    def call(parameters: Any, max_norm: Any, total_norm: Any, *args: Any, **kwargs: Any) -> None:
-        if not torch.compiler.is_compiling() and _listener is not None and not in_cuda_graph():
-            _listener(total_norm)
-        clip(parameters, max_norm, total_norm, *args, **kwargs)
-
-    return call
+def _clip(clip: Any, parameters: Any, max_norm: Any, total_norm: Any, *args: Any, **kw: Any) -> Any:
+    if not torch.compiler.is_compiling() and _listener is not None and not in_cuda_graph():
+        _listener(total_norm)
+    return clip(parameters, max_norm, total_norm, *args, **kw)

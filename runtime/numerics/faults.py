@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.optim.optimizer import (
@@ -28,11 +28,9 @@ from ftrain.recovery.injection.numerical import (
     record_firing,
 )
 from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.state.sharding import local_part
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
 
 _INJECTOR_START_S_MAX = 20.0
 _SPIKE_SCALE = 100  # times the fault's factor
@@ -41,7 +39,7 @@ _SPIKE_SCALE = 100  # times the fault's factor
 class NumericalFaultObserver(StepObserver):
     """Reads one word per step while no such fault is posted."""
 
-    def __init__(self, lifecycle: StepLifecycle, context: RankContext) -> None:
+    def __init__(self, lifecycle: StepView, context: RankContext) -> None:
         super().__init__(lifecycle)
         self._context = context
         self._faults: list[PostedFault] = []
@@ -135,3 +133,9 @@ class NumericalFaultObserver(StepObserver):
                 if rate is not None:
                     group["lr"] = rate
             self._rates = None
+
+
+@observer(Order.FAULTS + 1)
+def _observe(lifecycle: StepView) -> StepObserver | None:
+    context = lifecycle.generation.environment.context
+    return None if context is None else NumericalFaultObserver(lifecycle, context)

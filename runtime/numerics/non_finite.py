@@ -17,11 +17,14 @@ from ftrain.comms.errors import FtrainError, NumericsError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
+from ftrain.runtime.features.catalog import NAN_ORIGIN
+from ftrain.runtime.features.switches import is_on
 from ftrain.runtime.generation import note
 from ftrain.runtime.numerics.buffers import BufferWatch
 from ftrain.runtime.numerics.origin import LocalValues, any_not_finite
 from ftrain.runtime.numerics.suspects import SuspectUpdates
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.state.sharding import key_of
 
@@ -236,7 +239,8 @@ class NonFiniteObserver(StepObserver):
         if update is not None and exact:
             own = "were not finite" if origin else "were finite"
             count = skips.batches_in(skips.update_of(step).steps)
-            text += f"; this rank's own loss and gradients {own} ({_samples(update.ledger, count)})"
+            text += f"; this rank's own loss and gradients {own}" if is_on(NAN_ORIGIN) else ""
+            text += f" ({_samples(update.ledger, count)})"
         return NumericsError(text, FailureKind.NON_FINITE, step, origin=origin)
 
     def _warn(self, text: str) -> None:
@@ -244,14 +248,20 @@ class NonFiniteObserver(StepObserver):
             note(text)
 
 
+@observer(Order.CHECKS)
+def _observe(lifecycle: StepView) -> StepObserver | None:
+    enabled = lifecycle.generation.environment.config.numerics.enabled
+    return NonFiniteObserver(lifecycle) if enabled else None
+
+
 def unreported(*, raised: bool = False) -> NumericsError | None:
     """The error of a script that left its loop before the next boundary, as on a NaN loss.
 
     ``raised``: by an exception, which the newest update may have caused, as in sampling.
     """
-    if raised and _unreported is None and _updating is not None and (observer := _updating()):
+    if raised and _unreported is None and _updating is not None and (updating := _updating()):
         with suppress(RuntimeError, FtrainError):  # the script's own error is reported then
-            return observer.error_of_open_step()
+            return updating.error_of_open_step()
     return _unreported
 
 

@@ -9,7 +9,14 @@ import torch
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from ftrain.checkpoint.device import in_cuda_graph
-from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
+from ftrain.runtime.features.catalog import NAN_ORIGIN
+from ftrain.runtime.features.switches import guarded, is_on
+from ftrain.runtime.numerics.backward import (
+    add_listener,
+    has_values,
+    parameters_behind,
+    remove_listener,
+)
 from ftrain.runtime.state.sharding import local_part
 
 _VALUES_MAX = 8192  # of one update
@@ -28,7 +35,8 @@ class LocalValues:
         self._values: deque[torch.Tensor] = deque(maxlen=_VALUES_MAX)
         self._hooks: list[RemovableHandle] = []
         self._searches = 3  # for parameters in the graph, which are too slow for every step
-        add_listener(self._on_backward)
+        if is_on(NAN_ORIGIN):
+            add_listener(self._on_backward)
 
     def take(self) -> list[torch.Tensor]:
         """The values since the last call, for :func:`any_not_finite`."""
@@ -51,7 +59,8 @@ class LocalValues:
         while len(self._hooks) > keep:
             self._hooks.pop(0).remove()
 
-    def _on_backward(self, roots: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
+    @guarded(NAN_ORIGIN)
+    def _on_backward(self, roots: Sequence[torch.Tensor]) -> None:
         # A copy, because scripts average the loss in place to log it.
         self._values.extend(local_part(r.detach()).clone() for r in roots if r.numel() == 1)
         if self._searches and not self._hooks:
@@ -59,10 +68,12 @@ class LocalValues:
             hook = unserializable_hook(lambda gradient: self._on_gradient(gradient))  # type: ignore[no-untyped-call]
             parameters = parameters_behind(roots)[0 if self._thorough else -1 :]
             self._hooks = [one.register_hook(hook) for one in parameters]  # type: ignore[no-untyped-call]
-        return roots
 
+    @guarded(NAN_ORIGIN)
     def _on_gradient(self, gradient: torch.Tensor | None) -> None:
         if gradient is None or torch.compiler.is_compiling() or in_cuda_graph():
+            return
+        if not has_values(gradient):
             return
         local = local_part(gradient.detach())
         if local.layout is not torch.strided or local.element_size() == 1 or local.is_complex():

@@ -22,10 +22,13 @@ from ftrain.recovery.protocol.spikes import (
     Spike,
     SpikeDetector,
 )
-from ftrain.runtime import entry, torch_interfaces
+from ftrain.runtime import rank_process
+from ftrain.runtime.features.catalog import SPIKE_VALUES, SPIKES, check, missing
+from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.numerics import clipping
-from ftrain.runtime.numerics.backward import add_listener, remove_listener
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.numerics.backward import add_listener, has_values, remove_listener
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.state.sharding import local_part
 
 # A GPU's values are read this many updates later.  It is fixed, so that all ranks and all runs
@@ -67,9 +70,9 @@ class SpikeObserver(StepObserver):
         self._waiting = deque(_Update(*one) for one in saved.get("waiting", ()))
         self._sums: dict[str, tuple[Any, int]] = {}  # of the current update, and of how many
         self._start = self._run.step
-        self._run.spikes = self._state
-        torch_interfaces.check([torch_interfaces.SPIKE_VALUES], self._lifecycle.warn)
-        if not torch_interfaces.missing(torch_interfaces.SPIKE_VALUES):
+        self._run.spikes = lambda: self._state() or {}
+        check([SPIKE_VALUES], self._lifecycle.warn)
+        if not missing(SPIKE_VALUES):
             add_listener(self._on_backward)
             clipping.set_listener(lambda norm: self._add(GRADIENT_NORM, norm))
 
@@ -108,19 +111,22 @@ class SpikeObserver(StepObserver):
         remove_listener(self._on_backward)
         clipping.set_listener(None)
 
+    @guarded(SPIKES)
     def _state(self) -> dict[str, Any]:
         assert self._detector is not None
         waiting = [(one.step, one.values, one.named, one.on_gpu) for one in self._waiting]
         return {"detector": self._detector.state(), "waiting": waiting}
 
-    def _on_backward(self, roots: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
+    @guarded(SPIKES)
+    def _on_backward(self, roots: Sequence[torch.Tensor]) -> None:
         for root in roots:
             if root.numel() == 1:
                 self._add(BACKWARD_LOSS, unscaled(root))
-        return roots
 
     def _add(self, name: str, value: Any) -> None:
         if isinstance(value, torch.Tensor):
+            if not has_values(value):
+                return
             value = local_part(value.detach())
             if value.numel() != 1 or not value.is_floating_point():
                 return
@@ -156,10 +162,16 @@ class SpikeObserver(StepObserver):
                 self._report(spike)
 
     def _report(self, spike: Spike) -> None:
-        if (launcher := entry.launcher()) is None:
+        if (launcher := rank_process.launcher()) is None:
             self._lifecycle.warn(f"spike at step {spike.step}: {spike}")
         else:
             launcher.report_spike(spike, max(1, self._lifecycle.skips.update_steps))
+
+
+@observer(Order.CHECKS + 1, SPIKES)
+def _observe(lifecycle: StepView) -> StepObserver | None:
+    enabled = lifecycle.generation.environment.config.numerics.enabled
+    return SpikeObserver(lifecycle) if enabled else None
 
 
 def unscaled(root: torch.Tensor) -> torch.Tensor:
@@ -172,7 +184,8 @@ def unscaled(root: torch.Tensor) -> torch.Tensor:
             break
         # Under activation checkpointing, reading the factor would run the forward pass again.
         if name == "MulBackward0" and getattr(node._raw_saved_other, "unpack_hook", None) is None:
-            loss = loss / abs(local_part(node._saved_other))
+            factor = local_part(node._saved_other)
+            loss = loss / abs(factor if factor.is_floating_point() else factor.to(loss.dtype))
         node = node.next_functions[0][0]
     return loss
 

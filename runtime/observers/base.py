@@ -1,32 +1,76 @@
-"""The events of a step, and how they reach the observers."""
+"""The events of a step, how observers register for them, and how they reach the observers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from torch.optim import Optimizer
 
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.features.catalog import SESSION, Feature
+from ftrain.runtime.features.switches import contained, guarded, is_on
+from ftrain.runtime.observers.views import StepControl, StepView
 
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
+_Factory = TypeVar("_Factory", bound="Callable[[Any], StepObserver | None]")
+_registered: dict[int, tuple[Feature, Callable[[Any], StepObserver | None]]] = {}
+
+
+class Order(IntEnum):
+    """Observers get each event in this order.  Add up to 9 for the order within a group."""
+
+    STATE = 10  # completes the restored state, or decides what is saved
+    DIAGNOSIS = 20  # writes its evidence before the agent sees the step's progress
+    PROGRESS = 30
+    CHECKS = 40
+    FAULTS = 50  # fire in the phase that was reported, after the checks have seen the step
+    COSTS = 60  # sees the snapshots that the others take
+
+
+def observer(order: int, feature: Feature = SESSION) -> Callable[[_Factory], _Factory]:
+    """Register a class, or a function that returns an observer if the generation needs one.
+
+    It is called with the lifecycle, as a ``StepView`` or a ``StepControl``.
+    """
+
+    def register(factory: _Factory) -> _Factory:
+        assert order not in _registered, f"two observers have order {order}"
+        _registered[order] = feature, factory
+        return factory
+
+    return register
+
+
+def standard_observers(lifecycle: StepControl) -> list[StepObserver]:
+    """The observers of the lifecycle's current generation, in their order."""
+    observers = []
+    for _, (feature, factory) in sorted(_registered.items()):
+        if (made := guarded(feature)(factory)(lifecycle)) is not None:
+            made.feature = feature
+            observers.append(made)
+    return observers
 
 
 class StepObserver:
     """Lives for one generation, and overrides the events that it needs; they are listed in order.
 
-    Events are called in the training thread.  An exception in one reaches the script.
+    Events are called in the training thread.  An exception in one reaches the script, unless the
+    observer's feature is optional and the error is its own: then only :meth:`close` follows.
     """
 
-    def __init__(self, lifecycle: StepLifecycle) -> None:
+    feature = SESSION
+
+    def __init__(self, lifecycle: StepView) -> None:
         self._lifecycle, self._run = lifecycle, lifecycle.run
         self._generation, self._page = lifecycle.generation, lifecycle.generation.page
 
     def before_restore(self) -> None:
         """The generation is open, and the state is about to be restored."""
+
+    def tensors_restored(self) -> None:
+        """The registered objects have their values, and the rest of the state follows."""
 
     def restored(self) -> None:
         """The state is restored, or the run is new.  The replica group has not joined yet."""
@@ -50,9 +94,11 @@ class StepObserver:
         """``optimizer.step()`` was called, in a step or not.  A closure has not run yet, and
         without one this follows :meth:`before_optimizer`."""
 
-    def snapshot_wait(self) -> AbstractContextManager[object]:
-        """The context in which the optimizer waits for the snapshot; for one observer only."""
-        return nullcontext()
+    def snapshot_wait_began(self) -> None:
+        """The optimizer is about to wait for the snapshot."""
+
+    def snapshot_wait_ended(self) -> None:
+        """That wait is over, also after an error."""
 
     def before_optimizer(self) -> None:
         """The snapshot is complete, and an optimizer of the current step is about to write."""
@@ -94,21 +140,37 @@ class StepObserver:
     def phase_changed(self, phase: Phase) -> None:
         """At any time: the rank has entered ``phase``."""
 
+    def objection(self, *, regroup: bool) -> str:
+        """At any time, in any thread: why a rollback in this process would not be exact, or "".
+        ``regroup``: it would get new process groups too."""
+        return ""
+
+    def before_parking(self) -> None:
+        """At a boundary: the rank decides whether it rolls back in place here."""
+
     def discarding(self) -> None:
         """At any time, in any thread: later values are wrong, and only :meth:`close` follows."""
 
     def close(self) -> None:
-        """The generation or the Session is closed."""
+        """The generation or the Session is closed, or the feature has failed."""
 
 
 class Events:
     """For each event, the methods of the observers that override it, in the observers' order."""
 
     def __init__(self, observers: Sequence[StepObserver]) -> None:
+        self._open = list(observers)
         for event, default in vars(StepObserver).items():
-            if not event.startswith("_"):
+            if callable(default) and not event.startswith(("_", "close")):
                 handling = (o for o in observers if getattr(type(o), event) is not default)
-                setattr(self, event, tuple(getattr(o, event) for o in handling))
+                setattr(self, event, tuple(guarded(o.feature)(getattr(o, event)) for o in handling))
+
+    def close(self, *, only_failed: bool = False) -> None:
+        """Close each observer once."""
+        for one in [one for one in self._open if not (only_failed and is_on(one.feature))]:
+            self._open.remove(one)
+            with contained(one.feature):
+                one.close()
 
     if TYPE_CHECKING:
 

@@ -27,8 +27,11 @@ def checksum(targets: Tensor) -> Tensor:
 
 
 class BatchCheck:
-    """Compares the ranks' checksums.  It waits for a GPU only in the first step, and later raises
-    in the first call after the GPU has finished the wrong step."""
+    """Compares the ranks' checksums.  It waits for a GPU only in the first step.
+
+    A later wrong step is raised by a following call, once the GPU has finished that step.  It never
+    raises itself: only the ranks whose GPU is quick would see it, and the others would go on.
+    """
 
     def __init__(self, stages: int) -> None:
         self._stages = stages
@@ -37,12 +40,14 @@ class BatchCheck:
 
     def add(self, checksums: Tensor) -> Tensor:
         """Take one checksum for each rank.  Returns whether any differ, on their device."""
+        self.verify(wait=False)
         by_replica = checksums.reshape(-1, self._stages)
         differs = (by_replica != by_replica[:, :1]).any(0)
         on_host = copy_to_host(differs)
         self._pending.append((on_host, StreamEvents(gpus_of([differs]))))
         first, self._first = self._first, False
-        self.verify(wait=first)
+        if first or not differs.is_cuda:
+            self.verify(wait=True)
         return differs.any()
 
     def verify(self, *, wait: bool) -> None:

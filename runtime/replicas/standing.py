@@ -11,7 +11,7 @@ import threading
 from dataclasses import dataclass
 
 from ftrain.checkpoint.device import StreamEvents, cuda_in_use, gpus_of, rank_gpu, use_in_thread
-from ftrain.checkpoint.tensors import StateTensor
+from ftrain.checkpoint.tensors import StateTensor, storages_of
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.protocol.state_messages import StateAnswer
 from ftrain.comms.fleet.state_server import Find, StateServer
@@ -30,6 +30,7 @@ class _Boundary:
     tensors: tuple[StateTensor, ...]
     small: bytes
     updated: StreamEvents  # after the kernels that produce this state
+    storages: list[object]  # a newcomer needs this state even if the script offloads it meanwhile
     reader: threading.Thread | None = None
     snapshot: Snapshot | None = None
 
@@ -67,9 +68,10 @@ class Standing:
 
     def stand(self, op: int, step: int, tensors: tuple[StateTensor, ...], small: bytes) -> None:
         """This rank has come to a boundary."""
-        updated = StreamEvents(gpus_of(one.tensor for one in tensors) if self._gpu else ())
+        updated = StreamEvents(gpus_of(tensors) if self._gpu else ())
+        storages: list[object] = [storage() for storage in storages_of(tensors)]
         with self._changed:
-            self._here, self._newest = _Boundary(op, step, tensors, small, updated), op
+            self._here, self._newest = _Boundary(op, step, tensors, small, updated, storages), op
             self._changed.notify_all()
 
     def move(self) -> None:

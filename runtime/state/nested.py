@@ -21,7 +21,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import DEPTH_MAX, Named, is_plain
 from ftrain.checkpoint.formats.value_types import attributes_of, defined_class, set_attributes
-from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.checkpoint.tensors import Changes, StateTensor, weakened
 from ftrain.comms.errors import StateError
 from ftrain.runtime.state.replication import own_holding
 from ftrain.runtime.state.sharding import Holding, dtensor_holding, is_dtensor
@@ -96,6 +96,7 @@ class Extraction:
         self._known = previous._found if previous else {}
         self._found: dict[str, _Found] = {}
         self._by_id: dict[int, _Found] = {}
+        self._held: dict[str, torch.Tensor] = {}  # by name, until release()
         self._objects: dict[int, tuple[Any, str]] = {}  # each with its first name
         self._large = False  # plain tensors are taken out too
         self._inline_bytes = 0
@@ -118,13 +119,28 @@ class Extraction:
         """Copy the registered objects' tensors.  The result writes them back, and returns them."""
         kept = [one for one in self.tensors if one.changes is not Changes.IN_STEP]
         copies = [one.tensor.to("cpu", copy=True) for one in kept]
+        held = dict(self._held)
 
         def write_back() -> dict[str, torch.Tensor]:
             for one, saved in zip(kept, copies, strict=True):
                 one.tensor.copy_(saved)
-            return {name: found.tensor for name, found in self._found.items()}
+            return held
 
         return write_back
+
+    def release(self, *, everything: bool) -> None:
+        """Keep no GPU memory of the script's allocated; :meth:`keep` can't follow.
+
+        A tensor that the boundary before did not have may be a copy that ``state_dict()`` has made
+        and nothing else holds.  It is released only with ``everything``.
+        """
+        new = (
+            ()
+            if everything
+            else (n for n in self._held if self._found[n] is not self._known.get(n))
+        )
+        self._held = {name: self._held[name] for name in new}
+        self._known, self._by_id, self._objects = {}, {}, {}
 
     def _walk(self, value: Any, name: str, root: Root, depth: int) -> Any:
         if type(value) in _ATOMS or type(value) is Named:
@@ -175,10 +191,11 @@ class Extraction:
         if (
             found is None
             or found.signature != signature
+            or any(part.gone for part in found.parts)
             or not _equal(found.reference["like"], like)
         ):
             found = self._new(tensor, name, root, like, signature)
-        found.tensor = tensor
+        self._held[name] = tensor
         self._found[name] = self._by_id[id(tensor)] = found
         return found.reference
 
@@ -199,13 +216,12 @@ class Extraction:
         changes = Changes.ANYTIME if shared is None else Changes.IN_STEP
         reference = {_TENSOR: name, "like": like, "ranks": world_size, "per_rank": root.per_rank}
         reference |= {"key": holding.key, "owner": holding.place.owner, "in_step": bool(shared)}
-        parts = list(state_tensors(name, tensor, holding, Changes.NEVER if frozen else changes))
-        return _Found(tensor, reference, parts, signature)
+        parts = weakened(state_tensors(name, tensor, holding, Changes.NEVER if frozen else changes))
+        return _Found(reference, parts, signature)
 
 
 @dataclass(slots=True)
 class _Found:
-    tensor: torch.Tensor
     reference: dict[str, Any]
     parts: list[StateTensor]
     signature: Any  # equal while ``parts`` are valid

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 import torch.optim.optimizer as optimizers
 
+from ftrain.runtime.features.catalog import OPTIMIZER_SIZE, missing
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.torch_interfaces import OPTIMIZER_SIZE, missing
 
 _SHAPE = (2, 3)  # of a parameter to try with, like nothing that is no moment
 HARMLESS_HOOKS: set[int] = set()  # ids of ftrain's global step hooks, which ignore a trial step

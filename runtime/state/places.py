@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
+from itertools import chain, compress
 from typing import Any
 
 import torch
 
 from ftrain.checkpoint.formats.codec import is_plain
-from ftrain.runtime.state.modules import same, values_in
+from ftrain.runtime.state.modules import values_in
 from ftrain.runtime.state.optimizer_state import kept_by
 from ftrain.runtime.state.sharding import is_dtensor
 from ftrain.runtime.state.tensor_parts import is_wrapper, parts_of, shard_of
@@ -21,42 +21,45 @@ class Places:
     Compared at every boundary, when the step has driven all of it out of the caches: so that
     touches as little memory as can tell, by identity and not by equality.  Its loops run in C, and
     each type is tested once: ``isinstance`` on every value would take most of the time.
+
+    It keeps no tensor alive.  A new tensor may get the ``id()`` and the address of one that was
+    freed, so the caller also has to know that the old memory is still allocated.
     """
 
     def __init__(
         self, parameters: Sequence[torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]
     ) -> None:
         self._optimizers = optimizers
-        self._counts, self._objects = self._found(parameters)
-        tensors = [*parameters, *_moments(_values(map(kept_by, optimizers)))]
-        self._plain = [t for t in tensors if not (is_dtensor(t) or is_wrapper(t)) and is_plain(t)]
-        self._wrapped = [t for t in parameters if is_wrapper(t)]
-        self._sharded = [t for t in parameters if is_dtensor(t) and not is_wrapper(t)]
-        self._pointers = self._addresses()
+        self._objects, tensors = self._found(parameters)
+        self._plain = [not (is_dtensor(t) or is_wrapper(t)) and is_plain(t) for t in tensors]
+        self._wrapped = [is_wrapper(t) for t in parameters]
+        self._sharded = [is_dtensor(t) and not is_wrapper(t) for t in tensors]
+        self._pointers = self._addresses(tensors)
 
     def unmoved(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Whether all is as it was."""
-        counts, objects = self._found(parameters)
-        return (
-            counts == self._counts  # first: only then the addresses are those of what is there
-            and same(objects, self._objects)
-            and self._addresses() == self._pointers
-        )
+        objects, tensors = self._found(parameters)
+        try:
+            return objects == self._objects and self._addresses(tensors) == self._pointers
+        except RuntimeError:  # a sparse tensor has the id() of a dense one
+            return False
 
-    def _found(self, parameters: Sequence[torch.Tensor]) -> tuple[list[int], list[object]]:
-        """All tensors in an order that their numbers, which come first, make unambiguous."""
+    def _found(self, parameters: Sequence[torch.Tensor]) -> tuple[list[object], list[torch.Tensor]]:
+        """What identifies all tensors, in an order that their numbers make unambiguous; and the
+        parameters and moments."""
         states = [kept_by(optimizer) for optimizer in self._optimizers]
         owned = [group["params"] for o in self._optimizers for group in o.param_groups]
         values = _values(states)
         moments = _moments(values)
         sizes = map(len, chain((parameters,), owned, states, values, (moments,)))
-        return [*sizes], [*parameters, *chain(*owned), *chain(*states), *moments]
+        tensors = [*parameters, *moments]
+        return [*sizes, *map(id, chain(tensors, *owned, *states)), *map(type, moments)], tensors
 
-    def _addresses(self) -> list[int]:
-        inner = [
-            part.data_ptr() for one in self._wrapped for _, part in parts_of("a parameter", one)
-        ]
-        plain = chain(self._plain, map(shard_of, self._sharded))
+    def _addresses(self, tensors: list[torch.Tensor]) -> list[int]:
+        wrapped = compress(tensors, self._wrapped)
+        inner = [part.data_ptr() for one in wrapped for _, part in parts_of("a parameter", one)]
+        shards = map(shard_of, compress(tensors, self._sharded))
+        plain = chain(compress(tensors, self._plain), shards)
         return [*map(torch.Tensor.data_ptr, plain), *inner]
 
 

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.diagnosis.replicas import start_digest
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import current_group
 from ftrain.runtime.state.replication import Unequal
 from ftrain.runtime.state.sharding import declared_replicated, key_of
@@ -35,6 +35,7 @@ _MESSAGES = {
 }
 
 
+@observer(Order.STATE + 3)
 class ReplicaObserver(StepObserver):
     """Switches the snapshots to per-rank state if the replicas differ."""
 

@@ -17,8 +17,10 @@ import xxhash
 from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.diagnosis.replicas import start_digest
+from ftrain.runtime.features.catalog import RESIZE_WARNING
 from ftrain.runtime.generation import note
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.state.replication import per_rank_entries
 
@@ -72,6 +74,13 @@ class ResizeObserver(StepObserver):
             differing = next((name for name in own if first.get(name, own[name]) != own[name]), "")
             if differing and store.add(f"{key}/warned", 1) == 1:
                 note(_warning(f"{differing.rpartition('@')[0] or differing} differs between ranks"))
+
+
+@observer(Order.STATE + 4, RESIZE_WARNING)
+def _observe(lifecycle: StepView) -> StepObserver | None:
+    launch = lifecycle.generation.environment.config.launch
+    elastic = lifecycle.generation.environment.context is not None and len(launch.node_range) > 1
+    return ResizeObserver(lifecycle) if elastic else None
 
 
 def _partial_sums(tree: Any) -> Iterator[str]:

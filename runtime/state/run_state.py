@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.formats.codec import Named, decode_tree
 from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import StateError
-from ftrain.runtime import entry
+from ftrain.runtime import rank_process
 from ftrain.runtime.compiler.shapes import SHAPES
 from ftrain.runtime.data.dataset_watch import DatasetWatch
 from ftrain.runtime.data.position import DataPosition
@@ -57,6 +59,7 @@ class RunState:
         self.updates: int | None = 0  # steps with an optimizer update; None: not known
         self.user: dict[str, Any] = {}  # session.state
         self.unsaved_optimizer = ""  # describes the first that has trained without being registered
+        self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
         # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
         self.random: dict[str, Any] | None = None
         self.epoch_random: dict[str, Any] | None = None  # when epochs() yielded the current epoch
@@ -119,6 +122,16 @@ class RunState:
         self.described = tensors, encoded
         return self.described
 
+    def followed(self, boundary: Boundary) -> Boundary:
+        """``boundary`` with the tensors that the script has moved since, at their new places."""
+        if not any(one.gone for one in boundary.tensors):
+            return boundary
+        identity, live = attrgetter("name", "shape", "dtype"), {}
+        with suppress(TensorGoneError):  # the backend reports it, together with the other ranks
+            live = {identity(one): one for one in self.training.describe(self.data.keeps_own)[0]}
+        tensors = (live.get(identity(one), one) if one.gone else one for one in boundary.tensors)
+        return replace(boundary, tensors=tuple(tensors))
+
     def discard_step(self) -> None:
         """Before a restore over live state: drop what a new process would not have."""
         self.described = None
@@ -139,7 +152,7 @@ class RunState:
             # After a resize, another rank may have loaded the state of one with other data.
             if same_ranks or rank == 0:
                 note(text)
-                if (launcher := entry.launcher()) is not None:
+                if (launcher := rank_process.launcher()) is not None:
                     launcher.report_dataset(text)
 
         if not self.dataset.load(small, report):
@@ -249,7 +262,9 @@ class Boundary:
         return cls(step, tensors, small, collectives, writes, _versions(tensors))
 
     def written(self) -> str:
-        """The name of a tensor that torch has seen written since, or ""."""
+        """The name of a tensor that torch has seen written since, or that is gone; or ""."""
+        if gone := next((one.name for one in self.tensors if one.gone), ""):
+            return gone
         counts = zip(self.tensors, self.versions, _versions(self.tensors), strict=False)
         changed = (one for one, then, now in counts if then != now)
         others = self.writes is None  # else :meth:`stands` decides about those of no optimizer
@@ -275,6 +290,6 @@ def _writes(tensors: tuple[StateTensor, ...]) -> tuple[int, ...]:
 
 def _versions(tensors: Sequence[StateTensor]) -> tuple[int, ...]:
     try:
-        return tuple(map(attrgetter("tensor._version"), tensors))
+        return tuple(map(attrgetter("counter._version"), tensors))
     except RuntimeError:  # an inference tensor has no version counter
-        return tuple(0 if one.tensor.is_inference() else one.tensor._version for one in tensors)
+        return tuple(0 if one.counter.is_inference() else one.counter._version for one in tensors)

@@ -202,3 +202,11 @@ def moment_holding(
         return Holding(holding.key, Placement.whole(tuple(value.shape), owner))
     place = Placement.whole(tuple(value.shape), holding.place.owner)
     return Holding(own or holding.key, place)
+
+
+def reshard(models: Iterable[torch.nn.Module]) -> None:
+    """After an evaluation, FSDP2 modules may still show temporary copies of their parameters."""
+    if (fsdp := sys.modules.get("torch.distributed.fsdp")) is not None:
+        for module in (module for model in models for module in model.modules()):
+            if isinstance(module, fsdp.FSDPModule):
+                module.reshard()

@@ -15,6 +15,7 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.formats.value_types import defined_class
 from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import StateError
 from ftrain.runtime.state.sharding import Holding, is_dtensor
 
@@ -51,7 +52,7 @@ def require_readable(name: str, tensor: torch.Tensor) -> None:
     elif tensor.is_conj() or tensor.is_neg():
         problem = "is a conjugated or negated view"
     elif tensor.numel() and not tensor.data_ptr():
-        problem = "is a tensor whose storage was freed"
+        raise TensorGoneError(name)
     else:
         return
     raise StateError(f"{name} {problem}, which can't be saved: keep a plain dense tensor there")

@@ -8,17 +8,18 @@ taken at the boundary as one tree of plain values.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import chain
 from math import inf
+from operator import call
 from typing import Any
 
 import torch
 
 from ftrain.checkpoint.formats.codec import Item, decode_tree, encode_tree
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
-from ftrain.checkpoint.tensors import Changes, StateTensor
+from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakened
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data.position import Stateful
 from ftrain.runtime.interop.description import describe
@@ -58,7 +59,7 @@ _SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # k
 
 @dataclass(frozen=True, slots=True)
 class StateLayout:
-    """Where the tensors are."""
+    """Where the tensors are.  It keeps no GPU memory allocated."""
 
     tensors: tuple[StateTensor, ...]  # parameters first, in an order that all ranks share
     skeleton: bytes  # encoded: parameter names and the optimizers' tensors, without their bytes
@@ -113,6 +114,7 @@ class TrainingState:
         self.comparisons = 0  # of DDP's replicas, in this run
         self.unequal = Unequal.NOTHING  # what they found
         self._layout: StateLayout | None = None
+        self._storages = storages_of(())  # the layout's
         self._holdings: dict[int, Holding] = {}
         self._names: dict[int, str] = {}
         self._modules = {name: Modules(model) for name, model in self.models.items()}
@@ -197,9 +199,13 @@ class TrainingState:
             )
         if self._wrappers:
             self._find_inner()
-        if self._layout is None or not self._layout.places.unmoved(self._watched()):
-            self._layout = self._lay_out()  # some optimizers exchange their tensors
-        return self._layout
+        layout, allocated = self._layout, all(map(call, self._storages))
+        if layout is None or not allocated or not layout.places.unmoved(self._watched()):
+            layout = self._lay_out()  # some optimizers exchange their tensors
+            if self._saved_per_rank is None:  # a weight whose fill was skipped allows no new view
+                layout = replace(layout, tensors=tuple(weakened(layout.tensors)))
+            self._layout, self._storages = layout, storages_of(layout.tensors)
+        return layout
 
     def expected(self) -> tuple[StateTensor, ...]:
         """The tensors as they will be after the first step; those that it makes have no memory."""
@@ -222,12 +228,17 @@ class TrainingState:
         layout = self.layout()
         self._keeps_tensors = keeps_tensors
         small = self.small(layout)
+        self._extraction.release(everything=False)
         if not (nested := self._extraction.tensors):
             self._described = layout.tensors
         elif not same(tensors := (*layout.tensors, *nested), self._described):
             _refuse_twins(tensors)
             self._described = tensors
         return self._described, small
+
+    def release(self) -> None:
+        """A step begins: free the copies that ``state_dict()`` has made for :meth:`describe`."""
+        self._extraction.release(everything=True)
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
         """Everything but the tensors of :meth:`describe`, as plain values and small tensors."""
@@ -371,7 +382,7 @@ class TrainingState:
         if not self._names.keys() >= set(owned):  # optimizer.add_param_group
             self._take_parameters()
         in_groups = self._trained() | self._also_trained
-        live = self.named_parameters()
+        live = _LiveTensors(self.named_parameters())
         for parameter in self._parameters:
             changes = Changes.ANYTIME if parameter.requires_grad else Changes.NEVER
             if id(parameter) in in_groups:
@@ -400,7 +411,8 @@ class TrainingState:
                             places[str(key)] = _placeholder(value, parameter)
                             held = self._moment_holding(parameter, value, name in per_rank, own)
                             path = f"{name}/{inner}/{key}"
-                            live[path], local = value, shard_of(value).detach()
+                            live.moments[path] = optimizer, parameter, key
+                            local = shard_of(value).detach()
                             tensors.append(StateTensor(path, local, held.key, held.place))
             skeleton[name] = {"groups": groups, "state": state}
             if own:
@@ -491,8 +503,8 @@ class TrainingState:
         waiting, self._waiting, self._inserted = self._waiting, {}, []
         if self._saved_per_rank is not None:
             saved_per_rank, self._saved_per_rank = self._saved_per_rank, None
-            if saved_per_rank != self._per_rank():
-                self._layout = None
+            if saved_per_rank != self._per_rank() or self.device.type != "cpu":
+                self._layout = None  # the one for loading keeps GPU memory allocated
         for modules in self._modules.values():
             modules.finish_load()
         with steps_prevented(self._optimizers.values()):
@@ -716,6 +728,27 @@ class TrainingState:
                 return
             params = [known[name] for name in names[number]]
             optimizer.add_param_group({**values[number], "params": params})
+
+
+class _LiveTensors(Mapping[str, torch.Tensor]):
+    """Looks optimizer state up when it is asked for, so that the script can free it."""
+
+    def __init__(self, parameters: dict[str, torch.Tensor]) -> None:
+        self._parameters = parameters
+        self.moments: dict[str, tuple[torch.optim.Optimizer, torch.Tensor, Any]] = {}
+
+    def __getitem__(self, name: str) -> torch.Tensor:
+        if name in self._parameters:
+            return self._parameters[name]
+        optimizer, parameter, key = self.moments[name]
+        found: torch.Tensor = kept_by(optimizer)[parameter][key]
+        return found
+
+    def __iter__(self) -> Iterator[str]:
+        return chain(self._parameters, self.moments)
+
+    def __len__(self) -> int:
+        return len(self._parameters) + len(self.moments)
 
 
 class _ByAnyName(dict[str, torch.Tensor]):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.optim.optimizer import (
@@ -18,11 +18,9 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.state.optimizer_state import HARMLESS_HOOKS, STAGES_ADVICE
 from ftrain.runtime.state.overrides import inner_optimizers
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
 
 _ACCUMULATION_MAX = 128  # batches; gradients that wait for longer are of an unused optimizer
 _current: weakref.ref[UnregisteredOptimizers] | None = None  # hooks must not keep a Session alive
@@ -42,7 +40,7 @@ class UnregisteredOptimizers:
     """Calls the lifecycle's optimizer hooks, ``before`` and ``after``, for those optimizers."""
 
     def __init__(
-        self, lifecycle: StepLifecycle, before: Callable[..., Any], after: Callable[..., None]
+        self, lifecycle: StepControl, before: Callable[..., Any], after: Callable[..., None]
     ) -> None:
         global _current
         self._lifecycle, self._before, self._after = lifecycle, before, after

@@ -1,29 +1,38 @@
 """What a rank's earlier attempts have opened and logged, kept in the run directory.
 
 A logged value is identified by its key and its place in the run, not by the step that the script
-passes, because that may be an epoch, a token count or absent.
+passes, because that may be an epoch, a token count or absent.  A thread does all file I/O, so that
+a stalled run directory does not stall a tracker's calls.
 """
 
 from __future__ import annotations
 
+import atexit
 import hashlib
 import os
 import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
+from ftrain.comms.background import FileQueue
 from ftrain.comms.protocol.messages import RestorePlan
 
 FOLDER = "trackers"  # in the run directory
 _SET_UP = -1  # the place before the Session; 2n follows n steps, and 2n + 1 is inside the next
 Position = tuple[int, int]  # the place, and how often the key has been logged there
+_RECORD_S = 0.005  # a call waits this long for its record, because a kill may follow at once
+_STALL_S = 10.0  # the longest wait for a read, once per stall, and for the writes at exit
+_WITHOUT_HISTORY = "may start a new run or get values twice"
+_T = TypeVar("_T")
 
 
 class _Record(msgspec.Struct):
@@ -44,12 +53,22 @@ class History:
         self._opened: Counter[str] = Counter()
         self._logs: dict[str, LoggedValues] = {}
         self._said: set[str] = set()
+        self._files = FileQueue("ftrain-trackers")
+        self._unwritten: dict[Path, bytes] = {}
+        self._lock = threading.Lock()  # of the records and ``_unwritten``; never held during I/O
+        atexit.register(self.close)
+
+    def close(self) -> None:
+        """Wait for the queued writes."""
+        if self.in_rank:
+            self._files.close(_STALL_S - self._files.delay_s)
 
     def restored(self, step: int, plan: RestorePlan) -> None:
         """The Session starts a generation at ``step``."""
         self._plan, self._place, self.discarding = plan, 2 * step, False
-        for log in self._logs.values():
-            log.begin_generation(plan)
+        with self._lock:
+            for log in self._logs.values():
+                log.begin_generation(plan)
 
     def step_began(self, step: int) -> None:
         """``step`` steps are complete, and the next one begins."""
@@ -73,25 +92,25 @@ class History:
 
     def recall(self, name: str) -> str:
         """What an earlier attempt has stored under ``name``, or ""."""
-        try:
-            return os.fsdecode(self._path(name, "id").read_bytes())
-        except OSError:
-            return ""
+        value = os.fsdecode(self._read(self._path(name, "id").read_bytes, b"")).rstrip("\n")
+        return "" if "\0" in value else value  # a host that crashes can leave zeros
 
     def remember(self, name: str, value: str) -> str:
         """Store ``value`` for later attempts, and return it."""
-        with self._writing():
-            self._path(name, "id").write_bytes(os.fsencode(value))
+        if self.in_rank:
+            self._save(self._path(name, "id"), partial(os.fsencode, value))
         return value
 
     def first_start(self) -> datetime:
         """When any rank of the run first asked for this."""
-        started_s = time.time()
-        with self._writing():
+
+        def started_s() -> float:
+            self._folder.mkdir(parents=True, exist_ok=True)
             with suppress(FileExistsError):
                 (self._folder / "started").touch(exist_ok=False)
-            started_s = (self._folder / "started").stat().st_mtime
-        return datetime.fromtimestamp(started_s)
+            return (self._folder / "started").stat().st_mtime
+
+        return datetime.fromtimestamp(self._read(started_s, time.time()))
 
     def unlogged(self, tracker: str, run: str, keys: Iterable[str]) -> Pending:
         """Those of ``keys`` that no earlier attempt has logged to ``run`` at this place."""
@@ -101,7 +120,8 @@ class History:
             return Pending(self, None, {})
         name = f"{tracker} {run}"
         if name not in self._logs:
-            self._logs[name] = LoggedValues(self._path(name, "logged"), self._plan)
+            path = self._path(name, "logged")
+            self._logs[name] = LoggedValues(path, self._read(path.read_bytes, b""), self._plan)
         log = self._logs[name]
         positions = log.count(self._place, keys)
         if self._place == _SET_UP and self._plan.version is None:
@@ -109,12 +129,17 @@ class History:
         new = {key: at for key, at in positions.items() if at > log.earlier.get(key, (_SET_UP, 0))}
         if len(new) < len(positions) and self._place != _SET_UP:
             self.say(f"{tracker} has the values of the repeated steps, so they are not sent again")
+        log.passed |= new
         return Pending(self, log, new)
 
-    def store(self, log: LoggedValues, positions: dict[str, Position]) -> None:
-        """The tracker has these values now."""
-        with self._writing(make_folder=not log.is_open):
-            log.add(positions)
+    def store(self, log: LoggedValues, record: _Record, positions: dict[str, Position]) -> None:
+        """The tracker has these values now.  Any thread may call."""
+
+        def updated() -> bytes:
+            record.newest = _newest(record.newest, positions)
+            return msgspec.json.encode(log.record)  # not ``record`` if a replay has begun since
+
+        self._save(log.path, updated)
 
     def say(self, text: str) -> None:
         """Show a message once."""
@@ -126,44 +151,59 @@ class History:
         digest = hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
         return self._folder / f"rank{self._rank}-{digest}.{suffix}"
 
-    @contextmanager
-    def _writing(self, *, make_folder: bool = True) -> Iterator[None]:
+    def _read(self, read: Callable[[], _T], otherwise: _T) -> _T:
+        results = [otherwise]
+
+        def work() -> None:
+            with suppress(OSError):
+                results.append(read())
+
+        if not self.in_rank:  # a fork has no copy of the thread
+            work()
+        elif self._files.submit(work) and not self._files.flush(_STALL_S - self._files.delay_s):
+            self.say(f"{self._folder} does not respond, so trackers {_WITHOUT_HISTORY}")
+        return results[-1]
+
+    def _save(self, path: Path, content: Callable[[], bytes]) -> None:
+        with self._lock:
+            if path not in self._unwritten:
+                self._files.submit(partial(self._write, path))
+            self._unwritten[path] = content()
+        self._files.flush(_RECORD_S - self._files.delay_s)
+
+    def _write(self, path: Path) -> None:
+        """One write in place and without a sync, which survives the death of the rank."""
+        with self._lock:
+            data = self._unwritten.pop(path)
         try:
-            if make_folder:
-                with suppress(OSError):  # the write fails too
-                    self._folder.mkdir(parents=True, exist_ok=True)
-            yield
+            if not path.exists():
+                self._folder.mkdir(parents=True, exist_ok=True)
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+                file.write(data.ljust(os.fstat(file.fileno()).st_size, b"\n"))
         except OSError as error:
             self.say(
                 f"{self._folder} can't be written ({error.strerror}), so after a restart trackers "
-                "may start a new run or get values twice"
+                + _WITHOUT_HISTORY
             )
 
 
 class LoggedValues:
     """The newest position of each key of one tracker run."""
 
-    def __init__(self, path: Path, plan: RestorePlan) -> None:
-        self._path, self._fd, self._bytes = path, -1, 0
-        self._lock = threading.Lock()
+    def __init__(self, path: Path, stored: bytes, plan: RestorePlan) -> None:
+        self.path = path
+        self.passed: dict[str, Position] = {}  # by this process; some may be in a tracker's queue
         try:
-            self._record = msgspec.json.decode(path.read_bytes(), type=_Record)
-        except (OSError, msgspec.DecodeError):
-            self._record = _Record()
+            self.record = msgspec.json.decode(stored, type=_Record)
+        except msgspec.DecodeError:
+            self.record = _Record()
         self.begin_generation(plan)
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the file has been written."""
-        return self._fd >= 0
 
     def begin_generation(self, plan: RestorePlan) -> None:
         """After bad numbers the repeated steps have new values, which the tracker must get."""
-        with self._lock:
-            record = self._record
-            if len(plan.skips) != record.skips or plan.replay_until > record.replay_until:
-                self._record = _Record({}, len(plan.skips), plan.replay_until)
-            self.earlier = dict(self._record.newest)
+        if len(plan.skips) != self.record.skips or plan.replay_until > self.record.replay_until:
+            self.record, self.passed = _Record({}, len(plan.skips), plan.replay_until), {}
+        self.earlier = _newest(self.record.newest, self.passed)
         self._place, self._counts = _SET_UP, Counter[str]()
 
     def count(self, place: int, keys: Iterable[str]) -> dict[str, Position]:
@@ -174,18 +214,6 @@ class LoggedValues:
         self._counts.update(distinct)
         return {key: (place, self._counts[key]) for key in distinct}
 
-    def add(self, positions: dict[str, Position]) -> None:
-        """One write without a sync, which survives the death of the rank.  Any thread may call."""
-        with self._lock:
-            newest = self._record.newest
-            newest |= {key: max(at, newest.get(key, at)) for key, at in positions.items()}
-            if self._fd < 0:
-                self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666)
-                self._bytes = os.fstat(self._fd).st_size
-            data = msgspec.json.encode(self._record).ljust(self._bytes)
-            self._bytes = len(data)
-            os.pwrite(self._fd, data, 0)
-
 
 class Pending:
     """The keys to pass on to a tracker."""
@@ -194,11 +222,16 @@ class Pending:
         self, history: History, log: LoggedValues | None, keys: dict[str, Position]
     ) -> None:
         self._history, self._log, self.keys = history, log, keys
+        self._record = log.record if log else _Record()
 
     def logged(self) -> None:
         """Call it once the tracker has them."""
         if self._log is not None and self.keys:
-            self._history.store(self._log, self.keys)
+            self._history.store(self._log, self._record, self.keys)
+
+
+def _newest(first: dict[str, Position], second: dict[str, Position]) -> dict[str, Position]:
+    return first | {key: max(at, first.get(key, at)) for key, at in second.items()}
 
 
 def forget_logged_values(run_dir: Path) -> None:

@@ -7,13 +7,16 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 from ftrain.comms.environment import RankContext, rank_environment
-from ftrain.runtime.integrations.imports import when_imported
+from ftrain.runtime.features.catalog import TRACKERS
+from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.trackers import mlflow_runs, tensorboard_runs, wandb_runs
 from ftrain.runtime.trackers.history import FOLDER, History
+from ftrain.runtime.trackers.wrapping import PATCHES
 
 _history: History | None = None
 
 
+@guarded(TRACKERS)
 def follow_trackers(context: RankContext) -> None:
     """In a rank, before its script runs."""
     global _history
@@ -30,10 +33,10 @@ def follow_trackers(context: RankContext) -> None:
         ("lightning.fabric.loggers.tensorboard", tensorboard_runs.wrap_lightning),
         ("pytorch_lightning.loggers.tensorboard", tensorboard_runs.wrap_lightning),
         ("lightning_fabric.loggers.tensorboard", tensorboard_runs.wrap_lightning),
-        ("transformers.integrations.integration_utils", _wrap_trainer),
+        ("transformers.integrations.integration_utils", tensorboard_runs.wrap_trainer),
         ("hydra.core.utils", _wrap_hydra),
     ):
-        when_imported(module, partial(action, _history))
+        PATCHES.when_imported(module, partial(action, _history))
 
 
 def tracker_history() -> History | None:
@@ -41,11 +44,8 @@ def tracker_history() -> History | None:
     return _history
 
 
-def _wrap_trainer(history: History, module: ModuleType) -> None:
-    tensorboard_runs.wrap_trainer(history, module)
-    mlflow_runs.wrap_trainer(module)
-
-
 def _wrap_hydra(history: History, module: ModuleType) -> None:
     """``${now:...}``, which names Hydra's output folder, is the time of the run's first start."""
-    vars(module)["datetime"] = SimpleNamespace(now=history.first_start)
+    clock = SimpleNamespace(now=module.datetime.now)
+    PATCHES.wrap(clock, "now", lambda _, *args: history.first_start(*args))
+    PATCHES.replace(module, "datetime", clock)

@@ -5,15 +5,18 @@ The fluent functions, Trainer and Lightning all go through ``MlflowClient``.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from contextvars import copy_context
+from functools import partial
 from types import ModuleType
 from typing import Any
 
-from ftrain.comms.environment import variable
-from ftrain.runtime.trackers.history import History
+from ftrain.comms.background import FileQueue
+from ftrain.runtime.trackers.history import History, Pending
 from ftrain.runtime.trackers.wrapping import around
 
-_in_trainer = False
+_REOPEN_S = 30.0  # MLflow itself would retry for minutes
 
 
 def wrap(history: History, module: ModuleType) -> None:
@@ -32,7 +35,8 @@ def wrap(history: History, module: ModuleType) -> None:
         if not history.in_rank:
             return original(client, experiment_id, *args, **kw)
         name = history.next_name("mlflow")
-        if (run := _reopen(module, client, history.recall(name), experiment_id)) is not None:
+        earlier = history.recall(name)
+        if earlier and (run := _reopen(history, client, earlier, experiment_id)) is not None:
             params[run.info.run_id] = run.data.params
         else:
             run = original(client, experiment_id, *args, **kw)
@@ -54,9 +58,7 @@ def wrap(history: History, module: ModuleType) -> None:
         pending = history.unlogged("MLflow", run_id, [key])
         if not pending.keys:
             return module.RunOperations([])  # an asynchronous caller may wait for it
-        result = original(client, run_id, key, *args, **kwargs)
-        pending.logged()
-        return result
+        return _record(pending, original(client, run_id, key, *args, **kwargs))
 
     _wrap_batches(history, module, can_log)
 
@@ -69,43 +71,61 @@ def _wrap_batches(history: History, module: ModuleType, can_log: Any) -> None:
         run_id: str,
         metrics: Sequence[Any] = (),
         params: Sequence[Any] = (),
-        tags: Sequence[Any] = (),
-        synchronous: bool | None = None,
+        *args: Any,
         **kwargs: Any,
     ) -> Any:
         pending = history.unlogged("MLflow", run_id, [metric.key for metric in metrics])
-        metrics = [metric for metric in metrics if metric.key in pending.keys]
-        params = [param for param in params if can_log(run_id, param.key, param.value)]
-        synchronous = True if _in_trainer else synchronous
-        result = original(client, run_id, metrics, params, tags, synchronous, **kwargs)
-        pending.logged()
-        return module.RunOperations([]) if result is None and synchronous is False else result
+        new_metrics = [metric for metric in metrics if metric.key in pending.keys]
+        new_params = [param for param in params if can_log(run_id, param.key, param.value)]
+        result = original(client, run_id, new_metrics, new_params, *args, **kwargs)
+        if result is None and (metrics or params) and not (new_metrics or new_params):
+            return module.RunOperations([])  # an asynchronous caller may wait for it
+        return _record(pending, result)
 
 
-def _reopen(module: ModuleType, client: Any, run_id: str, experiment_id: Any) -> Any:
-    """The run, marked as running; None if it was deleted or is in another experiment or store."""
-    if not run_id:
+def _record(pending: Pending, result: Any) -> Any:
+    """Values in MLflow's queue count as logged once the server has taken them."""
+    futures = getattr(result, "_operation_futures", ())
+
+    def completed(_: object = None) -> None:
+        if all(future.done() and future.exception() is None for future in futures):
+            pending.logged()
+
+    for future in futures:
+        future.add_done_callback(completed)
+    if not futures:
+        completed()
+    return result
+
+
+def _reopen(history: History, client: Any, run_id: str, experiment_id: Any) -> Any:
+    """The run, marked as running; None if the store does not return it in time."""
+    deadline_s = time.monotonic() + _REOPEN_S
+    outcomes: list[Any] = [f"no response in {_REOPEN_S:g} s"]  # the last: the run, or why not
+
+    def reopen() -> None:
+        try:
+            run = client.get_run(run_id)
+            if run.info.lifecycle_stage != "active":
+                outcomes.append("it was deleted")
+            elif run.info.experiment_id != str(experiment_id):
+                outcomes.append("it is in another experiment")
+            elif run.info.status == "RUNNING":  # as a kill leaves it
+                outcomes.append(run)
+            elif time.monotonic() < deadline_s:
+                client.update_run(run_id, status="RUNNING")
+                outcomes.append(client.get_run(run_id))
+        except Exception as error:  # each store has its own errors, and the script made no request
+            outcomes.append(str(error))
+
+    thread = FileQueue("ftrain-mlflow")
+    thread.submit(partial(copy_context().run, reopen))
+    thread.close(_REOPEN_S)
+    if isinstance(outcome := outcomes[-1], str):
+        history.say(f"MLflow starts a new run, because run {run_id} can't be reopened: {outcome}")
         return None
-    try:
-        info = client.get_run(run_id).info
-    except module.MlflowException as error:
-        if error.error_code != "RESOURCE_DOES_NOT_EXIST":
-            raise
-        return None
-    if info.lifecycle_stage != "active" or info.experiment_id != str(experiment_id):
-        return None
-    client.update_run(run_id, status="RUNNING")
-    return client.get_run(run_id)
+    return outcome
 
 
 def wrap_trainer(module: ModuleType) -> None:
-    """Trainer queues its metrics in the rank, where a kill would lose them: send them at once."""
-
-    @around(getattr(module, "MLflowCallback", None), "on_log")
-    def on_log(original: Any, *args: Any, **kwargs: Any) -> Any:
-        global _in_trainer
-        _in_trainer = variable("MLFLOW_ENABLE_ASYNC_LOGGING").lower() not in ("1", "true")
-        try:
-            return original(*args, **kwargs)
-        finally:
-            _in_trainer = False
+    """Does nothing: Trainer keeps its asynchronous logging.  The name is part of a release."""

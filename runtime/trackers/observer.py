@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.features.catalog import TRACKERS
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.trackers.history import History
-
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
+from ftrain.runtime.trackers.hooks import tracker_history
 
 
 class TrackerObserver(StepObserver):
     """Runs under ``ftrain launch`` only."""
 
-    def __init__(self, lifecycle: StepLifecycle, history: History) -> None:
+    def __init__(self, lifecycle: StepView, history: History) -> None:
         super().__init__(lifecycle)
         self._history = history
 
@@ -34,3 +32,8 @@ class TrackerObserver(StepObserver):
     def step_counted(self) -> None:
         """Later values belong to the time between two steps."""
         self._history.step_ended(self._run.step)
+
+
+@observer(Order.CHECKS + 6, TRACKERS)
+def _observe(lifecycle: StepView) -> StepObserver | None:
+    return TrackerObserver(lifecycle, history) if (history := tracker_history()) else None

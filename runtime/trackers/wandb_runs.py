@@ -16,27 +16,50 @@ from ftrain.runtime.trackers.wrapping import around
 
 _ARGUMENTS_BEFORE_ID = 3
 _UPLOAD_S = 11.0  # the agent kills the service by then
+_INIT_TIMEOUT_S = 90.0  # W&B's default
 
 
 def wrap(history: History, wandb: ModuleType) -> None:
     """``WANDB_RUN_ID`` would not do: every rank and every call would get the same run."""
+    forced: set[str] = set()  # the runs that are being resumed without the script's asking
 
     @around(wandb, "init")
     def init(original: Any, *args: Any, **kwargs: Any) -> Any:
         if not history.in_rank or len(args) > _ARGUMENTS_BEFORE_ID:
             return original(*args, **kwargs)
         name = history.next_name("wandb")
-        if earlier := history.recall(name):
-            kwargs |= _resuming(earlier, kwargs)
-            if _setting(kwargs, "mode") not in ("offline", "dryrun", "disabled"):
-                _wait_for_upload()
-        run = original(*args, **kwargs)
+        earlier, run = history.recall(name), None
+        if earlier:
+            _wait_for_upload(earlier, kwargs)
+        if earlier and (added := _resuming(earlier, kwargs)):
+            forced.add(earlier)
+            try:
+                run = original(*args, **kwargs | added)
+            except Exception as error:  # if the script's arguments caused it, it comes again below
+                history.say(f"W&B can't resume run {earlier}, and starts a new run: {error}")
+                if "id" not in added and isinstance(error, wandb.errors.CommError):
+                    wandb.setup().assert_service().inform_finish(earlier)  # or the id is "in use"
+            finally:
+                forced.discard(earlier)
+        if run is None:
+            run = original(*args, **kwargs)
         history.remember(name, str(run.id))
         return run
 
+    @around(getattr(wandb, "Run", None), "_set_run_obj")
+    def set_run_obj(original: Any, run: Any, record: Any) -> None:
+        """The script sees a new run: it would look for a resumed run's files, and a loaded config
+        would refuse or override its values.  The service keeps the loaded ones for the server."""
+        own = set(run.config)
+        original(run, record)
+        if record.run_id in forced:
+            run._settings.resumed = False
+            for key in set(run.config) - own:
+                del run.config._items[key]
+
     @around(getattr(wandb, "Run", None), "log")
     def log(original: Any, run: Any, data: Any, *args: Any, **kwargs: Any) -> None:
-        if not (data and isinstance(data, Mapping) and all(isinstance(key, str) for key in data)):
+        if not (isinstance(data, Mapping) and data and all(isinstance(key, str) for key in data)):
             original(run, data, *args, **kwargs)
             return
         pending = history.unlogged("W&B", run.id, data)
@@ -66,17 +89,27 @@ def _setting(kwargs: Mapping[str, Any], name: str, argument: str = "") -> Any:
     return next((value for value in values if value is not None), None)
 
 
-def _resuming(earlier: str, kwargs: Mapping[str, Any]) -> dict[str, str]:
+def _resuming(earlier: str, kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments that resume the run ``earlier``, as far as the user's own allow it."""
     own_id, resume = _setting(kwargs, "run_id", "id"), _setting(kwargs, "resume")
     branches = _setting(kwargs, "resume_from") or _setting(kwargs, "fork_from")
     if branches or resume not in (None, "allow") or own_id not in (None, earlier):
         return {}
-    return {"resume": "allow"} if own_id else {"resume": "allow", "id": earlier}
+    if own_id and resume:
+        return {}
+    # For a deleted run the server answers 409, which W&B retries until this timeout.
+    limit = {"init_timeout": float(_setting(kwargs, "init_timeout") or _INIT_TIMEOUT_S) / 3}
+    given = kwargs.get("settings") or {}
+    settings = {**given, **limit} if isinstance(given, Mapping) else given.model_copy(update=limit)
+    return {"resume": "allow", "settings": settings} | ({} if own_id else {"id": earlier})
 
 
-def _wait_for_upload() -> None:
+def _wait_for_upload(earlier: str, kwargs: Mapping[str, Any]) -> None:
     """A resumed run continues behind the rows that the server has, so all must have arrived."""
+    offline = _setting(kwargs, "mode") in ("offline", "dryrun", "disabled")
+    other_run = _setting(kwargs, "run_id", "id") not in (None, earlier)
+    if offline or other_run or _setting(kwargs, "resume") in (False, "never"):
+        return
     deadline_s = time.monotonic() + _UPLOAD_S
     while _has_orphaned_service(os.getppid()) and time.monotonic() < deadline_s:
         time.sleep(0.02)  # it is the agent's child, so this process can't wait for it

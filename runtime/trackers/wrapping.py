@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any
+
+from ftrain.runtime.features.catalog import TRACKERS
+from ftrain.runtime.features.patches import Patches
+
+PATCHES = Patches(TRACKERS)
 
 
 def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
@@ -14,13 +18,7 @@ def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """
 
     def replace(function: Callable[..., Any]) -> None:
-        if (original := getattr(owner, name, None)) is None:
-            return
-
-        @functools.wraps(original)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return function(original, *args, **kwargs)
-
-        setattr(owner, name, wrapper)
+        if hasattr(owner, name):
+            PATCHES.wrap(owner, name, function)
 
     return replace

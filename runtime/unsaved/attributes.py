@@ -20,10 +20,10 @@ from ftrain.checkpoint.formats.codec import Named
 from ftrain.checkpoint.formats.value_types import set_attributes
 from ftrain.comms.errors import StateError
 from ftrain.runtime.process_group import Agreement
-from ftrain.runtime.rollback import reshard
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.nested import Captured
+from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.tensor_parts import parts_of, shard_of, storage_of
 from ftrain.runtime.state.user_state import ValueCheck
 from ftrain.runtime.stop_signals import STOPS

@@ -5,26 +5,26 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 import torch
 
+from ftrain.runtime.features.catalog import UNSAVED_VALUES
 from ftrain.runtime.generation import note
-from ftrain.runtime.observers.base import StepObserver
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.replicas.identity import group_of
+from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.unsaved.advice import name_of, warning
 from ftrain.runtime.unsaved.findings import Finding, Findings, Sample
 from ftrain.runtime.unsaved.values import is_driver, look_at
 
-if TYPE_CHECKING:
-    from ftrain.runtime.lifecycle import StepLifecycle
-
 UPDATES = 4  # that are observed
 
-_looked: WeakSet[StepLifecycle] = WeakSet()
+_looked: WeakSet[RunState] = WeakSet()
 
 
+@observer(Order.CHECKS + 5, UNSAVED_VALUES)
 class UnsavedObserver(StepObserver):
     """Every rank looks, since ranks may run different code.
 
@@ -32,7 +32,7 @@ class UnsavedObserver(StepObserver):
     file shows the warning, and restarted ranks read the files instead of looking again.
     """
 
-    def __init__(self, lifecycle: StepLifecycle) -> None:
+    def __init__(self, lifecycle: StepView) -> None:
         super().__init__(lifecycle)
         self._samples: list[Sample] | None = []  # None: done
         self._updates = -1  # at the newest sample
@@ -44,7 +44,7 @@ class UnsavedObserver(StepObserver):
     def restored(self) -> None:
         """Take over what earlier generations of this launch have found."""
         environment = self._environment
-        if self._lifecycle in _looked:  # a rollback in place
+        if self._run in _looked:  # a rollback in place
             self._samples = None
         if self._folder is None or self._samples is None:
             return
@@ -64,12 +64,8 @@ class UnsavedObserver(StepObserver):
         if self._updates == lifecycle.optimizer_steps and not lifecycle.graphed:
             return
         self._updates = lifecycle.optimizer_steps
-        try:
-            with torch._C.DisableTorchFunction():
-                self._look(self._samples)
-        except Exception as error:  # a check must not end training
-            self._samples = None
-            lifecycle.warn(f"the check for unsaved values failed, and is skipped: {error!r}")
+        with torch._C.DisableTorchFunction():
+            self._look(self._samples)
 
     def _look(self, samples: list[Sample]) -> None:
         look = look_at(self._run)
@@ -77,7 +73,7 @@ class UnsavedObserver(StepObserver):
         if len(samples) <= UPDATES:
             return
         self._samples = None
-        _looked.add(self._lifecycle)
+        _looked.add(self._run)
         has_trainer = is_driver(self._run.training.objects.get("trainer"))
         found: list[Finding] = list(Findings(look, samples, has_trainer=has_trainer))
         names = sorted({name_of(one) for one in found})
@@ -86,7 +82,7 @@ class UnsavedObserver(StepObserver):
             note(warning(found, has_trainer=has_trainer))
 
     def _add_names(self, names: list[str]) -> None:
-        known = self._lifecycle.unsaved_names
+        known = self._run.unsaved_names
         known += [name for name in names if name not in known]
 
     def _prefix(self) -> str:

@@ -16,11 +16,10 @@ import torch
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from ftrain.runtime.rollback import reshard
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.nested import is_plain_class
-from ftrain.runtime.state.sharding import is_dtensor
+from ftrain.runtime.state.sharding import is_dtensor, reshard
 from ftrain.runtime.state.summaries import attributes, classes, defines, is_scripts, module_of
 from ftrain.runtime.unsaved.changes import Tensors
 from ftrain.runtime.unsaved.storable import ATOMS, is_record

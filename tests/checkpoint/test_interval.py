@@ -1,4 +1,4 @@
-"""The proposed interval is the one that loses least."""
+"""The default interval follows the write time, and the proposed one loses least."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from math import exp, inf
 
 import pytest
 
-from ftrain.checkpoint.interval import best_interval_s, lost_share
+from ftrain.checkpoint.interval import Interval, best_interval_s, lost_share
 from ftrain.comms.errors import UsageError
+from ftrain.runtime.config.resolve import resolve, to_overrides
 
 
 def expected_s(interval_s: float, cost_s: float, mtbf_s: float) -> float:
@@ -41,3 +42,31 @@ def test_nonsense_is_refused() -> None:
 
 def test_the_lost_share_counts_saving_and_doing_again() -> None:
     assert lost_share(100.0, 1.0, 1000.0) == pytest.approx(0.01 + 0.05)
+
+
+def intervals(writes_s, *overrides, pauses=False):
+    """The interval after each write, with settings that were passed on as to a replica group."""
+    config = resolve(to_overrides(resolve(overrides))).checkpoint
+    interval = Interval(config.every_s)
+    return [(interval := interval.after_write(config, s, pauses=pauses)).every_s for s in writes_s]
+
+
+@pytest.mark.parametrize(
+    ("writes_s", "pauses", "expected"),
+    [
+        ([0.0, 2, 75, 90], False, [300] * 4),
+        ([420, 450, 380, 410], False, [1680] * 4),  # noise changes nothing
+        ([5, 5000, 5, 200, 200], False, [300, 300, 300, 300, 800]),  # nor does one stall
+        ([420, 200, 5], False, [1680, 800, 300]),
+        ([94, 76, 75], False, [376, 376, 300]),
+        ([30, 60, 60], True, [300, 300, 600]),
+        ([420, 9000], True, [3600, 3600]),
+    ],
+)
+def test_the_default_interval_follows_the_write_time(writes_s, pauses, expected):
+    assert intervals(writes_s, pauses=pauses) == expected
+
+
+@pytest.mark.parametrize("setting", ["checkpoint.every_s=5m", "checkpoint.every_steps=10"])
+def test_an_interval_that_the_user_set_is_kept_even_if_it_equals_the_default(setting):
+    assert intervals([420, 420], setting) == [300, 300]

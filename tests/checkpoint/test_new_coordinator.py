@@ -8,6 +8,7 @@ import sys
 import time
 from contextlib import closing
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from durable_samples import save
@@ -25,6 +26,7 @@ from ftrain.comms.protocol.messages import (
     NodeReport,
     NodeState,
     Phases,
+    ProtectionCost,
     RestorePlan,
     VersionId,
 )
@@ -32,7 +34,7 @@ from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.coordinator.state import HardStore
 from ftrain.runtime.config.resolve import resolve
 
-SETTINGS = ["checkpoint.every_s=600", "detection.node_lease_s=600"]
+SETTINGS = ["detection.node_lease_s=600"]
 PARENTS = ((1, None), (2, VersionId(1, 30)), (3, VersionId(2, 40)))
 
 
@@ -58,6 +60,7 @@ class Job:
         os.utime(self.path, (time.time() - 3600,) * 2)
         self.report = NodeReport(0, 1, 1, 3, NodeState.RUNNING, 1, "127.0.0.1", "", step_max=50)
         self.report = replace(self.report, phases=Phases(stepped_ns=1))
+        self.report = replace(self.report, protection=ProtectionCost(snapshot_steps=1))
         plan = RestorePlan("memory", PARENTS[-1][1])
         hard = MembershipHard(
             launch=str(os.stat(self.path).st_mtime_ns),
@@ -90,13 +93,14 @@ class Job:
     def events(self, kind):
         return [event for event in rows(self.folder / "events.jsonl") if event["kind"] == kind]
 
-    async def write(self, refused=""):
+    async def write(self, refused="", seconds=1.0):
         """Follow the next order; returns the folder of its files."""
         await until(lambda: self.orders)
         order = self.orders.pop()
         version = order.flush
         image = make_image(make_identity(version.step, 0, 1, "run", epoch=3), seed=1)
         self.store.write_image(3, version, 0, image)
+        self.agent.notify("written", "", cost_s=0.0, version=version, seconds=seconds)
         self.report = replace(
             self.report,
             sequence=self.report.sequence + 1,
@@ -146,6 +150,24 @@ def test_an_overdue_checkpoint_is_written_at_once_and_a_failed_attempt_is_delete
     job.run(story)
     assert (len(job.store.versions()), job.store.seed()) == (1, 7)
     assert [event["first_step"] for event in job.events("running")] == [0]
+
+
+@pytest.mark.slow
+def test_a_slow_write_stretches_the_default_interval_for_the_next_coordinator_too(job):
+    async def story():
+        await job.write(seconds=420.0)
+        await until(lambda: job.events("checkpoint_interval"))
+        job.kill()
+        job.store.remove(job.store.versions())
+        due_s = time.time() + 3
+        with mock.patch("time.time", return_value=due_s - 1680):
+            save(job.store, 3, 48, world_size=1)
+        job.start()
+        await until(lambda: job.orders)
+        assert time.time() > due_s - 0.1
+
+    job.run(story)
+    assert [event["data"]["every_s"] for event in job.events("checkpoint_interval")] == [1680]
 
 
 def test_fences_uploads_requested_saves_and_the_total_outlive_a_coordinator(job):

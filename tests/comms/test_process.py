@@ -202,3 +202,21 @@ def test_memory_is_what_the_tightest_limit_leaves(tmp_path: Path) -> None:
     root = host(tmp_path / "v1", available_kb=1000, cgroup=names, files=version1)
     assert process.available_memory_bytes(root) == 0
     assert process.oom_kills(root) == process.OomKills(own=4, host=4)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_page_cache_is_free_memory_unless_it_is_shared_or_locked(tmp_path: Path, version) -> None:
+    """Of a limit of 512, 20 are anonymous, 50 shared, 5 locked, and 410 reclaimable."""
+    stat = {"shmem": 50, "unevictable": 5, "active_file": 400, "inactive_file": 10}
+    if version == 1:  # the plain keys leave out child cgroups
+        stat = dict.fromkeys(stat, 1) | {f"total_{key}": n for key, n in stat.items()}
+        stat |= {"total_rss": 20, "total_cache": 465}
+        files = {"memory/memory.limit_in_bytes": "512", "memory/memory.usage_in_bytes": "485"}
+        name, cgroup = "memory/memory.stat", "4:memory:/\n"
+    else:
+        stat |= {"anon": 20, "file": 465}
+        files = {"memory.max": "512", "memory.current": "485"}
+        name, cgroup = "memory.stat", "0::/\n"
+    files[name] = "".join(f"{key} {n}\n" for key, n in stat.items())
+    root = host(tmp_path, available_kb=1000, cgroup=cgroup, files=files)
+    assert process.available_memory_bytes(root) == 512 - 20 - 50 - 5

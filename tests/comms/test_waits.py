@@ -82,6 +82,8 @@ def test_each_part_of_a_start_and_a_restart_names_its_nodes():
     epoch = job.form()
     job.say(1, epoch=epoch, state=RUNNING, warming=False)
     assert wait_of(job).what == "the script's setup and first step on node 0"
+    assert wait_of(job).key == "detection.user_stall_s"
+    assert wait_of(job).limit == "no deadline unless a hang is detected"
     job.say(0, epoch=epoch, state=RUNNING)
     job.start()
     job.say(1)

@@ -119,8 +119,9 @@ def test_flags(command):
 def test_config_keys_keep_their_defaults_and_can_be_set(released):
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
     intervals = {"snapshot.every_steps", "snapshot.parity_lag_max", "detection.digest_every_steps"}
-    by_budget = dict.fromkeys(intervals & released.keys())
-    for given, expected in (([], released | by_budget), (overrides, released)):
+    measured = dict.fromkeys({*intervals, "checkpoint.durable_every_s"} & released.keys())
+    assert resolve([]).checkpoint.every_s == released["checkpoint.durable_every_s"]
+    for given, expected in (([], released | measured), (overrides, released)):
         today = surface.flatten(resolve(given))
         assert {key: today[key] for key in released} == expected
 

@@ -40,8 +40,8 @@ for step, _ in session.steps():
 probe.report({}, restored=restored)
 
 assert pipeline.evaluate(tokens, tokens + 1).isfinite()
-with pytest.raises(ftrain.SessionError, match="stages 0 and 2 were given different batches"):  # noqa: PT012
-    assert pipeline.step(tokens, tokens.roll(int(RANK == 2))).isnan()
+assert pipeline.step(tokens, tokens.roll(int(RANK == 2))).isnan()
+with pytest.raises(ftrain.SessionError, match="stages 0 and 2 were given different batches"):
     pipeline.step(tokens, tokens)
 
 F.cross_entropy(reference(tokens), tokens + 1).backward()

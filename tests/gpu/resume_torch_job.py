@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from offloading import moved, resized
 from resume_probe import (
     GPU,
     OPTIONS,
@@ -30,6 +31,8 @@ import ftrain
 
 OVERFLOWS = (2, 8)  # steps of the scaler case
 MICROBATCHES = 4
+MOVED_AT = (3, 6, 7, 12)  # all but step 7 begin with a snapshot
+RESIZED_AT = (4, 13)
 
 
 def mlp(*middle):
@@ -148,6 +151,16 @@ def load_whole(one, path):
     return int(whole["optimizer.0.step"])
 
 
+def offload_for_a_moment(case, step, model, optimizer):
+    """Fails if the memory is not freed.  DDP's hooks would not survive ``Module.to``."""
+    if step in MOVED_AT:
+        with moved(optimizer, model if case == "fsdp" else None):
+            pass
+    elif step in RESIZED_AT:
+        with resized(model.parameters()):
+            pass
+
+
 def train(case):
     torch.manual_seed(0)
     torch.cuda.manual_seed(RANK)
@@ -164,6 +177,8 @@ def train(case):
     for step in steps:
         if not WITH_FTRAIN and case == "fsdp_without_dropout" and step == OPTIONS["whole_at"]:
             save_whole(one, OPTIONS["whole"])
+        if case in ("ddp", "fsdp"):
+            offload_for_a_moment(case, step, model, optimizer)
         loss = one.backward(step)
         probe.in_step(step)
         if scaler is None:

@@ -10,13 +10,13 @@ import pytest
 import torch
 
 from ftrain.checkpoint import device
-from ftrain.runtime import torch_interfaces
+from ftrain.runtime.features import catalog
 
 JOB = str(Path(__file__).parents[1] / "runtime" / "recorder_job.py")
 
 
 def test_torch_has_every_private_interface_that_ftrain_uses():
-    assert not any(torch_interfaces.survey(["torch"]).values())
+    assert not any(catalog.survey(["torch"]).values())
 
 
 @pytest.mark.gpus(2)

@@ -1,4 +1,7 @@
-"""An idle rank is found while the host of the rank that waits for it uses CPU time."""
+"""An idle rank is found while the host of the rank that waits for it uses CPU time.
+
+A rank whose GPU works is not idle, also inside a step.
+"""
 
 import pytest
 from launching import launched
@@ -44,6 +47,13 @@ for step, _ in session.steps():
     if step == 2:
         with session.phase("evaluate"):
             meet("evaluation")
+    if step == 3:
+        end_s = time.monotonic() + 12 * rank
+        while time.monotonic() < end_s:  # an evaluation that nobody has declared
+            torch.cuda._sleep(200_000_000)
+            time.sleep(0.12)
+            torch.cuda.synchronize()
+        meet("evaluation")
 """
 
 
@@ -58,3 +68,28 @@ def test_an_idle_rank_is_restarted_without_a_session_and_in_an_evaluation(tmp_pa
     ]
     found = [(one["evidence"]["phase"], one["ranks"]) for one in restarts]
     assert found == [("untracked", [1]), ("declared", [1])]
+    assert not [one for one in verdicts if one["step"] == 3 and "phase" not in one["evidence"]]
+    assert "no progress in phase step after step 3" in launch.shown
+    assert "it is working, which delays the restart" in launch.shown
+
+
+ONE_RANK = """
+import time, torch, ftrain
+model = torch.nn.Linear(2, 2).cuda()
+optimizer = torch.optim.SGD(model.parameters())
+for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=6).steps():
+    model(torch.ones(2, device="cuda")).sum().backward()
+    optimizer.step()
+    end_s = time.monotonic() + 8 * (step == 4)
+    while time.monotonic() < end_s:
+        torch.cuda._sleep(200_000_000)
+        time.sleep(0.12)
+        torch.cuda.synchronize()
+"""
+
+
+def test_the_gpu_work_of_a_single_rank_is_no_hang(tmp_path):
+    timeouts = "detection.user_stall_s=5", "detection.user_warn_s=2", "detection.hang_s=2"
+    with launched(tmp_path, ONE_RANK, *timeouts, checks=[]) as launch:
+        assert launch.wait() == 0
+    assert "it is working, which delays the restart" in launch.shown

@@ -61,7 +61,7 @@ NEEDED_BY = {
     "late_records _run synchronize": s.record_waits_for_its_values,
     "late_records submit StreamEvents": s.record_waits_for_its_values,
     "late_tree __bytes__ synchronize": s.small_state_waits_for_its_tensors,
-    "late_tree take StreamEvents": s.small_state_waits_for_its_tensors,
+    "late_tree _of StreamEvents": s.small_state_waits_for_its_tensors,
     "marks set StreamEvents": s.gradient_is_staged_after_backward,
     "marks wait synchronize": s.gradient_is_staged_after_backward,
     "process_group _start StreamEvents": s.agreement_waits_for_its_result,

@@ -27,7 +27,9 @@ from resume_runs import (
 )
 
 import ftrain
+from ftrain.checkpoint.device import StreamEvents
 from ftrain.runtime.monitor.uneven import JoinWatch
+from ftrain.runtime.pipeline import batch_check
 
 SCRIPT = "resume_torch_job.py"
 CASES = ["ddp", "fp16", "fsdp", "offload", "tp", "pipeline", "fsdp_without_dropout", "tp_resharded"]
@@ -112,6 +114,22 @@ def test_checkfree_averages_the_neighbours_and_a_step_never_waits_for_the_gpu(tm
     for rank, one in enumerate(found):
         assert one["contexts"] == [rank]
         assert [one["synchronizations"][str(STEPS - back)] for back in (1, 2, 3)] == [0, 0, 0]
+
+
+def test_different_batches_raise_in_the_next_step_also_if_the_gpu_has_kept_up(monkeypatch):
+    def passed_events(gpus):
+        events = StreamEvents(gpus)
+        events.synchronize()
+        return events
+
+    monkeypatch.setattr(batch_check, "StreamEvents", passed_events)
+    equal, different = torch.tensor([[1.0, 1.0], [1.0, 2.0]], device="cuda")
+    check = batch_check.BatchCheck(stages=2)
+    assert not check.add(equal)
+    assert check.add(different)
+    with pytest.raises(ftrain.SessionError, match="stages 0 and 1"):
+        check.add(equal)
+    assert not check.add(equal)
 
 
 def test_a_pipeline_loads_a_llama_onto_the_gpu(tmp_path, capsys):

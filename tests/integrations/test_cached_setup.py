@@ -5,7 +5,7 @@ from framework_runs import FRAMEWORKS
 from launching import launched
 
 SCRIPT = """
-import os, sys
+import os, subprocess, sys
 import torch, torch.distributed as dist
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
@@ -22,6 +22,10 @@ def tokenize(path):
     batch = tokenizer(lines, padding="max_length", truncation=True, max_length=3)
     return torch.tensor(batch["input_ids"])[torch.randperm(len(lines))]
 
+def count_lines():
+    print("counting", flush=True)
+    return int(subprocess.check_output("wc -l < text", shell=True))
+
 def set_up(tokenize):
     torch.manual_seed(0)
     tokens = tokenize("text")
@@ -37,6 +41,7 @@ def train(steps, tokens, target, model, optimizer):
     return model.weight
 
 dist.init_process_group("gloo")
+assert ftrain.cached(count_lines)() == 4
 tokens, target, model, optimizer = set_up(ftrain.cached(tokenize))
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=12)
 trained = train(session.steps(), tokens, target, model, optimizer)
@@ -54,7 +59,9 @@ def test_a_restart_does_not_tokenize_again(tmp_path, warm_imports):
         launched(tmp_path, SCRIPT, "--nproc-per-node=2", *fault, checks=["exact"]) as launch,
     ):
         assert launch.wait() == 0
-        assert "runs again" not in launch.shown
+        assert launch.shown.count("runs again") == 1
+        assert "count_lines() runs again in each launch" in launch.shown
     logs = [path.read_text() for path in sorted(tmp_path.glob("run/logs/*/*/*/stdout.log"))]
     assert [log.count("tokenizing") for log in logs] == [1, 1, 0, 0]
-    assert len(list(tmp_path.glob("run/cache/*.pt"))) == 1  # the ranks' results are equal
+    assert [log.count("counting") for log in logs] == [1, 1, 0, 0]
+    assert len(list(tmp_path.glob("run/cache/*.pt"))) == 2  # the ranks' results are equal

@@ -1,11 +1,16 @@
 """W&B, MLflow, TensorBoard and Hydra show one run over all restarts, with each step once."""
 
+import os
+from contextlib import closing
+
 import pytest
 from framework_runs import FRAMEWORKS, HERE
 from launching import launched
 from tracker_readers import mlflow_rows, mlflow_values, tensorboard_values, wandb_runs
+from tracker_servers import MlflowServer, WandbServer
 
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, Skip, VersionId
+from ftrain.runtime.trackers import history as history_module
 from ftrain.runtime.trackers.history import FOLDER, History, forget_logged_values
 
 OPTIONS = ("launch.threads_per_rank=1", "snapshot.finish_capture_s=10")
@@ -29,6 +34,7 @@ def attempt(folder, first, last, **plan):
         passed += [step] * len(pending.keys)
         pending.logged()
         history.step_ended(step + 1)
+    history.close()
     return passed
 
 
@@ -51,20 +57,61 @@ def test_a_run_directory_that_can_not_be_written_does_not_stop_logging(tmp_path,
     assert capsys.readouterr().err.count("can't be written") == 1
 
 
+def test_a_stalled_run_directory_stalls_no_call_and_gets_the_newest_record(
+    tmp_path, capsys, monkeypatch
+):
+    """Opening a FIFO blocks until its other end is open."""
+    plan = RestorePlan(RestoreLevel.MEMORY, VersionId(1, 0))
+    with closing(History(tmp_path / FOLDER / "seed", 0, plan)) as history:
+        history.remember("folder", "a long name")
+        history.remember("folder", "short")
+        assert history.recall("folder") == "short"
+        (fifo,) = tmp_path.glob(f"{FOLDER}/seed/*.id")
+        fifo.unlink()
+        os.mkfifo(fifo)
+        with monkeypatch.context() as patch:
+            patch.setattr(history_module, "_STALL_S", 0.05)
+            assert history.recall("folder") == ""
+            for step in range(3):
+                history.step_began(step)
+                pending = history.unlogged("W&B", "run", ["loss"])
+                assert list(pending.keys) == ["loss"]
+                pending.logged()
+        assert not list(tmp_path.glob(f"{FOLDER}/seed/*.logged"))
+        fifo.write_bytes(b"")
+    assert capsys.readouterr().err.count("does not respond") == 1
+    assert attempt(tmp_path, 0, 4) == [3]
+
+
+@pytest.mark.parametrize("replay", [False, True])
+def test_values_in_a_queue_are_passed_again_after_a_rollback_only_for_a_replay(tmp_path, replay):
+    plan = RestorePlan(RestoreLevel.MEMORY, VersionId(1, 0))
+    again = {"replay_until": 1} if replay else {}
+    with closing(History(tmp_path / FOLDER / "seed", 0, plan)) as history:
+        history.step_began(0)
+        queued = history.unlogged("W&B", "run", ["loss"])
+        history.restored(0, RestorePlan(RestoreLevel.MEMORY, VersionId(1, 0), **again))
+        history.step_began(0)
+        assert bool(history.unlogged("W&B", "run", ["loss"]).keys) == replay
+        queued.logged()
+    assert attempt(tmp_path, 0, 1, **again) == ([0] if replay else [])
+
+
 @pytest.mark.slow
 def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
     source = (HERE / "trackers_job.py").read_text()
-    for steps in (10, 12):
-        tokens = ("--nproc-per-node=2", *OPTIONS)
-        with launched(tmp_path, source, *tokens, arguments=[f"steps={steps}"]) as launch:
-            assert launch.wait(280) == 0
+    tokens = ("--nproc-per-node=2", *OPTIONS)
+    with WandbServer() as server:
+        for steps in (10, 12):
+            options = {"arguments": [f"steps={steps}"], "env": server.variables}
+            with launched(tmp_path, source, *tokens, **options) as launch:
+                assert launch.wait(280) == 0
     assert "MLflow keeps '10' as parameter 'steps', which is now '12'" in launch.shown
     assert len(list(tmp_path.glob("killed*"))) == 2
     by_step, by_epoch = ([(step // every, step) for step in range(12)] for every in (1, 5))
-    runs = wandb_runs(tmp_path)
-    own = runs.pop("mine")
+    own = wandb_runs(tmp_path)["mine"]
     assert [row.get("value", "page") for row in own] == ["page", *range(12)]
-    (run,) = runs.values()
+    (run,) = server.rows.values()
     assert [(row["_step"], row["value"]) for row in run] == by_step
     assert mlflow_rows(tmp_path, "SELECT status FROM runs") == [("FINISHED",)]
     assert mlflow_values(tmp_path, "value") == by_step
@@ -80,21 +127,28 @@ def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
 @pytest.mark.slow
 def test_trainer_and_lightning_have_one_run_over_a_kill(tmp_path, warm_imports):
     source = (HERE / "tracked_trainer_job.py").read_text()
-    for runs, (name, first, events, tag, counter) in enumerate(
-        [
-            ("trainer", 1, "output/runs/*", "train/loss", "train/global_step"),
-            ("lightning", 0, "lightning_logs/*", "loss", "trainer/global_step"),
-        ],
-        start=1,
+    for name, first, events, tag, counter in (
+        ("trainer", 1, "output/runs/*", "train/loss", "train/global_step"),
+        ("lightning", 0, "lightning_logs/*", "loss", "trainer/global_step"),
     ):
         (folder := tmp_path / name).mkdir()
-        with warm_imports(*FRAMEWORKS), launched(folder, source, *OPTIONS, arguments=[name]) as job:
-            assert job.wait(280) == 0
+        with MlflowServer() as server, warm_imports(*FRAMEWORKS):
+            server.fault = lambda _, body: (
+                any(m["step"] == 8 for m in body.get("metrics", ())) and 503
+            )
+            uri = server.url if name == "trainer" else "sqlite:///mlflow.db"
+            options = {"arguments": [name, uri], "env": server.variables}
+            with launched(folder, source, *OPTIONS, **options) as job:
+                assert job.wait(280) == 0
         assert (folder / "killed").exists()
         steps = list(range(first, first + 8))
         (run,) = wandb_runs(folder).values()
         assert [row[counter] for row in run if tag in row] == steps
         (written,) = folder.glob(events)
         assert [step for step, _ in tensorboard_values(written, tag)] == steps
-        assert len(mlflow_rows(tmp_path, "SELECT * FROM runs")) == runs
-        assert [step for step, _ in mlflow_values(tmp_path, "loss")][8 * (runs - 1) :] == steps
+        if name == "trainer":  # it logs asynchronously, so the server's failure is only printed
+            assert "Failed to log run data" in job.shown
+            assert server.steps("loss") == [steps[:-1]]
+        else:
+            assert len(mlflow_rows(folder, "SELECT * FROM runs")) == 1
+            assert [step for step, _ in mlflow_values(folder, "loss")] == steps

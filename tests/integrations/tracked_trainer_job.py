@@ -1,4 +1,4 @@
-"""Trainer or Lightning, by the argument, with all three trackers.  The rank is killed once."""
+"""Trainer or Lightning, by the first argument, with all three trackers.  One kill."""
 
 import os
 import signal
@@ -13,22 +13,24 @@ import wandb
 from lightning.pytorch import loggers
 
 import ftrain
+from ftrain.runtime.trackers.hooks import tracker_history
 
-STEPS, URI = 8, "sqlite:///../mlflow.db"
+STEPS, URI = 8, sys.argv[2]
 rows = [{"x": row} for row in torch.randn(STEPS, 4)]
 
 
-def kill_once(step, flush=lambda: None):
+def kill_once(step, flush):
     if step == 5 and not Path("killed").exists():
         Path("killed").touch()
         assert wandb.run.step >= 0  # an answer: the service has read all that was logged
         flush()
+        tracker_history().close()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Net(torch.nn.Linear):
     def forward(self, x):
-        kill_once(trainer.state.global_step)
+        kill_once(trainer.state.global_step, mlflow.flush_async_logging)
         return {"loss": super().forward(x).square().mean()}
 
 

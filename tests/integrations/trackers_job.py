@@ -18,6 +18,7 @@ from hydra.core.hydra_config import HydraConfig
 from torch.utils.tensorboard import SummaryWriter
 
 import ftrain
+from ftrain.runtime.trackers.hooks import tracker_history
 
 
 @dataclass
@@ -34,6 +35,7 @@ def kill(rank, *writers):
         assert wandb.run.step >= 0  # an answer: the service has read all that was logged
         for writer in writers:
             writer.flush()
+        tracker_history().close()
     first = not Path(f"killed{rank}").exists()
     dist.barrier()
     if first and dist.get_rank() == rank:
@@ -51,7 +53,8 @@ def main(config):
     writers = []
     if first:
         run = wandb.init(project="demo")
-        own = wandb.init(project="demo", id="mine", reinit="create_new")
+        run.config.update({"pid": os.getpid(), "labels": {0: "no"}})
+        own = wandb.init(project="demo", id="mine", reinit="create_new", mode="offline")
         mlflow.set_tracking_uri("sqlite:///mlflow.db")
         mlflow.start_run()
         mlflow.log_params({"pid": os.getpid(), "lr": 0.1})

@@ -1,11 +1,17 @@
-"""What is proposed about intervals, and when nothing is."""
+"""Which checkpoint interval the coordinator uses, and which it proposes."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
+from ftrain.comms.protocol.messages import NodeReport, NodeState, ProtectionCost, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.coordinator.checkpoint_interval import History, advise
+from ftrain.launch.common.events import WrittenData, parse_event
+from ftrain.launch.coordinator.checkpoint_interval import History, JobInterval, advise
+from ftrain.launch.exporter.collector import _protection_samples
+from ftrain.launch.reporting.status import protection_status
+from ftrain.launch.reporting.summary import RunSummary
 
 
 def event(kind: str, wall_s: float, launch: str = "a", **fields: Any) -> dict[str, Any]:
@@ -45,3 +51,34 @@ def test_nothing_is_said_without_knowledge_or_gain() -> None:
     assert advise(CheckpointConfig(enabled=False), known) == ""
     often = History(cost_s=0.01, incidents=3, elapsed_s=12.0)
     assert advise(CheckpointConfig(), often) == ""
+
+
+def test_the_interval_follows_the_slowest_node_and_status_and_a_new_coordinator_agree() -> None:
+    summary, told = RunSummary(), []
+    launch = summary.enter_launch("a", 0)
+    training = NodeReport(0, 1, 1, 1, NodeState.RUNNING, 1, "", "")
+    training = replace(training, protection=ProtectionCost(snapshot_steps=5))
+
+    def announce(notice):
+        summary.add(parse_event({"kind": notice.kind, "data": notice.data}))
+        told.append(notice.text)
+
+    def after_checkpoint(report, *nodes_s):
+        interval = JobInterval(CheckpointConfig(), launch, announce)
+        interval.hear(WrittenData(0, 0, VersionId(1, 5), seconds=800))  # a failed attempt
+        for node, seconds in enumerate(nodes_s):
+            interval.hear(WrittenData(0, node, VersionId(1, 7), seconds=seconds))
+        interval.published(VersionId(1, 7), [report])
+        return interval.current.every_s
+
+    assert after_checkpoint(replace(training, state=NodeState.DONE), 420) == 300
+    assert protection_status([], summary).lines() == told == []
+    assert after_checkpoint(training, 10, 420, 30) == after_checkpoint(training, 400) == 1680
+    (text,) = told
+    assert "every 1680 s (the last one took 420 s): set checkpoint.every_s" in text
+    status = protection_status([], summary)
+    assert status.lines() == ["checkpoints every 28.0 min, following their write time"]
+    assert list(_protection_samples(status)) == [("copy_interval_seconds", {"level": "disk"}, 1680)]
+    assert "1680 loses" in advise(CheckpointConfig(mtbf_s=3600.0), History(cost_s=0.5), 1680)
+    only_for_checkpoints = replace(training, protection=ProtectionCost())
+    assert after_checkpoint(only_for_checkpoints, 420) == 300

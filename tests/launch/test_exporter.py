@@ -167,10 +167,11 @@ def test_each_alert_fires_on_its_own_problem_only(tmp_path):
             "exp_samples": [{"labels": f'{{alertname="{rule["alert"]}"}}', "value": 1}],
         }
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
-    for interval_s, firing in (("300x70", [{"labels": "{}", "value": 1}]), ("2000x70", [])):
+    for interval_s, firing in (("300x70", [{"labels": "{}", "value": 2}]), ("2000x70", [])):
         series = [
-            {"series": 'ftrain_copy_age_seconds{level="parity"}', "values": "0+60x70"},
-            {"series": 'ftrain_copy_interval_seconds{level="parity"}', "values": interval_s},
+            {"series": f'ftrain_copy_{name}_seconds{{level="{level}"}}', "values": values}
+            for name, values in (("age", "0+60x70"), ("interval", interval_s))
+            for level in ("parity", "disk")
         ]
         check = {"expr": "count(ALERTS)", "eval_time": "70m", "exp_samples": firing}
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})

@@ -127,6 +127,30 @@ def test_a_healthy_job_has_no_lapse_despite_long_evaluations():
     assert not false_alarms()
 
 
+def test_checkpoints_and_uploads_may_be_as_rare_as_the_stretched_interval():
+    def train(seconds):
+        job.train(seconds // 10)
+        return {told["tier"] for told in job.told}
+
+    def announce(every_s):
+        job.summary.add(parse_event({"kind": "checkpoint_interval", "data": {"every_s": every_s}}))
+
+    job = Job(0)
+    job.config, job.broken = FtrainConfig(), {"checkpoint", "upload"}
+    job.update, job.step_s, job.every = 1, 10, {"snapshot": 1, "parity": 1}
+    announce(3600)
+    job.new_coordinator()
+    assert not train(3600)
+    announce(300)  # it may be heard of before the checkpoint that caused it
+    assert not train(2 * 3600 - 100)
+    assert train(200) == job.broken
+    job.copies["checkpoint"], job.told = job.step, []
+    train(20)
+    job.told.clear()
+    assert not train(800)
+    assert train(200) == {"checkpoint"}
+
+
 def test_the_time_of_many_restarts_in_a_row_is_no_lapse():
     for job in map(Job, SEEDS):
         job.broken, job.step_s = set(TIERS), 0.001

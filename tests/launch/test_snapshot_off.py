@@ -68,3 +68,45 @@ def test_checkpoints_follow_the_step_interval_and_are_logged_and_swept(launch):
     _requested, *steps = (e["version"]["step"] for e in events if e["kind"] == "published")
     assert steps == [13, 20]
     assert [v.step for v in DurableStore(launch.run_dir / "checkpoints").versions()] == [20]
+
+
+SLOW_WRITES = """
+import os, signal, time, types, torch, ftrain
+from pathlib import Path
+from ftrain.runtime.backends import standalone
+
+# On the backend's clock, a step takes 100 s and a write 60 s.
+clock, write = [0.0], standalone.StandaloneBackend._write_file
+standalone.time = types.SimpleNamespace(monotonic=lambda: clock[0])
+
+def slow_write(*arguments):
+    clock[0] += 60
+    return write(*arguments)
+
+standalone.StandaloneBackend._write_file = slow_write
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=20)
+for step, _ in session.steps():
+    (loss := model(torch.ones(2)).sum()).backward()
+    session.log(loss=loss)
+    optimizer.step()
+    optimizer.zero_grad()
+    clock[0] += 100
+    if step == 6 and os.path.exists("kill"):
+        os.unlink("kill")
+        while "checkpoint_interval" not in Path("run/events.jsonl").read_text():
+            time.sleep(0.02)
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+def test_slow_writes_stretch_the_default_interval_which_outlasts_a_restart(tmp_path):
+    (tmp_path / "kill").touch()
+    options = ("snapshot=off", "checkpoint.keep_last=9")
+    with launched(tmp_path, SLOW_WRITES, *options, settings=()) as launch:
+        assert launch.wait() == 0, launch.shown
+    assert launch.shown.count("now written every 600 s (the last one took 60 s)") == 1
+    steps = [version.step for version in DurableStore(launch.run_dir / "checkpoints").versions()]
+    assert sorted(steps) == [4, 11, 18, 20]

@@ -15,6 +15,7 @@ from serving import Rank, Serving, adopted, gone, until
 
 from ftrain.launch.common.children import children_of
 from ftrain.launch.worker import rank_main
+from ftrain.launch.worker.fork_server import PRELOADED
 from ftrain.launch.worker.messages import ForkRequest, RankSpec, ScriptEdited
 
 pytestmark = pytest.mark.may_leak("a server has a copy of itself ready, a new one after each fork")
@@ -177,6 +178,18 @@ def test_ranks_are_children_of_the_agent_in_groups_of_their_own(
     assert first[4] != second[4]
     assert first[5] != second[5]
     assert first[6] == second[6] == "1"
+
+
+def test_a_rank_imports_none_of_ftrain_before_its_script(server: Serving, place: Path) -> None:
+    script = f"""
+        import sys
+        names = list(sys.modules)  # in the order in which their imports ended
+        last = max(names.index(name) for name in {PRELOADED} if name in names)
+        print([name for name in names[last + 1 :] if name.startswith("ftrain")])
+    """
+    (rank,) = run(server, place, script)
+    assert rank.wait() == 0, rank.err
+    assert rank.out == "[]\n"
 
 
 def test_first_ddp_step_imports_nothing(server: Serving, place: Path) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import ctypes
 import faulthandler
 import os
+import subprocess
 import sys
 import tempfile
 import threading
@@ -26,6 +27,9 @@ from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.recovery.observer import STACK_SIGNAL
 
 BEAT_S = 0.02
+SPIN = (
+    "sh -c 'while kill -0 {}; do :; done' 2>/dev/null; true"  # in a grandchild, until the rank ends
+)
 
 
 def beat(page: TelemetryPage) -> None:
@@ -69,6 +73,19 @@ def train(page: TelemetryPage) -> None:
 
 def sleep_with_gil(page: TelemetryPage) -> None:
     ctypes.PyDLL(None).sleep(60)
+
+
+def compile_with_gil(page: TelemetryPage) -> None:
+    """In another thread, as in a GPU's backward."""
+    command = SPIN.format(os.getpid()).encode()
+    threading.Thread(target=ctypes.PyDLL(None).system, args=(command,)).start()
+
+
+def sleep_beside_a_worker_with_gil(page: TelemetryPage) -> None:
+    subprocess.Popen(SPIN.format(os.getpid()), shell=True)
+    time.sleep(0.05)
+    page[Word.STEP_BEGAN_NS] = time.monotonic_ns()
+    sleep_with_gil(page)
 
 
 def burn_with_gil(page: TelemetryPage) -> None:

@@ -16,7 +16,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     StepTimes,
     TelemetryReport,
 )
-from ftrain.comms.protocol.messages import RankFailure
+from ftrain.comms.protocol.messages import EarlierHangs, RankFailure
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
@@ -34,12 +34,12 @@ class Job:
         self.ranks, self.chance = ranks, random.Random(seed)
         self.now_s, self.step, self.epoch = 1000.0, 0, 1
         self.verdicts, self.losses, self.probes = [], [], 0
-        self.delays, self.silent = {}, set()
+        self.delays, self.silent, self.hangs = {}, set(), EarlierHangs()
 
     def report(self, rank, **fields):
         if rank not in self.silent:
             place = {"first_rank": rank, "local_world": 1, "world_size": self.ranks}
-            fields |= {"step_s": 0.1, "probe_address": f"node{rank}:1"}
+            fields |= {"step_s": 0.1, "probe_address": f"node{rank}:1", "hangs": self.hangs}
             self.take(TelemetryReport(node=rank, epoch=self.epoch, **place, **fields))
 
     def take(self, message):
@@ -374,9 +374,28 @@ def test_a_hung_loader_is_reported_and_restarted_once_for_each_step():
     assert not job.only().failures
     job.stall(31.0, *states)
     assert [[f.rank for f in found.failures] for found in job.verdicts] == [[], [3]]
-    job.epoch, job.verdicts = 2, []
-    job.stall(60.0, *states)
+    assert job.verdicts[1].failures[0].cause.endswith("(detection.loader_stall_s)")
+    job.epoch, job.verdicts, job.hangs = 2, [], EarlierHangs(1, 5)
+    job.stall(70.0, *states)
     assert not job.only().failures
+    assert "restarted at 1200 s (detection.user_stall_s, extended" in job.only().text
+
+
+def test_a_collective_that_has_timed_out_before_gets_longer():
+    job = Job(user_warn_s=8)
+    job.hangs = EarlierHangs(1, 5)
+    job.stall(7.5, *waiting(0, 1, 2, 3, step=5))
+    assert job.verdicts == []
+    job.stall(9.0, *waiting(0, 1, 2, 3, step=5))
+    assert "(detection.hang_s, extended" in job.only().failures[0].cause
+
+
+@pytest.mark.parametrize("idle", [False, True])
+def test_a_rank_that_compiles_with_an_open_transfer_is_not_deadlocked(idle):
+    job, compiling = Job(user_warn_s=4), receiving(3, 0, first_step=True, idle_s=idle)
+    compiling = replace(compiling, pending=(replace(compiling.pending[0], awaited=False),))
+    job.stall(6.0, *waiting(0, 1, 2, first_step=True, idle_s=1), compiling)
+    assert [found.text[:8] for found in job.verdicts] == ["deadlock"] * idle
 
 
 def test_a_watchdogs_finding_becomes_a_verdict_that_names_a_healthy_rank_too():

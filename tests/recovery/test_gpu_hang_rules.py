@@ -8,6 +8,7 @@ import pytest
 from test_diagnosis_rules import Job, stalled
 
 from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingCollective
+from ftrain.comms.protocol.messages import EarlierHangs
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
 from ftrain.launch.common.telemetry_log import TELEMETRY_FILE, read_telemetry
@@ -77,8 +78,18 @@ def a_gpu_whose_host_has_not_enqueued_the_collective_gets_longer(seed):
 def a_gpu_that_is_stuck_again_in_its_first_step_is_not_given_ten_minutes(seed):
     job = GpuJob(seed, user_warn_s=5)
     job.restarts_between(2, 3, job.behind())
-    job.epoch, job.verdicts = 2, []
+    job.epoch, job.verdicts, job.hangs = 2, [], EarlierHangs(1, 0)
     assert job.restarts_between(4, 6, job.behind(first_step=True)).ranks == (job.odd,)
+
+
+def a_long_kernel_gets_longer_after_each_restart(seed):
+    job = GpuJob(seed, user_warn_s=5, user_stall_s=12)
+    for count, timeout_s in enumerate((2.25, 5, 12)):
+        job.epoch, job.verdicts, job.hangs = count + 1, [], EarlierHangs(count, 0)
+        found = job.restarts_between(timeout_s - 0.5, timeout_s + 1, job.behind())
+        assert "(detection.hang_s" in found.text
+    job.epoch, job.verdicts, job.hangs = 4, [], EarlierHangs(1, 0)
+    job.restarts_between(23, 25, job.all_entered(waits=""))
 
 
 def a_gpu_that_others_wait_for_is_not_always_stuck(seed):
@@ -166,6 +177,7 @@ SCENARIOS = [
     a_stuck_gpu_is_the_only_suspect,
     a_gpu_whose_host_has_not_enqueued_the_collective_gets_longer,
     a_gpu_that_is_stuck_again_in_its_first_step_is_not_given_ten_minutes,
+    a_long_kernel_gets_longer_after_each_restart,
     a_gpu_that_others_wait_for_is_not_always_stuck,
     a_long_kernel_on_all_gpus_is_restarted_only_as_a_last_resort,
     a_gpu_may_wait_unseen_for_a_rank_that_evaluates,
@@ -209,6 +221,7 @@ BROKEN = {
         "step_s",
         property(lambda self: 0.0, lambda self, value: None),
     ),
+    "timeouts never grow": (HangRules, "_extended", lambda self, timeout, ranks: timeout),
     "no last resort": (HangRules, "_stalled_gpus", lambda self: None),
     "every absent rank is stuck": (HangRules, "_is_stuck", lambda *_: True),
     "an evaluation's backlog is a hang": (HangRules, "_has_enqueued", lambda *_: True),

@@ -40,6 +40,7 @@ class Does:
     recorded_wait: bool = False
     uses_gpu: bool = False
     gpu_has_work: bool = False
+    gpu_completes_kernels: bool = False
     stack_changes: bool = False
     holds_gil: bool = False
     idle_allowed: bool = False
@@ -66,6 +67,7 @@ HONEST = {
     "gets no core": Does(cpu=0, state="R"),
     "has a child that gets no core": Does(child_runnable=True),
     "waits for its GPU": Does(uses_gpu=True, gpu_has_work=True),
+    "runs short kernels": Does(uses_gpu=True, gpu_completes_kernels=True),
     "has declared its wait": Does(idle_allowed=True),
     "is stopped, which the watchdog reports": Does(state="T"),
     "has exited": Does(state="Z"),
@@ -87,6 +89,7 @@ class Rank:
             page[Word.MAIN_STACK] = now_s * does.stack_changes + hash(does) % 1000
             page[Word.MAIN_COLLECTIVES], page[Word.MAIN_USES_GPU] = does.collectives, does.uses_gpu
         page[Word.GPU_STALLED_NS] = does.gpu_has_work
+        page[Word.GPU_WORK_DONE] += does.gpu_completes_kernels
         if does.recorded_wait and not (tables := RankTables(page)).pending():
             tables.enqueue(tables.add_group(7, 0, 1, 2), 1, 0, 64, Status.AWAITED, 0)
         used_ns = int(does.cpu * chance.uniform(0.5, 1.5) * 1e9)

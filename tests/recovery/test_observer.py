@@ -117,8 +117,9 @@ def test_an_idle_restore_stalls_only_while_its_snapshot_manager_makes_no_progres
         assert (verdict.kind, verdict.action) == ("stall", "restart")
 
 
-def test_rank_asleep_with_the_gil_is_named() -> None:
-    with running("wait_in_collective", "sleep_with_gil") as ranks:
+@pytest.mark.parametrize("behaviour", ["sleep_with_gil", "sleep_beside_a_worker_with_gil"])
+def test_rank_asleep_with_the_gil_is_named(behaviour: str) -> None:
+    with running("wait_in_collective", behaviour) as ranks:
         [verdict] = ranks.watch(5)
         assert (verdict.rank, verdict.kind, verdict.action) == (1, "gil", "restart")
 
@@ -137,7 +138,8 @@ def test_ranks_that_all_wait_are_stalled() -> None:
 
 @pytest.mark.slow
 def test_slow_ranks_are_left_alone() -> None:
-    with running("wait_in_collective", "burn_with_gil", "burn", "write", "sleep") as ranks:
+    slow = "burn_with_gil", "compile_with_gil", "burn", "write", "sleep"
+    with running("wait_in_collective", *slow) as ranks:
         assert ranks.watch(1.5) == []
 
 

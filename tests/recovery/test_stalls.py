@@ -3,21 +3,21 @@
 import pytest
 
 from ftrain.comms.rank_tables import RankTables, Status
-from ftrain.comms.telemetry import TelemetryPage
+from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.recovery.protocol.watchdog import RankSample
 from ftrain.recovery.stalls import StallTracker
 
 POLL_NS = 250_000_000
 
 
-def watch(tracker, polls, io_bytes=0, cpu_ns=0, child_cpu_ns=0):
+def watch(tracker, polls, io_bytes=0, cpu_ns=0, child_cpu_ns=0, works=False):
     """The rank's state after so many polls, with these amounts between two of them."""
     for poll in polls:
         sample = RankSample(
             rank=0, gil_beat=poll + 1, io_bytes=poll * io_bytes, process_cpu_ns=poll * cpu_ns
         )
         state = tracker.update(
-            poll * POLL_NS, sample, 2 * POLL_NS, lambda p=poll: (p * child_cpu_ns, 0)
+            poll * POLL_NS, sample, 2 * POLL_NS, lambda p=poll: (p * child_cpu_ns, 0), works
         )
     return state
 
@@ -38,6 +38,17 @@ def test_logging_is_not_work_and_a_loader_workers_work_is(activity, idle):
     assert state.idle_s == (10 if idle else 0)
 
 
+def test_a_working_rank_is_stalled_only_if_it_or_its_gpu_waits():
+    page = TelemetryPage(-1)
+    tracker, tables = StallTracker(page), RankTables(page)
+    assert watch(tracker, range(5), works=True) is None
+    page[Word.GPU_STALLED_NS] = POLL_NS
+    assert watch(tracker, range(5, 7), works=True).idle_s == 0
+    page[Word.GPU_STALLED_NS] = 0
+    tables.enqueue(tables.add_group(7, 0, 1, 2), 1, 0, 64, Status.AWAITED, 0)
+    assert watch(tracker, range(7, 12), works=True).pending
+
+
 def test_an_enqueued_collective_is_progress():
     page = TelemetryPage(-1)
     tracker, tables = StallTracker(page), RankTables(page)
@@ -45,3 +56,9 @@ def test_an_enqueued_collective_is_progress():
     tables.enqueue(tables.add_group(7, 0, 1, 2), 1, 0, 64, Status.PENDING, 0)
     assert watch(tracker, range(5, 7)) is None
     assert [one.group for one in watch(tracker, range(7, 9)).pending] == [7]
+
+
+def test_a_rank_whose_diagnosis_has_failed_gives_no_evidence():
+    page = TelemetryPage(-1)
+    page[Word.DIAGNOSIS_FAILED] = 1
+    assert watch(StallTracker(page), range(41)) is None

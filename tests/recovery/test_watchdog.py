@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
-from watchdog_scenarios import SCENARIOS, healthy
+from watchdog_scenarios import SCENARIOS, WORK_SCENARIOS, healthy
 from watchdog_world import World, named
 
+from ftrain.comms.membership.protocol.records import MembershipHard, count_trouble
+from ftrain.comms.membership.protocol.roster import Trouble
+from ftrain.comms.protocol.messages import EarlierHangs, RankFailure
 from ftrain.comms.protocol.phases import Phase, Where
-from ftrain.recovery.protocol import watchdog
+from ftrain.configs.schema import DetectionConfig, LaunchConfig
+from ftrain.recovery.protocol import timeouts, watchdog
 from ftrain.recovery.protocol.watchdog import Verdict, Watchdog
 
 
@@ -37,8 +42,8 @@ def _no_majority(self: Watchdog) -> Iterator[Verdict]:
 
 
 BROKEN: list[tuple[str, object, str, object]] = [
-    ("no patience", watchdog, "_PATIENCE", 0.1),
-    ("the whole limit used up", watchdog, "_PATIENCE", 1.1),
+    ("no patience", timeouts, "HANG_SHARE", 0.1),
+    ("the whole limit used up", timeouts, "HANG_SHARE", 1.1),
     ("gaps count in full", watchdog, "_GAP_POLLS", 1e9),
     ("disk wait is a hang", watchdog, "_BUSY_STATES", frozenset()),
     ("any wake-up is progress", watchdog, "_IDLE_SHARE", 0.0),
@@ -57,15 +62,29 @@ BROKEN: list[tuple[str, object, str, object]] = [
     ("everybody joined", watchdog._Track, "joined", True),
     ("nobody joined", watchdog._Track, "joined", False),
 ]
+BROKEN_WORK: list[tuple[str, object, str, object]] = [
+    ("children and GPUs are ignored", watchdog._Track, "works", lambda *_: False),
+    ("work never ends", watchdog, "_WORK_TIMEOUTS", 10**9),
+    ("one sign of work lasts", watchdog, "_WORK_LASTS_NS", 10**10),
+    ("a log line is work", watchdog, "_CHILD_LOG_BYTES", 1),
+    ("nothing compiles", watchdog, "_FIRST_STEPS", 0),
+    ("a busy loop is always a compile", watchdog, "_FIRST_STEPS", 10**9),
+    ("a compile never ends", watchdog, "_COMPILE_TIMEOUTS", 10**9),
+    ("timeouts never grow", timeouts.Timeout, "extended", lambda self, *_: self),
+    ("timeouts grow at every step", EarlierHangs, "at", lambda self, step: self.count),
+]
 
 
-@pytest.mark.parametrize(("what", "owner", "name", "value"), BROKEN, ids=[row[0] for row in BROKEN])
+@pytest.mark.parametrize(
+    ("what", "owner", "name", "value"),
+    [pytest.param(*row, id=row[0]) for row in BROKEN + BROKEN_WORK],
+)
 @pytest.mark.slow
 def test_broken_variant_is_caught(
     what: str, owner: object, name: str, value: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owner, name, value)
-    for scenario in SCENARIOS:
+    for scenario in WORK_SCENARIOS if what in (row[0] for row in BROKEN_WORK) else SCENARIOS:
         try:
             scenario()
         except AssertionError:
@@ -104,4 +123,40 @@ def test_evidence_is_in_plain_words() -> None:
     world = World()
     world.set(1, state="T", phase=Phase.STEP)
     [verdict] = world.run(3)
-    assert verdict.evidence == "the process has been stopped by a signal for 2.5 s"
+    assert (
+        verdict.evidence == "the process has been stopped by a signal for 2.5 s (detection.hang_s)"
+    )
+    world = World(median_s=1.0, hangs=EarlierHangs(1, 10))
+    world.beating[1] = False
+    *_, verdict = (verdict for verdict in world.run(32) if verdict.action == "restart")
+    assert verdict.evidence.endswith(
+        "(detection.hang_steps, extended because this step has hung before)"
+    )
+
+
+@pytest.mark.parametrize(
+    ("needs_s", "attempts"), [(2, 1), (8, 2), (500, 3), (1000, 4), (10**4, None)]
+)
+def test_a_slow_step_passes_within_the_default_restarts_and_a_hang_does_not(needs_s, attempts):
+    """Native code sleeps with the GIL at step 10, in every attempt."""
+    hard, passed = MembershipHard(), None
+    while passed is None and hard.failures_in_row <= LaunchConfig().max_restarts:
+        hard = replace(hard, epoch=hard.epoch + 1)
+        world = World(ranks=1, config=DetectionConfig(poll_s=2), hangs=hard.hangs)
+        world.beating[0] = False
+        polls = (verdict for _ in range(needs_s // 2) for verdict in world.run(2))
+        if found := next((verdict for verdict in polls if verdict.action == "restart"), None):
+            trouble = Trouble((RankFailure(0, found.kind, found.evidence, 0),))
+            hard = count_trouble(hard, None, 10, trouble)
+        else:
+            passed = hard.epoch
+    assert passed == attempts
+
+
+def test_only_hangs_at_the_same_step_add_up():
+    hard, counts = MembershipHard(), []
+    for kind, step in (("gil", 10), ("signal", 0), ("stall", 11), ("gil", 9), ("gil", 50)):
+        trouble = Trouble((RankFailure(0, kind, "", 0),))
+        hard = count_trouble(replace(hard, epoch=hard.epoch + 1), None, step, trouble)
+        counts.append((hard.hangs.count, hard.hangs.step))
+    assert counts == [(1, 10), (1, 10), (2, 11), (3, 11), (1, 50)]

@@ -6,12 +6,14 @@ import random
 
 from watchdog_world import World, named
 
+from ftrain.comms.protocol.messages import EarlierHangs
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
 
 WAIT = {"where": Where.COLLECTIVE, "collectives": 21}  # joined one of step 10's two collectives
 MISSING = {"where": Where.COLLECTIVE, "collectives": 20}
 INSIDE = {"where": Where.BACKWARD, "collectives": 21}
+SHORT = DetectionConfig(poll_s=0.5, user_warn_s=4, gil_busy_s=6, user_stall_s=10)
 
 
 def stopped_is_noticed_within_the_limit() -> None:
@@ -338,6 +340,136 @@ def switched_off_it_says_nothing() -> None:
     assert world.run(10) == []
 
 
+def _restarts(world: World, seconds: float) -> list[tuple[int, str]]:
+    return [(v.rank, v.kind) for v in world.run(seconds) if v.action == "restart"]
+
+
+def a_compiler_that_runs_while_the_gil_is_held_is_work() -> None:
+    world = World(config=SHORT)
+    world.set(0, **WAIT)
+    world.beating[1], world.child_busy[1] = False, 1.0
+    assert _restarts(world, 100) == []
+    world.child_busy[1] = 0.0  # it hangs
+    assert _restarts(world, 2) == []
+    assert _restarts(world, 2) == [(1, "gil")]
+
+
+def a_child_that_gets_no_core_or_downloads_is_work_and_one_that_logs_is_not() -> None:
+    for runnable, nbytes, found in ((True, 0, []), (False, 10**5, []), (False, 100, [(0, "gil")])):
+        world = World(ranks=1, config=SHORT)
+        world.beating[0], restarts = False, []
+        for poll in range(20):
+            world.set(0, child_cpu_ns=1, child_io_bytes=poll * nbytes, child_runnable=runnable)
+            restarts += _restarts(world, 0.5)
+        assert restarts == found
+
+
+def a_peer_may_hold_the_gil_while_it_waits_for_the_compiling_rank() -> None:
+    for peer, found in (({"steps_done": 0}, []), ({"pending": True}, []), ({}, [(0, "gil")])):
+        world = World(config=SHORT)
+        world.set(0, **peer)
+        world.beating[0], world.child_busy[1] = False, 1.0
+        assert _restarts(world, 9) == found
+
+
+def a_peer_may_sleep_at_the_compilers_lock_file() -> None:
+    for steps_done, found in ((0, []), (10, [(0, "stall")])):
+        world = World(config=SHORT)
+        world.set(0, steps_done=steps_done)
+        world.child_busy[1] = 1.0
+        assert _restarts(world, 30) == found
+
+
+def a_compile_inside_backward_is_no_mismatch() -> None:
+    for way, steps_done in (("child_busy", 10), ("busy_elsewhere", 1)):
+        world = World(config=SHORT)
+        world.set(0, **INSIDE)
+        world.set(1, where=Where.BACKWARD, steps_done=steps_done)
+        getattr(world, way)[1] = 1.0
+        assert world.run(40) == []
+
+
+def a_rank_that_waits_in_a_collective_beside_a_new_child_still_waits() -> None:
+    world = World(config=SHORT)
+    world.set(0, **WAIT)
+    world.set(1, **MISSING)
+    world.child_busy[1] = 1.0
+    assert _restarts(world, 3.5) == [(1, "desync")]
+
+
+def a_working_gpu_or_child_is_left_alone_but_not_for_ever() -> None:
+    for way in ("gpu_busy", "child_busy"):
+        world = World(config=SHORT)
+        world.set(0, **WAIT)
+        getattr(world, way)[1] = 1
+        [warning] = world.run(360)
+        assert (
+            "it is working, which delays the restart (detection.user_stall_s)" in warning.evidence
+        )
+        assert _restarts(world, 11) == [(1, "stall")]
+
+
+def a_short_lived_child_now_and_then_only_delays_the_restart() -> None:
+    world, found = World(ranks=1, config=SHORT), []
+    for _ in range(3):
+        world.child_busy[0] = 1.0
+        found += _restarts(world, 0.5)
+        world.child_busy[0] = 0.0
+        found += _restarts(world, 4.5)
+    assert found == [(0, "stall")]
+
+
+def a_compile_in_the_first_steps_is_left_alone_but_not_for_ever() -> None:
+    for steps_done, beating, kind in ((0, True, "stall"), (2, False, "gil")):
+        world = World(ranks=1, config=SHORT)
+        world.set(0, steps_done=steps_done)
+        world.busy[0], world.beating[0] = 1.0, beating
+        assert _restarts(world, 55) == []
+        assert _restarts(world, 6)[:1] == [(0, kind)]
+
+
+def what_is_no_compile_gets_the_usual_timeout() -> None:
+    for busy, fields in (
+        (1.0, {"steps_done": 3}),  # a busy loop
+        (1.0, {"steps_done": 0, "gpu_behind": True}),  # the host spins on a stuck GPU
+        (0.0, {"steps_done": 0, "state": "D"}),
+        (0.0, {"steps_done": 0}),
+    ):
+        world = World(ranks=1, config=SHORT)
+        world.set(0, **fields)
+        world.busy[0] = busy
+        assert _restarts(world, 11.5) == [(0, "stall")]
+
+
+def each_hang_at_a_step_extends_its_timeouts() -> None:
+    for count, gil_s, stall_s in ((0, 2.25, 10), (1, 4.5, 20), (2, 10, 40), (3, 20, 80)):
+        for kind, timeout_s in (("gil", gil_s), ("stall", stall_s)):
+            world = World(ranks=1, config=SHORT, hangs=EarlierHangs(count, 10))
+            world.beating[0] = kind != "gil"
+            assert _restarts(world, timeout_s - 0.25) == []
+            assert _restarts(world, 2) == [(0, kind)]
+
+
+def a_step_that_has_hung_before_may_compute_or_transfer_for_longer() -> None:
+    world = World(config=SHORT, hangs=EarlierHangs(1, 10))
+    world.busy[0] = world.busy[1] = 1.0
+    assert _restarts(world, 65) == []
+    world = World(hangs=EarlierHangs(1, 10))
+    for rank in range(2):
+        world.set(rank, **WAIT)
+    assert world.run(29) == []
+    assert _restarts(world, 3) == [(0, "stall"), (1, "stall")]
+
+
+def later_steps_and_stopped_ranks_get_no_extension() -> None:
+    world = World(hangs=EarlierHangs(2, 9))
+    world.beating[1] = False
+    assert _restarts(world, 3) == [(1, "gil")]
+    world = World(hangs=EarlierHangs(2, 10))
+    world.set(1, state="T")
+    assert _restarts(world, 3) == [(1, "stopped")]
+
+
 def healthy_training_is_left_alone() -> None:
     healthy(seed=0, hours=0.2)
 
@@ -382,8 +514,11 @@ def _be_slow(world: World, slow: int, chance: random.Random) -> None:
     elif way < 0.22:  # a disk that does not answer
         world.set(slow, state="D")
         world.beating[slow], seconds = False, 8
+    elif way < 0.25:  # native code waits for a compiler
+        world.beating[slow], world.child_busy[slow], seconds = False, 1.0, 20
     assert world.run(seconds) == [], world.verdicts
     world.beating[slow], world.writing[slow], world.busy[slow] = True, 0, 0.0
+    world.child_busy[slow] = 0.0
     world.set(slow, state="S", phase=Phase.STEP)
 
 
@@ -392,3 +527,4 @@ SCENARIOS = [
     for name, value in list(globals().items())
     if getattr(value, "__module__", "") == __name__ and name != "healthy" and name[0] != "_"
 ]
+WORK_SCENARIOS = SCENARIOS[SCENARIOS.index(a_compiler_that_runs_while_the_gil_is_held_is_work) :]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
+from ftrain.comms.protocol.messages import EarlierHangs
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.watchdog import RankSample, Verdict, Watchdog
@@ -21,11 +22,12 @@ class World:
     config: DetectionConfig = field(default_factory=DetectionConfig)
     group: Iterable[int] | None = None  # all ranks, when others are on other nodes
     median_s: float = 0.1
+    hangs: EarlierHangs = field(default_factory=EarlierHangs)
 
     def __post_init__(self) -> None:
         self.now_ns = 17 * SECOND_NS
         group = range(self.ranks) if self.group is None else self.group
-        self.watchdog = Watchdog(self.config, group)
+        self.watchdog = Watchdog(self.config, group, self.hangs)
         self.samples = {
             rank: RankSample(
                 rank=rank,
@@ -43,6 +45,8 @@ class World:
         self.busy = dict.fromkeys(self.samples, 0.0)  # share of a core, main thread
         self.busy_elsewhere = dict.fromkeys(self.samples, 0.0)  # other threads
         self.writing = dict.fromkeys(self.samples, 0)  # bytes per second
+        self.child_busy = dict.fromkeys(self.samples, 0.0)  # a process started in this step
+        self.gpu_busy = dict.fromkeys(self.samples, False)
         self.verdicts: list[tuple[float, Verdict]] = []
         self.began_ns = self.now_ns
 
@@ -84,6 +88,8 @@ class World:
                 gil_beat=sample.gil_beat + (self.beating[rank] and not stopped),
                 main_cpu_ns=sample.main_cpu_ns + main_ns,
                 process_cpu_ns=sample.process_cpu_ns + main_ns + other_ns,
+                child_cpu_ns=sample.child_cpu_ns + int(self.child_busy[rank] * seconds * SECOND_NS),
+                gpu_work=sample.gpu_work + self.gpu_busy[rank],
                 io_bytes=sample.io_bytes + (0 if stopped else int(self.writing[rank] * seconds)),
             )
 

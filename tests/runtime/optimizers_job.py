@@ -182,8 +182,8 @@ def main(mode, steps, *kinds):
         found["momentum"] = digest(s["momentum"] for s in optimizers["equal"].state.values())
     if dist.get_rank() == 0:
         Path("digests.json").write_text(json.dumps(found))
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main(*sys.argv[1:])
+    dist.destroy_process_group()  # after DDP is freed: see CONTRIBUTING.md

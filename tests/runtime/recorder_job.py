@@ -124,6 +124,22 @@ def batched_transfers_are_pending_while_the_gpu_waits_for_them():
     assert collectives_enqueued() == before
 
 
+def no_tensor_of_a_collective_stays_allocated():
+    """For those that are awaited through a future or in C++, and not through ``Work.wait``."""
+    before = torch.cuda.memory_allocated()
+    for _ in range(3):
+        dist.all_reduce(values(2**18), async_op=True).get_future().wait()
+    dist._broadcast_coalesced(dist.group.WORLD, [values(2**18), values(2**18)], 2**30, 0)
+    deadline, kept_bytes = time.monotonic() + 60, 2**20
+    while kept_bytes >= 2**20:  # torch frees what it has kept in a later collective
+        assert time.monotonic() < deadline, kept_bytes
+        time.sleep(0.05)
+        most = torch.tensor(torch.cuda.memory_allocated() - before, device=device)
+        dist.all_reduce(most, dist.ReduceOp.MAX, async_op=True).wait()
+        kept_bytes = most.item()
+    telemetry.end_step(1, replicas_equal=False)
+
+
 def another_threads_collective_holds_up_no_training():
     if rank == 1:
         store.get("looked")
@@ -191,6 +207,7 @@ else:
         work.wait()
     settled()  # wait() blocks only the stream
     batched_transfers_are_pending_while_the_gpu_waits_for_them()
+    no_tensor_of_a_collective_stays_allocated()
 ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4, device=device))
 the_wait_for_a_late_rank_is_not_compute(ddp, 62)
 if backend != "gloo":

@@ -1,10 +1,13 @@
 """``ftrain.cached`` gives what the function would, and runs it again whenever that may differ."""
 
 import dataclasses
+import fcntl
 import os
 import random
 import sys
 import types
+from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,6 +15,9 @@ import torch
 import torch.distributed as dist
 
 import ftrain
+from ftrain.runtime.cache import dependencies
+from ftrain.runtime.cache.fingerprint import Fingerprint
+from ftrain.runtime.cache.results import load_result, save_result
 from ftrain.runtime.integrations import notices
 
 SCRIPT = """
@@ -101,29 +107,22 @@ def test_changed_arguments_code_and_values_run_again(run):
         assert [run(edited), run(edited)] == [(expected, True), (expected, False)], edit
 
 
-def test_the_command_line_and_natively_read_files_count(run, tmp_path, monkeypatch):
-    import pyarrow
-    import pyarrow.parquet
-
+def test_the_command_line_counts(run, monkeypatch):
     source = """
-import argparse, ftrain, pyarrow.parquet
+import argparse, ftrain
 
 @ftrain.cached
-def prepare(folder):
+def prepare():
     print("ran")
     parser = argparse.ArgumentParser()
     parser.add_argument("column")
-    return pyarrow.parquet.read_table(f"{folder}/a.parquet")[parser.parse_args().column].to_pylist()
+    return parser.parse_args().column
 
-result = prepare("shards")
+result = prepare()
 """
-    for column, values in (("x", [1]), ("x", [2, 3]), ("y", [2, 3])):
+    for column in "xy":
         monkeypatch.setattr(sys, "argv", ["train.py", column])
-        if column == "x":
-            table = pyarrow.table({"x": values, "y": [-one for one in values]})
-            pyarrow.parquet.write_table(table, tmp_path / "shards" / "a.parquet")
-        expected = values if column == "x" else [-2, -3]
-        assert [run(source), run(source)] == [(expected, True), (expected, False)]
+        assert [run(source), run(source)] == [(column, True), (column, False)]
 
 
 def test_changed_files_and_variables_run_again(run, tmp_path, monkeypatch):
@@ -226,6 +225,106 @@ def test_a_directory_that_cannot_be_written_is_a_warning(tmp_path, capsys):
     (tmp_path / "ftrain-runs").touch()
     assert ftrain.cached(os.path.basename)("a/b") == "b"
     assert "Not a directory" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        "cached.rank_environment",
+        "cached.Fingerprint",
+        "dependencies._mapped_files",
+        "dependencies._Recorder._note",
+        "dependencies._Recorder.finish",
+        "hooks._watched_module",
+        "cached.save_result",
+    ],
+)
+def test_an_error_in_the_cache_is_a_warning(target, tmp_path, monkeypatch, capsys, failed_features):
+    def read():
+        print("ran")
+        return Path("text").read_text()
+
+    Path("text").write_text("one")
+    originals = os.stat, sys.argv
+    monkeypatch.setattr(f"ftrain.runtime.cache.{target}", lambda *_: 1 / 0)
+    assert ftrain.cached(read)() == "one"
+    shown = capsys.readouterr()
+    assert shown.out == "ran\n"
+    assert "the optional feature cached has failed" in shown.err
+    failed_features.remove("cached")
+    assert os.stat is originals[0]
+    assert sys.argv is originals[1]
+    assert not dependencies.is_watching()
+    assert not list(tmp_path.rglob("*.call"))
+
+
+def test_the_function_s_own_error_is_raised(capsys):
+    original = os.stat
+    with pytest.raises(FileNotFoundError):
+        ftrain.cached(lambda: os.stat("absent"))()
+    assert os.stat is original
+    assert type(sys.modules[__name__]) is types.ModuleType
+    assert not capsys.readouterr().err
+
+
+def test_strings_cost_no_file_system_call_each():
+    Path("shards").mkdir()
+    Path("shards/7.bin").write_text("one")
+    texts = [text for n in range(3000) for text in (f"text {n}", f"a/{n}", f"shards/{n}.bin")]
+    assert Fingerprint(texts).files == {os.path.abspath("shards/7.bin")}
+    with mock.patch("os.stat", wraps=os.stat) as stat:
+        with mock.patch("os.listdir", wraps=os.listdir) as listdir:
+            assert ftrain.cached(len)(texts) == 9000
+        assert stat.call_count + listdir.call_count < 20 + len(set(dependencies.module_files()))
+
+
+def io_bytes():
+    """What this thread has read and written."""
+    return np.array(Path("/proc/thread-self/io").read_text().split()[1:4:2], int)
+
+
+def test_ranks_write_an_equal_result_once_and_read_it_once(monkeypatch):
+    size, counts = 2**23, []
+    build = ftrain.cached(lambda: torch.ones(size, dtype=torch.uint8))
+    monkeypatch.setenv("WORLD_SIZE", "3")
+    for rank in (0, 1, 2, 1):
+        monkeypatch.setenv("RANK", str(rank))
+        before = io_bytes()
+        assert build().sum() == size
+        counts.append(((io_bytes() - before) / size).round().tolist())
+    assert counts == [[0, 1], [0, 0], [0, 0], [1, 0]]
+
+
+def test_a_result_is_left_to_the_rank_that_is_writing_it_until_that_dies(tmp_path):
+    digest = save_result(tmp_path, "one")
+    (tmp_path / f"{digest}.pt").unlink()
+    with open(f"{digest}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert save_result(tmp_path, "one") == digest
+        assert not list(tmp_path.glob("*.pt"))
+    assert load_result(tmp_path, save_result(tmp_path, "one")) == "one"
+    assert os.listdir() == [f"{digest}.pt"]
+
+
+def test_results_that_differ_have_their_own_files_and_a_changed_bit_is_found(tmp_path):
+    base = torch.arange(4096, dtype=torch.int32).view(64, 64)
+    results = [base, base.t(), base[1:], base[:-1], base.view(torch.float32), base + 1]
+    results += [[base, base[:]], [base, base.clone()], base.numpy()]
+    digests = [save_result(tmp_path, result) for result in results]
+    assert len(set(digests)) == len(results)
+    for result, digest in zip(results, digests, strict=True):
+        torch.testing.assert_close(load_result(tmp_path, digest), result, rtol=0, atol=0)
+    content = bytearray((tmp_path / f"{digests[0]}.pt").read_bytes())
+    content[len(content) // 2] ^= 1
+    (tmp_path / f"{digests[0]}.pt").write_bytes(content)
+    with pytest.raises(ftrain.CorruptionError):
+        load_result(tmp_path, digests[0])
+
+
+def test_even_the_first_result_shares_no_memory_with_an_argument():
+    tokens = torch.zeros(4)
+    ftrain.cached(lambda tokens: tokens[:2])(tokens).add_(1)
+    assert not tokens.any()
 
 
 def test_a_result_in_place_of_a_function_is_refused():

@@ -18,6 +18,7 @@ from torch.autograd.profiler_legacy import profile
 from ftrain.comms.handoff import Handoff
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, RecoveryConfig
+from ftrain.runtime.features import switches
 from ftrain.runtime.initial_weights import mode, skipping
 from ftrain.runtime.initial_weights.record import Record
 
@@ -315,3 +316,19 @@ def test_a_small_model_is_not_watched(tmp_path):
         build()
         assert not torch.overrides._get_current_function_mode_stack()
     assert not os.path.exists(files.path)
+
+
+def test_an_error_in_a_restart_ends_the_rank_once_and_turns_skipping_off(
+    files, monkeypatch, failed_features
+):
+    with attempt(files, restores=False):
+        expected = build()
+    monkeypatch.setattr(Record, "state_after", lambda *_: 1 / 0)
+    with attempt(files, restores=True) as watching:
+        watching._record._fail = sys.exit
+        with pytest.raises(SystemExit, match="initializes them from now on"):
+            build()
+    failed_features.remove("skip_init")
+    switches.disable(())  # as in a new process
+    with attempt(files, restores=True):
+        assert torch.equal(build()[1].weight, expected[1].weight)

@@ -9,7 +9,7 @@ import torch
 
 import ftrain
 from ftrain.comms.errors import NumericsError
-from ftrain.runtime import entry
+from ftrain.runtime import rank_process
 from ftrain.runtime import session as session_module
 from ftrain.runtime.state.held_values import HeldValue
 
@@ -19,7 +19,7 @@ def launched(tmp_path, monkeypatch):
     """Makes a Session that takes itself for a launched rank with snapshots."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(session_module, "_current", None)
-    monkeypatch.setattr(entry, "launcher", SimpleNamespace)
+    monkeypatch.setattr(rank_process, "launcher", SimpleNamespace)
 
     def make(model, data):
         optimizer = torch.optim.SGD(model.parameters())

@@ -13,16 +13,16 @@ import torch
 from torch.utils.data import DataLoader
 
 import ftrain
-from ftrain.runtime import torch_interfaces as private
 from ftrain.runtime.collective_kernels import OPERATORS
+from ftrain.runtime.features import catalog as private
 
 ROOT = Path(__file__).parents[2]
 # Of Python, NumPy, Hydra and transformers.  The adapters' frameworks have a version check.
 NOT_TORCH = ("config", "integrations", "libraries", "trackers")  # they deal with other packages
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
-    _seed_seq _typeshed _tp_info _indices _values _local _ftrain_chooses_tags _get_layout
+    _seed_seq _typeshed _tp_info _indices _values _local _ftrain_undone _get_layout
     _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module
-    _init_weights"""
+    _init_weights _send_bytes"""
 OPTIONAL = (
     "_opt_called",  # only left out of a comparison
     "_dump_nccl_trace_json",  # of nccl_counts(), which is empty without it
@@ -138,7 +138,7 @@ def test_every_private_name_in_the_source_is_listed():
     assert {one.name for one in OPERATORS} <= listed
     unlisted = {}
     for path in (*ROOT.glob("runtime/**/*.py"), *ROOT.glob("checkpoint/**/*.py")):
-        if path.parent.name not in NOT_TORCH and path.stem != "torch_interfaces":
+        if path.parent.name not in NOT_TORCH and path.stem != "catalog":
             used, defined = private_names(ast.parse(path.read_text()))
             unlisted |= dict.fromkeys(used - defined, path.name)
             listed |= defined
@@ -175,5 +175,5 @@ def test_each_feature_is_checked_somewhere():
         for path in (ROOT / folder).rglob("*.py")
     )
     checked = " ".join(re.findall(r"(?:yield .*private\.|check\(\[).*", source))
-    names = [name for name, value in vars(private).items() if isinstance(value, private.Feature)]
+    names = [n for n, one in vars(private).items() if one in private.FEATURES and one.interfaces]
     assert [name for name in names if not re.search(rf"\b{name}\b", checked)] == []

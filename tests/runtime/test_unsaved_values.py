@@ -99,7 +99,7 @@ def in_function(body):
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch, capsys):
+def run(tmp_path, monkeypatch, capsys, failed_features):
     """Runs a script; returns its globals, the names in its warning, and the warning."""
     monkeypatch.setattr(session_module, "_current", None)
     scripts = []
@@ -112,7 +112,8 @@ def run(tmp_path, monkeypatch, capsys):
             given = {"STEPS": steps, "RUN_DIR": str(tmp_path / run_dir)}
             found = runpy.run_path(str(path), given | {"CLOSE": stack.enter_context}, "__main__")
         shown = capsys.readouterr().err
-        assert shown.count("check for unsaved values failed") == failures
+        assert shown.count("unsaved_values has failed") == failures
+        failed_features.discard("unsaved_values")
         warnings = re.findall(r"may change the results: (.*)", shown)
         assert len(warnings) <= 1
         return found, {name for one in warnings for name in one.split(", ")}, shown

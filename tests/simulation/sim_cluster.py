@@ -409,7 +409,7 @@ class Cluster:
             return
         roster, options = self.membership._roster, self.options
         there = {r.node for r in roster.present() if self._is_as_reported(r)}
-        if self.membership._handover.done:  # a node may have come back since the plan
+        if self.membership._final.handover.done:  # a node may have come back since the plan
             there &= self.survivors
         # A cut-off node's small state may still arrive after a node has stopped and reported.
         told = {r.node: r.held for r in roster.present()}

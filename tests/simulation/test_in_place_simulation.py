@@ -16,7 +16,7 @@ from ftrain.comms.membership.protocol.effects import Form
 from ftrain.comms.membership.protocol.elastic import ElasticPolicy
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.moves import Move
-from ftrain.comms.membership.protocol.parking import Parking, SurvivorParking
+from ftrain.comms.membership.protocol.parking import InPlace, Parking, SurvivorParking
 from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
 from ftrain.comms.protocol.messages import FailureKind, NodeState
 
@@ -180,8 +180,8 @@ MUTANTS = {
     "survivors have no timeout": (SurvivorParking, "advance", has_no_timeout, SLOW_ABORT),
     "any failure is of one rank": (parking, "_OF_ONE_RANK", tuple(FailureKind), DIFFER),
     "a standby has no timeout": (Move, "is_due", waits_for_the_standby, SLOW_STANDBY),
-    "a refusal is ignored": (Membership, "_refusal_to_join", lambda self: "", REFUSAL),
-    "a move is forgotten": (Membership, "_resume_move", lambda self: 0, SWAP_AND_NEW_COORDINATOR),
+    "a refusal is ignored": (InPlace, "hear_refusal", lambda *_: "", REFUSAL),
+    "a move is forgotten": (InPlace, "lost_move", lambda *_: None, SWAP_AND_NEW_COORDINATOR),
     "an abort is forgotten": (roster, "_place_fault", ignores_parked_nodes, FORGOTTEN_ABORT),
     "the leaving node donates nothing": (Membership, "_may_donate", lambda *_: False, SWAP),
     "a restart has no reason": (Form, "in_place", gives_no_reason, DIFFER),

@@ -47,8 +47,8 @@ class NeedsEveryNode(Membership):
 
 class DoesNotWaitForThePublication(Membership):
     def _saving(self):
-        if self._handover.tasks and (flush := self._checkpoint.round):
-            self._end_saved(flush.target.step)
+        if self._final.handover.tasks and (flush := self._checkpoint.round):
+            self._end(*self._final.end_saved(self._hard, flush.target.step))
         else:
             super()._saving()
 
@@ -56,7 +56,7 @@ class DoesNotWaitForThePublication(Membership):
 class GivesUpWhenAWriterDies(Membership):
     def _retry_flush(self, why):
         if "was lost" in why:
-            self._end_unsaved(why)
+            self._end(*self._final.end_unsaved(self._hard, why))
         else:
             super()._retry_flush(why)
 

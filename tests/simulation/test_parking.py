@@ -12,9 +12,8 @@ from sim_parking import draw_parking, simulate_parking
 from sim_schedule import Fault, Options, Schedule
 
 from ftrain.comms.membership.protocol.effects import Form
-from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.node import NodeMember, Phase
-from ftrain.comms.membership.protocol.parking import Parking
+from ftrain.comms.membership.protocol.parking import InPlace, Parking
 from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
 
 BAD = Fault(60, "bad_state")
@@ -124,7 +123,7 @@ def runs_any_formation(self, wanted, pursue=NodeMember._pursue_parked):
         (Parking, "advance", parks_at_the_lowest_boundary, quiet(BAD)),
         (Parking, "_members", ignores_a_refusal, VETO),
         (Form, "continues", ignores_the_earliest_step, NEW_EPOCH),
-        (Membership, "_parked_too_long", lambda self: False, STUCK),
+        (InPlace, "parked_too_long", lambda *_: False, STUCK),
         (NodeMember, "_run", forks_what_it_lacks, LOST),
         (NodeMember, "_pursue_parked", runs_any_formation, NEW_EPOCH),
         (NodeMember, "_pursue_parked", lambda self, wanted: None, quiet(BAD)),

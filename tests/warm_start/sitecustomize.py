@@ -8,6 +8,7 @@ _FLEET_COORDINATOR = "ftrain.launch.coordinator.fleet_coordinator"
 # What each of ftrain's processes imports before it does anything.
 _PROCESSES = {
     _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session ftrain.runtime.deepspeed.state"
+    " ftrain.runtime.integrations.automatic"
     " ftrain.runtime.monitor.main_thread ftrain.runtime.monitor.step_counter rank_caches",
     "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job"
     " ftrain.launch.supervisor.fleet ftrain.runtime.config.compose launcher_caches encodings.idna",

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from ftrain.comms.membership.protocol.effects import Obstacle
-from ftrain.comms.membership.protocol.handover import RETRY_TICKS_MAX, TRIES, keeping
+from ftrain.comms.membership.protocol.handover import TRIES, keeping
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.records import (
     EXIT_FAILED,
@@ -49,14 +49,14 @@ class ElasticPolicy:
 class ElasticMembership(Membership):
     """A :class:`Membership` that runs on ``policy.nodes_min`` to ``nodes`` nodes."""
 
-    _exit_with_older_checkpoint = EXIT_SAVED
-
     def __init__(self, *, policy: ElasticPolicy, **settings: Any) -> None:
         super().__init__(**settings)
         self._policy = policy
         self._nodes_max, self._nodes = self._nodes, len(self._hard.seats) or self._nodes
         self._blames_nodes = self._quarantine.policy.failures_max > 0
         self._quarantine.nodes_min = self._limits()[0]
+        self._final.retry_ticks = policy.timeout_ticks
+        self._final.exit_with_older_checkpoint = EXIT_SAVED
         self._now = 0
         self._since: dict[str, int] = {}  # when each wait began
         self._grows_from = 0  # no growth before this time
@@ -107,10 +107,10 @@ class ElasticMembership(Membership):
 
     def _gathering(self) -> None:
         """No rank is alive: go on with as many nodes as there are."""
-        if self._ending:
+        if self._hard.ending:
             super()._gathering()
             return
-        self._final_step = 0  # a smaller job saves the end of the run
+        self._final.final_step = 0  # a smaller job saves the end of the run
         present, seats = self._staying(), self._hard.seats
         self._quarantine.review(present, self._hard.epoch)
         admitted = self._quarantine.admitted(present)
@@ -120,11 +120,10 @@ class ElasticMembership(Membership):
         size = self._size_for(min(high, len(admitted)))
         checking = self._quarantine.checking(present)
         if size == len(seats) >= low and not (checking and size < high):
-            self._wait_ticks = 0 if self._handover.failed else self._wait_ticks  # no retry
+            self._wait_ticks = 0 if self._final.handover.failed else self._wait_ticks  # no retry
             super()._gathering()
             return
-        self._parking = self._move = None  # parked ranks can't change their number
-        self._fallback = "the number of nodes may change"
+        self._in_place.cancel("the number of nodes may change")
         # A new coordinator has not heard of all nodes yet.
         unknown = [*checking, *(self._roster.unheard() if seats else ())]
         self._vacancies = 0 if unknown else max(0, low - size)
@@ -187,11 +186,6 @@ class ElasticMembership(Membership):
         self._roster.amend(self._of_this_size)
         self._grant()
 
-    def _grant(self) -> None:
-        self._since.clear()
-        self._change_size(growing=False)
-        super()._grant()
-
     def _announce_size(self, formation: Formation) -> None:
         nodes, before, ranks = self._nodes, self._hard.size.formed, formation.world_size
         ranks_before = ranks // nodes * before
@@ -215,21 +209,11 @@ class ElasticMembership(Membership):
 
     # ------------------------------------------------------------------ the handover
 
-    def _handover_done(self) -> None:
-        """If every snapshot has failed, they are tried again until the timeout."""
-        failed, timeout_ticks = self._handover.failed, self._policy.timeout_ticks
-        given_up = any(failed.count(one) >= TRIES for one in failed if one)
-        super()._handover_done()
-        if given_up and not self._ending and (waited := self._waited("handover")) < timeout_ticks:
-            failed.clear()  # what is in the way may pass, or the lost node may return
-            self._handover.done = False
-            self._wait_ticks = min(RETRY_TICKS_MAX, timeout_ticks - waited)
-
     def _handover_failed(self, version: VersionId | None, why: str) -> None:
         super()._handover_failed(version, why)
-        if self._ending:
+        if self._hard.ending:
             return
-        tries, waited = len(self._handover.failed), self._waited("handover")
+        tries, waited = len(self._final.handover.failed), self._final.handover.failing_ticks
         why = f"the newest snapshot could not be saved: {why}"
         if tries >= TRIES and self._can_keep_size():
             self._grows_from, self._wait_ticks = self._now + self._policy.timeout_ticks, 0
@@ -245,12 +229,15 @@ class ElasticMembership(Membership):
 
     def _enter(self, event: Event, reason: str) -> None:
         paused = self._phase is Phase.PAUSING and event in (Event.ENDED, Event.BROKEN)
-        if paused and not (self._ending or self._hard.incident):  # to grow, and nothing failed
+        if paused and not (self._hard.ending or self._hard.incident):  # to grow, and nothing failed
             hard = end_on_purpose(self._hard, self._committed.newest)
             step = max(self._reached, self.counted_step)
             self._hard = begin_incident(hard, self._arrivals(), self._places, step)
             self._quarantine.check_all(self._roster.present())
         super()._enter(event, reason)
+        if event is Event.COMPLETE:
+            self._since.clear()
+            self._change_size(growing=False)
         if self._phase is Phase.RUNNING and self._hard.size.proven != self._nodes:
             self._change_size(proven=self._nodes)
 
@@ -272,7 +259,7 @@ class ElasticMembership(Membership):
     def _watch_arrivals(self) -> None:
         """Once per tick: grow when the job can be filled, or the last call is over."""
         room = self._limits()[1] - self._nodes
-        active = self._phase in (Phase.STARTING, Phase.RUNNING) and not self._ending
+        active = self._phase in (Phase.STARTING, Phase.RUNNING) and not self._hard.ending
         if not (room > 0 and active) or self._hard.size.growing or self._now < self._grows_from:
             return
         newcomers, states = self._newcomers(), {r.state for r in self.member_reports()}
@@ -294,7 +281,7 @@ class ElasticMembership(Membership):
 
     def _pausing(self) -> None:
         # A script without a Session got SIGTERM, which it may ignore.
-        terminated = self.counted_step >= 0 and not self._ending
+        terminated = self.counted_step >= 0 and not self._hard.ending
         if terminated and self._waited("exit") > self._save_reserve_ticks:
             self._enter(Event.BROKEN, "the script did not exit on SIGTERM")
         else:
@@ -310,9 +297,9 @@ class ElasticMembership(Membership):
             return
         self._drains.tick(r for r in self._roster.present() if r.signals)
         leaving = set(self._drains.longer_than(self._drain_ticks)).intersection(self.members)
-        if not leaving or self._ending or self._phase not in (Phase.STARTING, Phase.RUNNING):
+        if not leaving or self._hard.ending or self._phase not in (Phase.STARTING, Phase.RUNNING):
             return
-        if all(report.state is not NodeState.DONE for report in self.member_reports()):
+        if not self._any_done():
             self._drain(sorted(leaving))
 
     # ------------------------------------------------------------------ sizes that do not work

@@ -29,6 +29,16 @@ class HandoverState:
     holders: set[int] = field(default_factory=set)
     missing: str = ""  # why they can complete nothing at all
     failed: list[VersionId | None] = field(default_factory=list)  # one for each failure
+    failing_ticks: int = -1  # since the first failure; -1: there was none
+
+    @property
+    def settled(self) -> bool:
+        """Whether the disk has all that a snapshot which the nodes can complete would save."""
+        return self.done and not self.missing
+
+    def tick(self) -> None:
+        """One unit of logical time has passed."""
+        self.failing_ticks += self.failing_ticks >= 0
 
     def covers(self, present: Sequence[NodeReport]) -> bool:
         """Whether it is done, and no node with snapshots has returned since."""
@@ -49,6 +59,7 @@ class HandoverState:
     def fail(self, version: VersionId | None) -> int:
         """Count a failure to write ``version``; returns the ticks until the next try."""
         self.failed.append(version)
+        self.failing_ticks = max(0, self.failing_ticks)
         return min(_RETRY_TICKS << min(len(self.failed) - 1, 6), RETRY_TICKS_MAX)
 
 

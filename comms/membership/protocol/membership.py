@@ -28,6 +28,8 @@ to a number that changes.
 * With ``in_place``, the survivors of a failure park too, and only the other ranks get new
   processes.  A swap or drain then begins as a :class:`Move`, while the ranks still train.
 
+:class:`InPlace` owns the state of parking and moves, and :class:`FinalSave` that of the last
+checkpoint and of handovers.  Neither changes ``hard`` or the phase.
 Only :meth:`Membership._enter` changes the phase, along ``transitions.TRANSITIONS``.
 """
 
@@ -54,23 +56,19 @@ from ftrain.comms.membership.protocol.effects import (
     Form,
     Handover,
     Obstacle,
-    PlanHandover,
 )
 from ftrain.comms.membership.protocol.flush import CheckpointCommit, due
-from ftrain.comms.membership.protocol.handover import TRIES, HandoverState, holders_of
-from ftrain.comms.membership.protocol.moves import Move
+from ftrain.comms.membership.protocol.handover import TRIES
 from ftrain.comms.membership.protocol.node_ranks import (
-    NOBODY,
     assign_node_ranks,
     describe_changes,
     vacant_node_ranks,
 )
-from ftrain.comms.membership.protocol.parking import Parking, SurvivorParking
+from ftrain.comms.membership.protocol.parking import InPlace
 from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
 from ftrain.comms.membership.protocol.records import (
     EXIT_FAILED,
     EXIT_FORCED,
-    EXIT_SAVED,
     MembershipHard,
     begin_incident,
     close_incident,
@@ -118,10 +116,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.protocol.ready import Address, Ready
 from ftrain.comms.protocol.waits import Wait
 
-_SAVE_TRIES = 3
 _WRITE_PAUSE_TICKS = 10  # before the end of the run is tried to be written again
-_COMMIT_TICKS = 100  # that a snapshot has to be committed in once the ranks have ended
-_NEW_COORDINATOR = "the coordinator was replaced"
 _RUNS = (NodeState.RUNNING, NodeState.DONE)
 _Awaited = tuple[str, float, str]  # what, the ticks until the deadline, and its setting
 
@@ -139,8 +134,6 @@ class Membership:
     :class:`Directive` to node numbers; its effects are :class:`Form`, :class:`PlanHandover`,
     :class:`Publish`, :class:`Discard`, :class:`Incident`, :class:`Announce`, :class:`EndJob`.
     """
-
-    _exit_with_older_checkpoint = EXIT_FAILED  # of a stop at which no snapshot is complete
 
     def __init__(
         self,
@@ -169,7 +162,6 @@ class Membership:
         self._max_restarts = max_restarts
         self._resend_ticks = resend_ticks
         self._grace_ticks, self._save_reserve_ticks = grace_ticks, grace_ticks // 2
-        self._save_at_end = save_at_end
         self._roster = Roster(nodes + spares, lease_ticks)
         self._hard = MembershipHard.of_launch(hard, launch)
         if self._hard is not hard:
@@ -186,9 +178,7 @@ class Membership:
         self._kept = 0  # ... of which a rank set out to keep the version
         self._checkpoint = CheckpointCommit(flush_ticks, flush_margin, self._emit)
         self._checkpoint.full_copies = full_copies
-        self._handover = HandoverState()
-        self._end_tries = 0
-        self._final_step = 0  # at which every rank was done before a node was lost
+        self._final = saving.FinalSave(self._committed, enabled=save_at_end)
         self._wait_ticks = 0  # before forming again after a formation could not be made
         policy = quarantine or QuarantinePolicy()
         self._quarantine = Quarantine(
@@ -197,13 +187,7 @@ class Membership:
         self._drains, self._drain_ticks = Drains(drain_ticks >= 0), drain_ticks
         self._blames_nodes = spares > 0 and policy.failures_max > 0
         self._vacancies = self._vacant_ticks = 0  # node ranks for which no node is in sight
-        self._savers: tuple[int, ...] = ()  # write the last checkpoint, if not the members
-        self._parking: Parking | None = None  # until the next epoch runs
-        self._move: Move | None = None  # likewise
-        self._in_place = in_place
-        # Why the open incident is not recovered in place.
-        self._fallback = _NEW_COORDINATOR if self._hard.formations else ""
-        self._refused = ""  # why no new rank can join parked ones, so that none tries again
+        self._in_place = InPlace(policy, enabled=in_place, resumed=self._hard.formations > 0)
         formation = self._hard.formation
         self._phase = Phase.RECOVERING if formation else Phase.GATHERING
         self._places: tuple[NodePlace, ...] = formation.places if formation else ()
@@ -257,15 +241,14 @@ class Membership:
         if self._checkpoint.request.waits is not None and self._can_save(kept=True):
             self.request_flush(kept=True)
         self._outbox.tick()
-        if self._parking is not None:
-            self._parking.ticks_left -= 1
-        if self._move is not None:
-            self._move.ticks_left -= 1
+        self._in_place.tick()
+        self._final.handover.tick()
         ending = self._phase is Phase.PAUSING or (self._hard.giving_up and self._hard.ended < 0)
         if ending and self._hard.stop_cause:
             self._grace_ticks -= 1
             if self._grace_ticks < 0 and self._hard.giving_up:
-                self._end_unsaved("what memory holds could not be saved within launch.stop_grace_s")
+                why = "what memory holds could not be saved within launch.stop_grace_s"
+                self._end(*self._final.end_unsaved(self._hard, why))
         self._watch_nodes()
         self._watch_drains()
         self._advance()
@@ -303,8 +286,7 @@ class Membership:
             step = formation.restore.version.step if formation.restore.version else 0
             self._hard = saving.formed(self._hard, formation, self._reached, step)
             self._reached = self._kept = step
-            if self._parking is not None:
-                self._parking.ticks_left = self._quarantine.policy.stop_ticks
+            self._in_place.formed()
             self._checkpoint.request.renew(VersionId(epoch, step))
             self._enter(Event.FORMED, f"generation {epoch}: {formation.restore.reason}")
         self._advance()
@@ -313,18 +295,18 @@ class Membership:
         """Answer to :class:`PlanHandover`."""
         if self._phase is not Phase.SAVING or epoch != self._hard.epoch:
             return
-        if isinstance(handover, Obstacle) and handover.lasting and self._ending:
-            self._end_unsaved(handover.why)
+        if isinstance(handover, Obstacle) and handover.lasting and self._hard.ending:
+            self._end(*self._final.end_unsaved(self._hard, handover.why))
         elif isinstance(handover, Obstacle):
             self._handover_failed(None, handover.why)
         elif handover.version is None:
             self._hard = replace(self._hard, durable=handover.checkpoint)
-            self._handover.missing = handover.missing
-            self._handover_done()
+            retry_ticks = self._final.nothing_to_write(self._hard, handover.missing)
+            self._wait_ticks = retry_ticks or self._wait_ticks
+            self._enter(Event.SAVED, "no newer snapshot can be saved")
         else:
             self._hard = replace(self._hard, durable=self._hard.durable or handover.checkpoint)
-            self._handover.tasks = dict(handover.tasks)
-            self._savers = tuple(self._handover.tasks)
+            self._final.assign(handover.tasks)
             self._explain(f"saving {handover.reason}")
             self._aim_at(handover.version)
         self._advance()
@@ -338,7 +320,7 @@ class Membership:
             self.publish_failed(f"step {version.step} was withdrawn")
             return
         self._checkpoint.published(version)
-        self._handover.done = bool(self._handover.tasks)
+        self._final.published()
         self._hard = replace(self._hard, durable=version)
         self._say(
             "info", f"step {version.step} is checkpointed", {"step": version.step, "fence": fence}
@@ -384,11 +366,12 @@ class Membership:
             return f"the job is {self._phase.value}"
         if node not in self.members:
             return f"node {node} has no ranks"
-        if any(r.state is NodeState.DONE for r in self.member_reports()):
+        if self._any_done():
             return "the job is finishing"
-        taken = {*self._next_seats()} - {*self.members} if self._move else set()
+        moving = self._in_place.move is not None
+        taken = {*self._next_seats()} - {*self.members} if moving else set()
         present, refusal = [r for r in self._staying() if r.node not in taken], ""
-        if self._move is None or not self._quarantine.entry(node):
+        if not (moving and self._quarantine.entry(node)):
             refusal = self._quarantine.swap_requested(node, epoch, cause, present, self.members)
         if not refusal:
             trouble = Trouble(nodes=((node, f"was replaced: {cause}"),))
@@ -450,14 +433,11 @@ class Membership:
     # ------------------------------------------------------------------ phases
 
     def _enter(self, event: Event, reason: str) -> None:
-        if self._phase is Phase.SAVING:
-            self._handover.tasks = None
-        self._phase = after(self._phase, event)
-        if event not in (Event.ALL_STOPPED, Event.COMPLETE, Event.FORMED):
-            self._parking = self._move = None
+        before, self._phase = self._phase, after(self._phase, event)
+        self._final.entered(before, self._phase)
+        self._in_place.entered(event)
         if self._phase in (Phase.STOPPING, Phase.GATHERING):
             self._checkpoint.abort()
-            self._savers = ()
         self._vacancies = 0
         self._explain(reason)
 
@@ -531,7 +511,7 @@ class Membership:
         """No rank is alive; wait until each seat has a node, then grant the next epoch."""
         self._follow_parking()
         self._places = self._hard.formation.places if self._hard.formation else ()
-        if self._ending:
+        if self._hard.ending:
             self._save_from_memory()
             return
         present = self._staying()
@@ -540,13 +520,13 @@ class Membership:
         expected = [*self._roster.unheard(), *self._quarantine.checking(present)]
         empty = vacant_node_ranks(self._hard.seats, self._nodes, admitted, expected)
         self._vacancies = 0 if expected else len(empty)
-        if empty and self._final_step and not expected:
+        if empty and self._final.final_step and not expected:
             self._save_the_end()
         elif empty:
             missing = name_some([self._why_missing(node) for node in empty], "; ")
             what = f"{self._nodes} node{'s' * (self._nodes > 1)}: {missing}"
             self._await_nodes(what, *self._vacancy_deadline(empty))
-        elif not self._stopped():
+        elif not self._in_place.stopped(self._roster, self._hard.epoch):
             self._explain("waiting for the nodes to have no rank alive")
         elif self._checkpoint.publishing is None and self._wait_ticks == 0:
             self._grant()
@@ -565,7 +545,7 @@ class Membership:
         return ticks - self._vacant_ticks, key
 
     def _grant(self) -> None:
-        self._handover, self._final_step = HandoverState(), 0
+        self._final.reset()
         present, last = self._roster.present(), self._hard.seats
         epoch = max(self._hard.epoch, *(r.epoch for r in present)) + 1
         seats = assign_node_ranks(last, self._nodes, self._quarantine.admitted(self._staying()))
@@ -582,10 +562,7 @@ class Membership:
         donors = places_of(r for r in present if r.node not in seated and self._may_donate(r))
         restarts, replay = self._hard.restarts, self._hard.replay
         form = Form(epoch, self._places, present, restarts, self._reached, donors, replay)
-        parked = self._parking.parked(present) if self._parking else None
-        fallback = self._fallback or "no ranks were left to keep"
-        wanted = self._in_place and self._hard.incident is not None
-        self._emit(replace(form, parked=parked, fallback=fallback if wanted else ""))
+        self._emit(self._in_place.offer(form, recovery=self._hard.incident is not None))
 
     def _may_donate(self, report: NodeReport) -> bool:
         reachable = report.smp_address not in ("", *self._hard.unreachable)
@@ -611,10 +588,9 @@ class Membership:
             self._enter(Event.ALL_RUN, f"generation {self._hard.epoch} runs")
         elif self._hard.stop_cause:
             self._enter(Event.STOP_ASKED, f"stopping before a step: {self._hard.stop_cause}")
-        elif self._parked_too_long():
+        elif self._in_place.parked_too_long(self.member_reports()):
             self._enter(Event.BROKEN, "parked ranks did not exit")
-        elif refusal := self._refusal_to_join():
-            self._fallback = self._refused = refusal
+        elif refusal := self._in_place.hear_refusal(self._hard.formation, self.member_reports()):
             self._hard = end_on_purpose(self._hard, self._committed.newest)
             self._enter(Event.BROKEN, refusal)
 
@@ -624,7 +600,7 @@ class Membership:
         done = self._all_done() and all(r.stopped_at < 0 for r in self.member_reports())
         self._watch_replay(finished=done and not trouble)
         if trouble:
-            self._final_step = self._kept if done and self._save_at_end else 0
+            self._final.final_step = self._kept if done and self._final.enabled else 0
             self._break(trouble)
         elif done:
             self._finish()  # also when a stop was asked for: there is nothing left to stop
@@ -636,46 +612,28 @@ class Membership:
     def _all_done(self) -> bool:
         return all(r.state is NodeState.DONE for r in self.member_reports())
 
+    def _any_done(self) -> bool:
+        return any(r.state is NodeState.DONE for r in self.member_reports())
+
     def _finish(self) -> None:
         """Every rank ended by itself: the last version goes to the durable level, then all is over.
 
         Without it, the same command would train the end of the run once more.
         """
-        durable = self._hard.durable if self._hard.durable != self._hard.incomplete else None
-        # What is committed may not have been heard of yet: ranks can end right behind a capture.
-        target = VersionId(self._hard.epoch, self._kept)
-        saves = self._save_at_end and self._hard.snapshots
-        if not saves or self._kept <= (0 if durable is None else durable.step):
+        final, hard, kept = self._final, self._hard, self._kept
+        assert hard.formation is not None
+        if not final.lacks_end(hard, kept):
             self._end(0, "every rank is done")
         elif self._checkpoint.busy(self._reached, preempt=False):
             self._watch_flush()
-        else:
-            if self._end_tries and self._committed.newest is not None:
-                target = self._committed.newest  # the last one can't be had: what there is instead
-            saved = durable is not None and durable >= target
-            if saved or self._end_tries >= _SAVE_TRIES:
-                self._final_save_failed(durable)
-                return
-            if self._wait_ticks:
-                return
-            if self._hard.formation is not None:
-                self._savers = saving.stand_ins(
-                    self._hard.formation, self._roster.present(), target
-                )
-            self._aim_at(target)
-            self._end_tries += 1
-
-    def _final_save_failed(self, durable: VersionId | None) -> None:
-        """If the ranks have taken no snapshot since their restore, a new node has none to write.
-        The others can complete it in a handover."""
-        formation = self._hard.formation
-        assert formation is not None
-        plan = formation.restore
-        restored = plan.in_memory and plan.version is not None and plan.version.step == self._kept
-        if restored and self._reached > self._kept and not {*self._writers} <= {*plan.sources}:
+        elif (target := final.end_target(hard, kept)) is not None:
+            if not self._wait_ticks:
+                final.try_end(hard.formation, self._roster.present(), target)
+                self._aim_at(target)
+        elif final.end_needs_handover(hard.formation.restore, self.members, kept, self._reached):
             self._give_up(Event.BROKEN, 0, "every rank is done")
         else:
-            self._end(EXIT_FAILED, saving.unsaved_end(self._kept, durable, self._checkpoint.error))
+            self._end(EXIT_FAILED, saving.unsaved_end(kept, hard.complete, self._checkpoint.error))
 
     def _stopping(self) -> None:
         """Every present node ends its ranks; only then may anything new begin."""
@@ -685,7 +643,7 @@ class Membership:
                 self._hard = begin_incident(self._hard, losses, self._places, self._reached)
             self._hear_failed_step(trouble)
             mistakes = trouble.mistakes()
-            if mistakes and not (self._hard.stop_cause or self._hard.giving_up):
+            if mistakes and not self._hard.ending:
                 self._give_up(None, mistakes.exit_code, mistakes.words(self._places))
                 return
         # A new coordinator must know its spares before it judges a replay.
@@ -693,20 +651,18 @@ class Membership:
         self._follow_parking()
         if unheard:
             self._await_reports(unheard)
-        elif self._stopped():
+        elif self._in_place.stopped(self._roster, self._hard.epoch):
             self._judge()
             if self._phase is Phase.STOPPING:
-                self._enter(
-                    Event.ALL_STOPPED, "no rank trains" if self._parking else "no rank is alive"
-                )
+                parked = self._in_place.parking is not None
+                self._enter(Event.ALL_STOPPED, "no rank trains" if parked else "no rank is alive")
 
     def _pausing(self) -> None:
         """Agree on a boundary that no rank has passed, and let all ranks end there."""
         if trouble := self._trouble(started=True):
             self._break(trouble)
             return
-        saves = self._save_at_end and self._hard.snapshots
-        if saves and self._grace_ticks < self._save_reserve_ticks:
+        if self._final.saves_snapshots(self._hard) and self._grace_ticks < self._save_reserve_ticks:
             self._enter(Event.BROKEN, "no step ended in time: saving the newest snapshot")
             return
         reports = self.member_reports()
@@ -732,13 +688,13 @@ class Membership:
 
     def _saving(self) -> None:
         """A handover is written, or the boundary at which the ranks have paused."""
-        flush, durable, handover = self._checkpoint.round, self._hard.durable, self._handover
+        flush, durable, handover = self._checkpoint.round, self._hard.durable, self._final.handover
         if flush is None or self._checkpoint.publishing is not None:
             return
         paused = handover.tasks is None
         saved = (durable is not None and durable >= flush.target) if paused else handover.done
-        if saved and durable is not None and self._ending:
-            self._end_saved(durable.step)
+        if saved and durable is not None and self._hard.ending:
+            self._end(*self._final.end_saved(self._hard, durable.step))
         elif saved and durable is not None:
             handover.failed.clear()
             self._enter(Event.SAVED, f"step {durable.step} is saved")
@@ -752,78 +708,21 @@ class Membership:
     @property
     def keeps_ranks(self) -> bool:
         """Whether ranks are parking so that others can be replaced."""
-        return self._parking is not None and self._parking.reason is not Park.ROLLBACK
-
-    def _begin_parking(self, trouble: Trouble, *, running: bool) -> None:
-        formation, policy = self._hard.formation, self._quarantine.policy
-        all_alive = not trouble.nodes and all(r.can_park for r in self.member_reports())
-        self._fallback = self._why_not_in_place(running=running)
-        if formation is None or policy.health_checks:
-            return
-        if all_alive or not self._in_place:
-            self._parking = Parking(formation, policy.stop_ticks)
-        elif not self._fallback:
-            self._parking = SurvivorParking(formation, policy.stop_ticks)
-
-    def _why_not_in_place(self, *, running: bool) -> str:
-        """What rules out keeping some ranks while others get new processes."""
-        obstacles = {
-            self._refused: self._refused,
-            "detection.health_command needs idle GPUs": self._quarantine.policy.health_checks,
-            "there are no snapshots in memory": not self._hard.snapshots,
-            "the script runs no ftrain.Session loop": self.counted_step >= 0,
-            "the ranks were still starting or recovering": not running,
-        }
-        return next((why for why, holds in obstacles.items() if holds), "")
+        parking = self._in_place.parking
+        return parking is not None and parking.reason is not Park.ROLLBACK
 
     def _follow_parking(self) -> None:
-        parking = self._parking
-        if parking is None:
-            return
-        usable = list(self._roster.present())
-        if parking.reason is Park.ROLLBACK:  # every node has to stay
-            usable = [r for r in self._staying() if not self._quarantine.entry(r.node)]
-        if self._hard.stop_cause or self._hard.giving_up or not parking.advance(usable):
-            self._parking, self._move, self._fallback = None, None, parking.obstacle
-
-    def _stopped(self) -> bool:
-        """Whether every rank is gone, or parked."""
-        epoch, present = self._hard.epoch, self._roster.present()
-        if self._parking is None:
-            return self._roster.at_rest(epoch)
-        if (parked := self._parking.parked(present)) is None:
-            return False
-        settled = parked.nodes | self._roster.stuck
-        return all(is_at_rest(r, epoch) or r.node in settled for r in present)
-
-    def _refusal_to_join(self) -> str:
-        """Why a new rank has found that it can't join the parked ones."""
-        formation = self._hard.formation
-        if formation is None or not formation.regroup:
-            return ""
-        current = (r for r in self.member_reports() if r.epoch == formation.epoch)
-        return next((report.obstacle for report in current if report.obstacle), "")
+        if self._in_place.parking is not None:
+            staying = [r for r in self._staying() if not self._quarantine.entry(r.node)]
+            self._in_place.advance(self._roster.present(), staying, ending=self._hard.ending)
 
     def _plan_move(self, leaving: Trouble, ticks_max: int) -> None:
         """Swap nodes; with ``in_place``, once their spares are ready or after ``ticks_max``."""
-        why = self._why_not_in_place(running=self._phase is Phase.RUNNING)
-        if why or not self._in_place:
+        why = self._in_place.obstacle(self._hard, self._phase, self.counted_step)
+        if why or not self._in_place.enabled:
             self._begin_swap(leaving, why)
-        elif self._move is None:
-            self._move = Move(leaving, ticks_max)
         else:
-            self._move.leaving = self._move.leaving.joined(leaving)
-            self._move.ticks_left = min(self._move.ticks_left, ticks_max)
-
-    def _resume_move(self) -> None:
-        """A member in quarantine was about to be replaced when the last coordinator ended."""
-        entries = self._quarantine.state.nodes
-        leaving = tuple(
-            (e.node, f"was replaced: {e.cause}") for e in entries if e.node in self.members
-        )
-        finishing = leaving and any(r.state is NodeState.DONE for r in self.member_reports())
-        if leaving and not (finishing or self._roster.unheard()):
-            self._plan_move(Trouble(nodes=leaving), self._quarantine.policy.spare_ticks)
+            self._in_place.plan_move(leaving, ticks_max)
 
     def _next_seats(self) -> tuple[int, ...]:
         admitted = self._quarantine.admitted(self._staying())
@@ -831,31 +730,19 @@ class Membership:
 
     def _watch_move(self) -> bool:
         """Whether the planned move has begun."""
-        if self._in_place and self._move is None:
-            self._resume_move()
-        move, formation = self._move, self._hard.formation
-        if move is None or formation is None:
-            return self._phase is not Phase.RUNNING
-        present, seats = self._staying(), self._next_seats()
-        if seats == self.members or any(r.state is NodeState.DONE for r in self.member_reports()):
-            self._move = None
-            return False
-        if NOBODY in seats:
-            self._begin_swap(move.leaving, "no spare is available")
-            return True
-        move.expect(formation, places_of(self._roster.reports(seats)), self._reached)
-        if problem := move.problem(present):
-            self._begin_swap(move.leaving, problem)
-        elif move.is_due(present):
-            self._begin_swap(move.leaving)
-            stop_ticks = self._quarantine.policy.stop_ticks
-            self._parking, self._move = Parking(formation, stop_ticks, Park.MOVE), move
+        in_place, formation = self._in_place, self._hard.formation
+        leaving = in_place.lost_move(self._quarantine.state.nodes, self.members)
+        if leaving and not (self._any_done() or self._roster.unheard()):
+            self._plan_move(leaving, self._quarantine.policy.spare_ticks)
+        if (move := in_place.move) is not None and formation is not None:
+            seats, staying = self._next_seats(), self._staying()
+            if seats == self.members or self._any_done():
+                in_place.cancel("")
+            elif (why := in_place.due_move(formation, seats, staying, self._reached)) is not None:
+                self._begin_swap(move.leaving, why)
+                if not why:
+                    in_place.begin_move(move, formation)
         return self._phase is not Phase.RUNNING
-
-    def _parked_too_long(self) -> bool:
-        """A node kills its parked ranks before it forks new ones, and they may be stuck."""
-        late = self._parking is not None and self._parking.ticks_left < 0
-        return late and any(r.state is NodeState.PARKED for r in self.member_reports())
 
     # ------------------------------------------------------------------ failures
 
@@ -870,7 +757,7 @@ class Membership:
             hard = count_trouble(hard, self._committed.newest, self._reached, trouble, counted)
         self._hard = begin_incident(hard, trouble, self._places, max(self._reached, counted))
         mistakes = trouble.mistakes()
-        if hard.stop_cause or hard.giving_up:
+        if hard.ending:
             self._enter(Event.BROKEN, hard.giving_up or words)
         elif mistakes:
             self._give_up(Event.BROKEN, mistakes.exit_code, mistakes.words(self._places))
@@ -879,14 +766,12 @@ class Membership:
         else:  # too many failures are then left to _judge, since a swap may help
             before = self._phase
             self._enter(Event.BROKEN, words)
-            recovering = before is Phase.RECOVERING
-            self._fallback = _NEW_COORDINATOR if recovering else "the ranks were not training"
-            if before in (Phase.STARTING, Phase.RUNNING):
-                self._begin_parking(trouble, running=before is Phase.RUNNING)
+            all_alive = not trouble.nodes and all(r.can_park for r in self.member_reports())
+            self._in_place.failed(self._hard, before, counted, all_alive=all_alive)
 
     def _give_up(self, event: Event | None, exit_code: int, reason: str) -> None:
         """No restart helps: the job ends with ``exit_code`` once what memory holds is durable."""
-        if not self._save_at_end:
+        if not self._final.enabled:
             self._end(exit_code, reason)
             return
         self._hard = replace(self._hard, giving_up=reason, give_up_code=exit_code)
@@ -894,7 +779,7 @@ class Membership:
             self._enter(event, reason)
 
     def _close_incident(self) -> None:
-        hard, self._fallback = self._hard, ""
+        hard = self._hard
         if hard.incident is not None and hard.formation is not None:
             closed = close_incident(hard.incident, hard.formation, self.member_reports())
             self._emit(closed)
@@ -942,7 +827,7 @@ class Membership:
     def _judge(self) -> None:
         """Every failure of the epoch is known: replace the node that is to blame, or give up."""
         hard = self._hard
-        if hard.judged_epoch == hard.epoch or hard.stop_cause or hard.giving_up:
+        if hard.judged_epoch == hard.epoch or hard.ending:
             return
         trouble, present = self._trouble(started=False), self._staying()
         if self._hear_failed_step(trouble):
@@ -975,8 +860,9 @@ class Membership:
             self._give_up(None, EXIT_FAILED, f"{trouble.words(self._places)}; {why}")
 
     def _begin_swap(self, trouble: Trouble, fallback: str = "") -> None:
-        hard, self._fallback = end_on_purpose(self._hard, self._committed.newest), fallback
-        trouble = self._move.leaving.joined(trouble) if self._move else trouble
+        hard, move = end_on_purpose(self._hard, self._committed.newest), self._in_place.move
+        trouble = move.leaving.joined(trouble) if move else trouble
+        self._in_place.cancel(fallback)
         step = max(self._reached, self.counted_step)
         self._hard = begin_incident(hard, trouble, self._places, step)
         self._quarantine.check_all(self._roster.present())
@@ -986,7 +872,7 @@ class Membership:
         """The ticks that killed ranks have to exit, and the setting."""
         limit = self._quarantine.policy.stop_ticks, "detection.stop_timeout_s"
         before_save = self._save_reserve_ticks // 2, "launch.stop_grace_s"  # it needs the rest
-        return min(limit, before_save) if self._ending else limit
+        return min(limit, before_save) if self._hard.ending else limit
 
     def _watch_nodes(self) -> None:
         """Once per tick: the timeouts for stopping ranks, for quarantine and for finding a node."""
@@ -994,13 +880,13 @@ class Membership:
         quarantine.tick()
         if self._phase in (Phase.RECOVERING, Phase.FINISHED):
             return
-        ending = bool(self._hard.stop_cause or self._hard.giving_up)
-        killing = self._phase in (Phase.STOPPING, Phase.GATHERING) and self._parking is None
+        killing = self._phase in (Phase.STOPPING, Phase.GATHERING) and not self._in_place.parking
         told = self._roster.present() if killing else ()
         ticks_max, _ = self._stop_limit()
         quarantine.watch_stops([r.node for r in told if not is_at_rest(r, epoch)], ticks_max)
         quarantine.review(present, epoch)
-        self._vacant_ticks = self._vacant_ticks + 1 if self._vacancies and not ending else 0
+        vacant = self._vacancies and not self._hard.ending
+        self._vacant_ticks = self._vacant_ticks + 1 if vacant else 0
         if not self._vacant_ticks:
             return
         if self._hard.formations and 0 < quarantine.policy.replace_ticks < self._vacant_ticks:
@@ -1036,7 +922,7 @@ class Membership:
         if not self._drains.longer_than(0):
             return
         hard, members = self._hard, set(self.members)
-        if hard.stop_cause or hard.giving_up or self._phase in (Phase.RECOVERING, Phase.FINISHED):
+        if hard.ending or self._phase in (Phase.RECOVERING, Phase.FINISHED):
             return
         donors = (
             hard.formation.donors if hard.formation and self._phase is not Phase.RUNNING else ()
@@ -1055,7 +941,6 @@ class Membership:
         staying, wanted = self._staying(), len(members.intersection(self._drains.longer_than(0)))
         reserves = [e for e in self._quarantine.reserves(staying, 0) if e.node not in members]
         spares = len(self._quarantine.spares(staying, members)) + len(reserves)
-        finishing = any(report.state is NodeState.DONE for report in self.member_reports())
         awaited = (
             self._phase is Phase.RUNNING
             and self._drains.awaits_snapshot(self.member_reports(), self._committed.newest)
@@ -1064,7 +949,7 @@ class Membership:
         if spares < wanted or self.counted_step >= 0 or not hard.snapshots:  # nothing to hand over
             if not self._roster.unheard():
                 self._ask_stop(f"{DRAIN_SIGNAL} at node {leaving[0]}")
-        elif self._phase in (Phase.STARTING, Phase.RUNNING) and not (finishing or awaited):
+        elif self._phase in (Phase.STARTING, Phase.RUNNING) and not (self._any_done() or awaited):
             self._drain(leaving)
 
     def _drain(self, leaving: Iterable[int]) -> None:
@@ -1077,7 +962,7 @@ class Membership:
 
     @property
     def _writers(self) -> tuple[int, ...]:
-        return self._savers or self.members
+        return self._final.writers or self.members
 
     def _aim_ahead(self, margin: int, every: int) -> None:
         hard, at = self._hard, VersionId(self._hard.epoch, self._reached)
@@ -1095,37 +980,24 @@ class Membership:
             self._retry_flush(why)
 
     def _overdue_commit(self) -> str:
-        """Why the round is given up early: the ranks have ended, and nodes can't begin to write.
-
-        The run's last step gets the full timeout.  A stop has the handover, which needs no commit.
-        """
-        flush, hard = self._checkpoint.round, self._hard
-        if flush is None or flush.ended_ticks <= _COMMIT_TICKS or self._checkpoint.publishing:
+        """The run's last step gets the full timeout.  A stop's handover needs no commit."""
+        flush = self._checkpoint.round
+        last = flush and self._phase is Phase.RUNNING and flush.target.step == self._kept
+        if flush is None or last or self._checkpoint.publishing:
             return ""
-        target = flush.target
-        final = self._phase is Phase.RUNNING and target.step == self._kept
-        if final or target.epoch != hard.epoch or not (self._save_at_end and hard.snapshots):
-            return ""
-        late = {r.node for r in self.member_reports() if not r.committed or r.committed < target}
-        if not (late := late - flush.answered):
-            return ""
-        return (
-            f"step {target.step} was never committed on {name_nodes(late)}: check that the nodes' "
-            "snapshot managers can reach each other"
-        )
+        return self._final.overdue_commit(self._hard, flush, self.member_reports())
 
     def _retry_flush(self, why: str) -> None:
         before = self._checkpoint.round
         if before is not None and before.write_failed:
             self._wait_ticks = _WRITE_PAUSE_TICKS  # what was in the way may go
-        if self._phase is Phase.SAVING and self._handover.tasks is None:  # a handover follows
+        if self._phase is Phase.SAVING and self._final.handover.tasks is None:  # a handover follows
             self._enter(Event.REFUSED, f"the checkpoint could not be saved yet: {why}")
             return
         if self._phase is Phase.SAVING:
             self._handover_failed(before.target if before else None, why)
             return
-        ended = any(report.state is NodeState.DONE for report in self.member_reports())
-        training = self._phase is Phase.RUNNING and not ended
+        training = self._phase is Phase.RUNNING and not self._any_done()
         if again := self._checkpoint.retry(training=training):
             self._aim_ahead(*again)
         if training and (before is None or before.write_failed):  # None: the manifest failed
@@ -1142,110 +1014,58 @@ class Membership:
 
     # ------------------------------------------------------------------ the handover
 
-    @property
-    def _ending(self) -> bool:
-        return bool(self._hard.stop_cause or self._hard.giving_up)
-
     def _hand_over(self) -> bool:
         """Begin a handover when that is possible; True once none is needed."""
         hard, busy = self._hard, self._checkpoint.publishing is not None or self._wait_ticks
         if busy or not self._roster.at_rest(hard.epoch):
             return False
-        present, ending = self._roster.present(), self._ending
-        if self._handover.covers(present) or not (hard.formations and present):
+        if not self._final.needs_handover(hard, present := self._roster.present()):
             return True
-        if not holders_of(present) and (ending or not self._save_at_end):
-            return True
-        epoch = max(hard.epoch, *(report.epoch for report in present)) + 1
-        self._hard = replace(hard, epoch=epoch, judged_epoch=epoch, formation=None)
+        event, request = self._final.begin_handover(hard, present)
+        self._hard = replace(hard, epoch=request.epoch, judged_epoch=request.epoch, formation=None)
         self._places = ()
-        event = Event.ALL_ENDED if self._final_step else Event.RESIZE
-        if ending:
-            event = Event.GIVEN_UP if hard.giving_up else Event.STOP_ASKED
         self._enter(event, "saving the newest snapshot that the nodes can complete")
-        step_min = self._final_step if event is Event.ALL_ENDED else 0
-        reports = self._handover.begin(present, self._committed.withdrawn, step_min)
-        self._emit(PlanHandover(epoch, hard.seats, reports, last=ending))
+        self._emit(request)
         return False
 
-    def _handover_done(self) -> None:
-        """The nodes have nothing to write."""
-        self._handover.done = True
-        self._enter(Event.SAVED, "no newer snapshot can be saved")
-
     def _handover_failed(self, version: VersionId | None, why: str) -> None:
-        self._wait_ticks = self._handover.fail(version)
-        if self._ending and len(self._handover.failed) >= TRIES:
-            self._end_unsaved(f"the last checkpoint could not be saved: {why}")
+        final, hard = self._final, self._hard
+        self._wait_ticks = final.handover.fail(version)
+        if hard.ending and len(final.handover.failed) >= TRIES:
+            self._end(*final.end_unsaved(hard, f"the last checkpoint could not be saved: {why}"))
         else:
             self._enter(Event.REFUSED, f"the newest snapshot could not be saved yet: {why}")
 
     def _save_the_end(self) -> None:
         """Every rank was done when a node was lost.  If the others can complete the last
         snapshot, the job does not wait for that node."""
-        tried = len(self._handover.failed) >= TRIES
-        if not (tried or self._hand_over()):
+        if len(self._final.handover.failed) < TRIES and not self._hand_over():
             return
-        durable = self._hard.durable
-        if durable and durable != self._hard.incomplete and durable.step >= self._final_step:
+        if (saved := self._hard.complete) and saved.step >= self._final.final_step:
             self._end(0, "every rank is done")
         else:
-            self._handover, self._final_step = HandoverState(), 0
+            self._final.reset()
 
     def _save_from_memory(self) -> None:
         """The job is to end and no rank is alive: save what the present nodes can complete."""
-        roster, formations = self._roster, self._hard.formations
-        if self._final_step:  # that handover looked for the last step only
-            self._handover, self._final_step = HandoverState(), 0
+        final, roster, hard, members = self._final, self._roster, self._hard, self.members
+        if final.final_step:  # that handover looked for the last step only
+            final.reset()
         # A new coordinator has not heard of all nodes.  A replaced one may hold what a spare lacks.
-        awaited = [n for n in roster.unheard() if formations > (n not in self.members)]
+        awaited = [n for n in roster.unheard() if hard.formations > (n not in members)]
         if not awaited and self._hand_over():
             # Only now: the wait may use up the grace period.
-            awaited = [] if self._is_settled else list({*roster.may_return()} & {*self.members})
+            awaited = [] if final.handover.settled else list({*roster.may_return()} & {*members})
             if not awaited:
-                self._end_without_writing()
+                absences = [self._why_missing(n) for n in members if roster.absence(n)]
+                reports = self.member_reports()
+                end = final.end_without_writing(hard, reports, self._nodes, self._reached)
+                self._end(*(end or final.end_lost(hard, absences)))
         if self._phase is Phase.GATHERING:
             if awaited:
                 what = f"{name_nodes(awaited)}, which may hold the snapshot to save"
                 self._awaited = what, roster.return_ticks(awaited), "detection.node_lease_s"
             self._explain(f"stopping: waiting for nodes {awaited or 'to have no rank alive'}")
-
-    @property
-    def _is_settled(self) -> bool:
-        """Whether the disk has all that a snapshot which the nodes can complete would save."""
-        return self._handover.done and not self._handover.missing
-
-    def _end_without_writing(self) -> None:
-        """The disk has the state already, nothing was trained, or the state is lost."""
-        hard, newest, reports = self._hard, self._committed.newest, self.member_reports()
-        durable, all_heard = hard.durable, not hard.formations or len(reports) == self._nodes
-        # Steps that other replica groups gave this one are theirs to save.
-        healed = hard.formations == 1 and all(map(saving.only_healed, reports))
-        reached = 0 if healed and all_heard else self._reached
-        if durable is None:
-            current = not reached and (newest is None or not newest.step)
-        else:
-            current = durable >= newest if newest is not None else durable.step >= reached
-        if not (self._is_settled or (current and all_heard)):
-            absent = [n for n in self.members if self._roster.absence(n)]
-            why = [*map(self._why_missing, absent), *filter(None, [self._handover.missing])]
-            detail = f" ({name_some(why, '; ')})" if why else ""
-            code = EXIT_FAILED if durable is None else self._exit_with_older_checkpoint
-            self._end_unsaved(f"the nodes don't hold a complete snapshot to save{detail}", code)
-        elif durable is not None:
-            self._end_saved(durable.step, before=True)
-        else:
-            stopped = f"stopped ({hard.stop_cause}) with nothing to save"
-            self._end(hard.exit_code(EXIT_SAVED), hard.giving_up or stopped)
-
-    def _end_saved(self, step: int, *, before: bool = False) -> None:
-        hard = self._hard
-        self._end(hard.exit_code(EXIT_SAVED), saving.saved_end(hard, step, before=before))
-
-    def _end_unsaved(self, why: str, exit_code: int = EXIT_FAILED) -> None:
-        stopped = self._hard.giving_up or f"stopped ({self._hard.stop_cause})"
-        then = saving.next_launch(self._hard.durable)
-        self._end(self._hard.exit_code(exit_code) or EXIT_FAILED, f"{stopped}, but {why}; {then}")
 
     # ------------------------------------------------------------------ waits
 
@@ -1260,7 +1080,7 @@ class Membership:
         busy = [r.node for r in reports if r.state is not NodeState.DONE]
         save = phase_waits.for_save(self._checkpoint, self._writers, tick_s, routine=running)
         if phase in (Phase.STOPPING, Phase.GATHERING):
-            (ticks, key), parking = self._stop_limit(), self._parking is not None
+            (ticks, key), parking = self._stop_limit(), self._in_place.parking is not None
             if ranks := phase_waits.for_exit(self._roster, ticks * tick_s, key, parking=parking):
                 yield ranks
             elif self._awaited is None:
@@ -1269,7 +1089,7 @@ class Membership:
             behind = [r for r in reports if r.epoch != epoch or r.state not in _RUNS]
             yield phase_waits.for_start(behind, forming=phase is Phase.FORMING)
         elif phase is Phase.PAUSING:
-            limited = self._hard.stop_cause and self._save_at_end and self._hard.snapshots
+            limited = self._hard.stop_cause and self._final.saves_snapshots(self._hard)
             left_s = (self._grace_ticks - self._save_reserve_ticks) * tick_s
             yield phase_waits.for_pause(busy, left_s if limited else None)
         elif phase is Phase.SAVING:
@@ -1283,9 +1103,8 @@ class Membership:
 
     def _for_writer(self, node: int, directive: Directive) -> Directive:
         """The members' directive as one of them gets it."""
-        if not self._handover.tasks or directive.order is not Order.FLUSH:
-            return directive
-        return replace(directive, task=self._handover.tasks[node])
+        tasks = self._final.handover.tasks if directive.order is Order.FLUSH else None
+        return replace(directive, task=tasks[node]) if tasks else directive
 
     def _direct(self) -> None:
         """Send each node its directive when it is new, and again until it is followed."""
@@ -1293,8 +1112,8 @@ class Membership:
         flush = self._checkpoint.round
         directive = directive_of(self._phase, self._hard, reports, flush, self._reason)
         aside = for_spares(directive, self._hard, reports)
-        if self._parking is not None and directive.order is Order.STOP:
-            directive = self._parking.directive(self._reason)
+        if self._in_place.parking is not None and directive.order is Order.STOP:
+            directive = self._in_place.parking.directive(self._reason)
         if self._drain_requested and directive.order in (Order.RUN, Order.FLUSH):
             directive = replace(directive, every_update=True)
         answered = flush.answered if flush is not None else set()
@@ -1304,7 +1123,7 @@ class Membership:
             for r in reports
             if r.node in obeying or r.node not in members
         ]
-        if (move := self._move) is not None:
+        if (move := self._in_place.move) is not None:
             told = [(r, d if r.node in members else move.directive(r.node, d)) for r, d in told]
         if any(r.signals for r in reports):
             told = [(r, for_leavers(d) if self._may_leave(r) else d) for r, d in told]

@@ -8,10 +8,15 @@ not know of parked ranks orders an ordinary stop, which kills them.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from ftrain.comms.membership.protocol.effects import ParkedRanks
-from ftrain.comms.membership.protocol.roster import is_at_rest
+from ftrain.comms.membership.protocol.effects import Form, ParkedRanks
+from ftrain.comms.membership.protocol.moves import Move
+from ftrain.comms.membership.protocol.node_ranks import NOBODY
+from ftrain.comms.membership.protocol.quarantine import Quarantined, QuarantinePolicy
+from ftrain.comms.membership.protocol.records import MembershipHard
+from ftrain.comms.membership.protocol.roster import Roster, Trouble, is_at_rest, places_of
+from ftrain.comms.membership.protocol.transitions import Event, Phase
 from ftrain.comms.protocol.messages import (
     Directive,
     FailureKind,
@@ -28,6 +33,7 @@ _OF_ONE_RANK = (
     *(FailureKind.STOPPED, FailureKind.GIL, FailureKind.STALL),
     *(FailureKind.CUDA, FailureKind.CUDA_OOM),
 )
+_NEW_COORDINATOR = "the coordinator was replaced"
 _TOO_SLOW = "the ranks did not reach a step boundary within detection.stop_timeout_s"
 
 
@@ -118,3 +124,133 @@ class SurvivorParking(Parking):
     def directive(self, reason: str) -> Directive:
         """See :meth:`Parking.directive`."""
         return Directive(self.formation.epoch, Order.STOP, reason=reason, park=self.reason)
+
+
+class InPlace:
+    """Decides whether ranks park instead of exiting, and when a planned move begins.
+
+    A rollback parks all ranks by default.  Only if ``enabled`` do new ranks join parked ones.
+    """
+
+    def __init__(self, policy: QuarantinePolicy, *, enabled: bool, resumed: bool) -> None:
+        self.enabled = enabled
+        self.parking: Parking | None = None  # until the next epoch runs
+        self.move: Move | None = None  # likewise
+        self._fallback = _NEW_COORDINATOR if resumed else ""  # why this recovery is not in place
+        self._refused = ""  # why no new rank can join parked ones, so that none tries again
+        self._policy = policy
+
+    def tick(self) -> None:
+        """One unit of logical time has passed."""
+        for attempt in (self.parking, self.move):
+            if attempt is not None:
+                attempt.ticks_left -= 1
+
+    def cancel(self, fallback: str) -> None:
+        """End parking and the move.  Ranks that are still parked get an ordinary stop."""
+        self.parking, self.move, self._fallback = None, None, fallback
+
+    def entered(self, event: Event) -> None:
+        """The phase has changed.  Parking outlasts only the way to the next start."""
+        if event not in (Event.ALL_STOPPED, Event.COMPLETE, Event.FORMED):
+            self.cancel("" if event is Event.ALL_RUN else self._fallback)
+
+    def obstacle(self, hard: MembershipHard, phase: Phase, counted_step: int) -> str:
+        """What rules out keeping some ranks while others get new processes."""
+        obstacles = {
+            self._refused: self._refused,
+            "detection.health_command needs idle GPUs": self._policy.health_checks,
+            "there are no snapshots in memory": not hard.snapshots,
+            "the script runs no ftrain.Session loop": counted_step >= 0,
+            "the ranks were still starting or recovering": phase is not Phase.RUNNING,
+        }
+        return next((why for why, holds in obstacles.items() if holds), "")
+
+    def failed(
+        self, hard: MembershipHard, phase: Phase, counted_step: int, *, all_alive: bool
+    ) -> None:
+        """The generation has failed in ``phase``: begin parking if that is possible."""
+        if phase not in (Phase.STARTING, Phase.RUNNING):
+            recovering = phase is Phase.RECOVERING
+            self._fallback = _NEW_COORDINATOR if recovering else "the ranks were not training"
+            return
+        self._fallback = self.obstacle(hard, phase, counted_step)
+        if hard.formation is None or self._policy.health_checks:
+            return
+        if all_alive or not self.enabled:
+            self.parking = Parking(hard.formation, self._policy.stop_ticks)
+        elif not self._fallback:
+            self.parking = SurvivorParking(hard.formation, self._policy.stop_ticks)
+
+    def advance(
+        self, present: Sequence[NodeReport], staying: Sequence[NodeReport], *, ending: bool
+    ) -> None:
+        """Follow the parking.  A rollback needs every node among those that are ``staying``."""
+        if (parking := self.parking) is not None:
+            usable = staying if parking.reason is Park.ROLLBACK else present
+            if ending or not parking.advance(usable):
+                self.cancel(parking.obstacle)
+
+    def stopped(self, roster: Roster, epoch: int) -> bool:
+        """Whether every rank is gone, or parked."""
+        if self.parking is None:
+            return roster.at_rest(epoch)
+        if (parked := self.parking.parked(present := roster.present())) is None:
+            return False
+        settled = parked.nodes | roster.stuck
+        return all(is_at_rest(r, epoch) or r.node in settled for r in present)
+
+    def offer(self, form: Form, *, recovery: bool) -> Form:
+        """``form`` with the parked ranks, and with the reason in case there are none."""
+        parked = self.parking.parked(form.reports) if self.parking else None
+        fallback = self._fallback or "no ranks were left to keep"
+        return replace(form, parked=parked, fallback=fallback if self.enabled and recovery else "")
+
+    def formed(self) -> None:
+        """The next generation is planned: parked ranks get a new timeout to join it or exit."""
+        if self.parking is not None:
+            self.parking.ticks_left = self._policy.stop_ticks
+
+    def parked_too_long(self, members: Sequence[NodeReport]) -> bool:
+        """A node kills its parked ranks before it forks new ones, and they may be stuck."""
+        late = self.parking is not None and self.parking.ticks_left < 0
+        return late and any(r.state is NodeState.PARKED for r in members)
+
+    def hear_refusal(self, formation: Formation | None, members: Sequence[NodeReport]) -> str:
+        """Why a new rank can't join the parked ones, if one says so.  None tries again then."""
+        if formation is None or not formation.regroup:
+            return ""
+        current = (report for report in members if report.epoch == formation.epoch)
+        refusal = next((report.obstacle for report in current if report.obstacle), "")
+        if refusal:
+            self._fallback = self._refused = refusal
+        return refusal
+
+    def plan_move(self, leaving: Trouble, ticks_max: int) -> None:
+        """Replace these nodes too, once their spares are ready or after ``ticks_max``."""
+        if self.move is None:
+            self.move = Move(leaving, ticks_max)
+        else:
+            self.move.leaving = self.move.leaving.joined(leaving)
+            self.move.ticks_left = min(self.move.ticks_left, ticks_max)
+
+    def lost_move(self, quarantined: Sequence[Quarantined], members: Sequence[int]) -> Trouble:
+        """The members that were about to be replaced when the last coordinator ended."""
+        lost = quarantined if self.enabled and self.move is None else ()
+        leaving = ((e.node, f"was replaced: {e.cause}") for e in lost if e.node in members)
+        return Trouble(nodes=tuple(leaving))
+
+    def due_move(
+        self, running: Formation, seats: Sequence[int], staying: Sequence[NodeReport], step: int
+    ) -> str | None:
+        """None while the spares among ``seats`` get ready.  Then "", or why they will not."""
+        assert self.move is not None
+        if NOBODY in seats:
+            return "no spare is available"
+        reports = {report.node: report for report in staying}
+        self.move.expect(running, places_of(reports[node] for node in seats), step)
+        return self.move.problem(staying) or ("" if self.move.is_due(staying) else None)
+
+    def begin_move(self, move: Move, running: Formation) -> None:
+        """Park the ranks for a move that is due."""
+        self.parking, self.move = Parking(running, self._policy.stop_ticks, Park.MOVE), move

@@ -10,6 +10,7 @@ from ftrain.comms.protocol.messages import NodeReport, NodeState
 from ftrain.comms.protocol.waits import Wait, stall_limit
 
 _FORK_SERVER_LIMIT = "up to 5 min in all"
+_START_LIMIT = "no deadline unless a hang is detected"
 
 
 def for_exit(roster: Roster, left_s: float, key: str, *, parking: bool) -> Wait | None:
@@ -30,7 +31,7 @@ def for_start(behind: Sequence[NodeReport], *, forming: bool) -> Wait:
     if forming:
         return Wait("start", "the checkpoint directory and the ranks' store", routine=True)
     what = f"the script's setup and first step on {name_nodes(r.node for r in behind)}"
-    return Wait("start", what, routine=True)
+    return Wait("start", what, key="detection.user_stall_s", limit=_START_LIMIT, routine=True)
 
 
 def for_pause(busy: Collection[int], left_s: float | None) -> Wait:

@@ -9,6 +9,7 @@ from ftrain.comms.membership.protocol.quarantine import QuarantineState
 from ftrain.comms.membership.protocol.replay import ReplayState, Ruling
 from ftrain.comms.membership.protocol.roster import Trouble
 from ftrain.comms.protocol.messages import (
+    EarlierHangs,
     FailureKind,
     Formation,
     NodePlace,
@@ -20,6 +21,7 @@ from ftrain.comms.protocol.messages import (
 EXIT_FAILED = 1
 EXIT_SAVED = 75  # EX_TEMPFAIL: saved, run me again
 EXIT_FORCED = 130
+_HANG_KINDS = (FailureKind.GIL, FailureKind.STALL, FailureKind.DESYNC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,7 @@ class MembershipHard:
     failed_at: int = -1  # highest boundary that any rank had come to at the newest one
     same_in_row: int = 0  # of which the newest ones had this very cause:
     last_cause: str = ""
+    hangs: EarlierHangs = field(default_factory=EarlierHangs)
     counted_epoch: int = 0  # the failure that ended this epoch is counted
     row_epoch: int = 0  # the first of the failures in a row ended this epoch
     judged_epoch: int = 0  # this epoch is over, and quarantine has dealt with the reason
@@ -104,6 +107,16 @@ class MembershipHard:
     def exit_code(self, otherwise: int) -> int:
         """What the job ends with: a job that was given up keeps its code however it is saved."""
         return self.give_up_code if self.giving_up else otherwise
+
+    @property
+    def ending(self) -> bool:
+        """Whether the job is to end once it is saved."""
+        return bool(self.stop_cause or self.giving_up)
+
+    @property
+    def complete(self) -> VersionId | None:
+        """The durable version, unless it lacks pipeline stages."""
+        return self.durable if self.durable != self.incomplete else None
 
     @property
     def restarts(self) -> int:
@@ -179,6 +192,8 @@ def count_trouble(
     )
     if hard.epoch in (hard.counted_epoch, hard.judged_epoch) or finite:
         return hard
+    if any(f.kind in _HANG_KINDS for f in trouble.failures):
+        hard = replace(hard, hangs=hard.hangs.with_another(reached))
     return count_failure(hard, committed, reached, trouble.nature(), counted)
 
 

@@ -7,11 +7,11 @@ A GPU that has work and makes no progress, outside any collective, is stuck.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.diagnosis_messages import StalledRank
-from ftrain.comms.protocol.messages import FailureKind, RankFailure
+from ftrain.comms.protocol.messages import EarlierHangs, FailureKind, RankFailure
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import (
@@ -25,8 +25,9 @@ from ftrain.recovery.protocol.diagnosis.findings import (
 )
 from ftrain.recovery.protocol.diagnosis.links import LinkFault
 from ftrain.recovery.protocol.diagnosis.wait_graph import Wait, WaitGraph
+from ftrain.recovery.protocol.timeouts import HANG_SHARE as HANG_SHARE
+from ftrain.recovery.protocol.timeouts import Timeout
 
-HANG_SHARE = 0.75  # of the timeout for which evidence must hold; the rest is for sampling
 _LOOP_PHASES = (Phase.STEP, Phase.OPTIMIZER, Phase.BOUNDARY)
 _SLOWEST_BYTES_PER_S = 10e6  # assumed until a group has shown more
 _SLOW_LINK_MARGIN = 8.0  # an all-reduce sends its bytes twice, and snapshots share the link
@@ -42,7 +43,7 @@ class HangRules:
     timeout_s: float
     link_fault: LinkFault | None = None  # by a probe during this stall
     probed: bool = True  # False: a probe's result is worth waiting for
-    restarted_loaders: Collection[int] = field(default_factory=set)  # at these steps
+    hangs: EarlierHangs = field(default_factory=EarlierHangs)
     earlier_step_s: float = 0.0  # the median step before the restart; 0: unknown
 
     def judge(self) -> Diagnosis | None:
@@ -77,6 +78,19 @@ class HangRules:
         found = self._diagnosis(syndrome, ranks, text, {"watchdog": first.kind})
         return replace(found, location=location, failures=tuple(findings))
 
+    def _timeout(self, key: str) -> Timeout:
+        return Timeout.of(self.config, key)
+
+    @property
+    def _hang(self) -> Timeout:
+        return Timeout.of_hang(self.config, self.timeout_s)
+
+    def _extended(self, timeout: Timeout, ranks: Iterable[int]) -> Timeout:
+        if not self.timeout_s:  # a watchdog's timeout has passed already
+            return timeout
+        step = min(self.graph.stalled[rank].step for rank in ranks)
+        return timeout.extended(self.config, self.hangs, step)
+
     def _waited_s(self, wait: Wait) -> float:
         """How long all of the operation's ranks have waited for it inside their steps."""
         states = [self.graph.stalled[rank] for rank in wait.pending]
@@ -108,7 +122,8 @@ class HangRules:
         gpus, verb = ("GPU", "is") if len(stuck) == 1 else ("GPUs", "are")
         text = (
             f"the {gpus} of {self._name(stuck)} {verb} stuck: no progress for {stalled_s:.1f} s "
-            f"before {wait.name}, which blocks {self._name(wait.pending)}"
+            f"before {wait.name}, which blocks {self._name(wait.pending)} "
+            f"({self._gpu_timeout(stuck[0], wait).setting})"
         )
         found = self._restart(Syndrome.NONCOMMUNICATION_HANG, stuck, text, wait)
         return replace(found, evidence=found.evidence | {"section": "gpu"})
@@ -117,17 +132,21 @@ class HangRules:
         state = self.graph.stalled[rank]
         if state.exited or state.gpu_opaque or state.phase not in _LOOP_PHASES:
             return False
-        timeout_s = HANG_SHARE * self.timeout_s
-        if state.first_step:  # only the ranks before a restart can tell how long a step takes
-            earlier_s = self.config.hang_steps * self.earlier_step_s or self.config.user_stall_s
-            timeout_s = max(timeout_s, earlier_s, self.config.user_warn_s)
-        elif state.gpu_stalled_s > timeout_s and not self._has_enqueued(rank, wait):
-            timeout_s = max(timeout_s, self.config.user_warn_s)  # the host may be evaluating
-        if min(state.gpu_stalled_s, state.stalled_s) <= timeout_s:
+        if min(state.gpu_stalled_s, state.stalled_s) <= self._gpu_timeout(rank, wait).seconds:
             return False
         return self._waited_s(wait) > HANG_SHARE * self.timeout_s and not (
             self.graph.may_wait_unseen(rank)
         )
+
+    def _gpu_timeout(self, rank: int, wait: Wait) -> Timeout:
+        timeout, warn = self._extended(self._hang, [rank]), self._timeout("user_warn_s")
+        if self.graph.stalled[rank].first_step:
+            # Only the ranks before a restart can tell how long a step takes.
+            earlier = Timeout(self.config.hang_steps * self.earlier_step_s, "detection.hang_steps")
+            return max(timeout, earlier if earlier.seconds else self._timeout("user_stall_s"), warn)
+        if not self._has_enqueued(rank, wait):
+            return max(timeout, warn)  # the host may be evaluating
+        return timeout
 
     def _has_enqueued(self, rank: int, wait: Wait) -> bool:
         """Whether the rank's host has enqueued an operation of the group beyond its GPU."""
@@ -136,17 +155,23 @@ class HangRules:
 
     def _stalled_gpus(self) -> Diagnosis | None:
         """The last resort, where no recorded collective shows who waits for whom."""
-        limit_s = max(self.config.user_stall_s, self.timeout_s)
         states = [
             state
             for state in self.graph.stalled.values()
             if state.gpu_stalled_s and state.phase in _LOOP_PHASES and not state.exited
         ]
-        if len(states) < len(self.node_of) or any(s.gpu_stalled_s <= limit_s for s in states):
+        if not states or len(states) < len(self.node_of):
+            return None
+        limit = max(self._timeout("user_stall_s"), replace(self._hang, seconds=self.timeout_s))
+        limit = self._extended(limit, (state.rank for state in states))
+        if any(state.gpu_stalled_s <= limit.seconds for state in states):
             return None
         if not (ranks := [s.rank for s in states if not self.graph.waits_of(s.rank)]):
             return None
-        text = f"no GPU has made progress for {limit_s:g} s; {self._name(ranks)} may be stuck"
+        text = (
+            f"no GPU has made progress for {limit.seconds:g} s ({limit.setting}); "
+            f"{self._name(ranks)} may be stuck"
+        )
         found = self._diagnosis(Syndrome.NONCOMMUNICATION_HANG, ranks, text, {"section": "gpu"})
         failures = failures_of(FailureKind.STALL, ranks, text, self.node_of)
         return replace(found, location=Location.UNKNOWN, failures=failures)
@@ -155,11 +180,12 @@ class HangRules:
         for wait in self.graph.stuck_in_transit():
             states = [self.graph.stalled[rank] for rank in wait.members]
             waited_s = min(self._waited_s(wait), *(state.stalled_s for state in states))
-            if waited_s <= self._transit_timeout_s(wait, states):
+            timeout = self._transit_timeout(wait, states)
+            if waited_s <= timeout.seconds:
                 continue
             if not self.probed and waited_s < 2 * self.timeout_s:
                 continue
-            what = f"{wait.name} has not completed for {waited_s:.1f} s"
+            what = f"{wait.name} has not completed for {waited_s:.1f} s ({timeout.setting})"
             fault = self.link_fault
             if fault is None or not fault.cut:
                 text = f"{what}, although {self._name(wait.members)} have all entered it"
@@ -172,17 +198,22 @@ class HangRules:
             return replace(found, location=fault.location, links=fault.links, nodes=fault.nodes)
         return None
 
-    def _transit_timeout_s(self, wait: Wait, states: Sequence[StalledRank]) -> float:
+    def _transit_timeout(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
         if not self.timeout_s:
-            return 0.0
+            return self._hang
         fault = self.link_fault
         # Also behind a cut link: restarting again and again would only use up the restart limit.
         if any(state.first_step for state in states):
-            return self.config.user_stall_s
+            return self._extended(self._timeout("user_stall_s"), wait.members)
         if fault is not None and fault.cut:
-            return HANG_SHARE * self.timeout_s
-        if wait.sequence == 1:
-            return self.config.user_stall_s  # the backend may be connecting
+            return self._hang
+        if wait.sequence == 1:  # the backend may be connecting
+            return self._extended(self._timeout("user_stall_s"), wait.members)
+        return self._extended(replace(self._hang, seconds=self._transfer_s(wait)), wait.members)
+
+    def _transfer_s(self, wait: Wait) -> float:
+        """The hang timeout, and more for a large collective."""
+        fault = self.link_fault
         groups = [g for rank in wait.members if (g := self.graph.progress(rank, wait.group))]
         nbytes = max(wait.operation.nbytes, *(group.backlog_bytes for group in groups))
         timeout_s = HANG_SHARE * self.timeout_s
@@ -197,10 +228,13 @@ class HangRules:
     def _deadlock(self) -> Diagnosis | None:
         ranks = self.graph.deadlocked()
         waits = [w for w in self.graph.waits if w.absent & ranks and ranks & w.pending.keys()]
-        timeout_s = HANG_SHARE * self.timeout_s
-        if timeout_s and not all(one.awaited for w in waits for one in w.pending.values()):
-            timeout_s = max(timeout_s, self.config.user_warn_s)  # a rank may be computing meanwhile
-        if not waits or min(map(self._waited_s, waits)) <= timeout_s:
+        timeout = self._hang
+        if self.timeout_s and not all(one.awaited for w in waits for one in w.pending.values()):
+            # A rank may be computing meanwhile, or compiling.
+            compiles = any(s.first_step and s.idle_s < 1 for s in self.graph.stalled.values())
+            least = self._timeout("user_stall_s" if compiles else "user_warn_s")
+            timeout = max(self._extended(timeout, ranks), least)
+        if not waits or min(map(self._waited_s, waits)) <= timeout.seconds:
             return None
         steps = "; ".join(
             f"{self._name(ranks & w.pending.keys())} in {w.name} for {self._name(w.absent & ranks)}"
@@ -210,7 +244,7 @@ class HangRules:
         largest = max(waits, key=lambda wait: len(wait.pending))
         others = ranks - largest.pending.keys()
         suspects = others if 0 < len(others) < len(largest.pending) else ranks
-        text = f"deadlock, the ranks wait for each other: {steps}"
+        text = f"deadlock, the ranks wait for each other: {steps} ({timeout.setting})"
         return self._restart(Syndrome.MISMATCH, suspects, text, largest)
 
     def _missing_rank(self) -> Diagnosis | None:
@@ -235,16 +269,17 @@ class HangRules:
                 continue
             where = "in data loading" if state.loading else "in the script"
             text = f"{name} has been idle {where} for {idle_s:.1f} s, which blocks {waiting}"
-            found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
             # A loader that stalls again after a restart is slow at this step, and not hung.
-            restartable = state.loading and not state.first_step
-            if restartable and state.step not in self.restarted_loaders:
-                if idle_s > self.config.loader_stall_s:
-                    return replace(found, evidence=found.evidence | {"section": "data loading"})
-                restart_s = self.config.loader_stall_s
-            else:
-                restart_s = self.config.user_stall_s
-            return replace(found, failures=(), text=f"{text}; it is restarted at {restart_s:g} s")
+            restartable = state.loading and not state.first_step and not self.hangs.at(state.step)
+            timeout = self._timeout("loader_stall_s" if restartable else "user_stall_s")
+            timeout = self._extended(timeout, [rank])
+            if restartable and idle_s > timeout.seconds:
+                text += f" ({timeout.setting})"
+                found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
+                return replace(found, evidence=found.evidence | {"section": "data loading"})
+            text += f"; it is restarted at {timeout.seconds:g} s ({timeout.setting})"
+            found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
+            return replace(found, failures=())
         return None
 
     def _restart(

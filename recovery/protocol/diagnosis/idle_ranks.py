@@ -95,9 +95,10 @@ class IdleRules:
             restart = False
         elif restart:
             self._restarted_at = place
+            text += " (detection.user_stall_s)"
         else:
             text += (
-                f"; a restart follows at {config.user_stall_s:g} s. "
+                f"; a restart follows at {config.user_stall_s:g} s (detection.user_stall_s). "
                 "If this wait is intended, wrap it in ftrain.allow_idle()"
             )
         return Diagnosis(

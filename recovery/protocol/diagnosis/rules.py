@@ -63,7 +63,6 @@ class DiagnosisRules:
 
     def __init__(self, config: DetectionConfig) -> None:
         self._config = config
-        self._restarted_loaders: set[int] = set()
         self._generation: _Generation | None = None
 
     @property
@@ -85,8 +84,7 @@ class DiagnosisRules:
         outputs: list[Output] = []
         if message.epoch > self.epoch and isinstance(message, TelemetryReport):
             outputs += self.close()
-            previous = self._generation
-            self._generation = _Generation(self._config, message, self._restarted_loaders, previous)
+            self._generation = _Generation(self._config, message, self._generation)
         generation = self._generation
         if generation is not None and message.epoch == generation.epoch and not generation.over:
             outputs += generation.receive(now_s, message)
@@ -101,11 +99,7 @@ class _Generation:
     """The rules' state for one start of the ranks."""
 
     def __init__(
-        self,
-        config: DetectionConfig,
-        first: TelemetryReport,
-        restarted_loaders: set[int],
-        previous: _Generation | None,
+        self, config: DetectionConfig, first: TelemetryReport, previous: _Generation | None
     ) -> None:
         self.epoch = first.epoch
         self.over = False
@@ -115,7 +109,7 @@ class _Generation:
         self._config = config
         self._world_size = first.world_size
         self._poll_s = max(config.poll_s, telemetry_interval_s(first.world_size))
-        self._restarted_loaders = restarted_loaders
+        self._hangs = first.hangs
         self._reports: dict[int, tuple[float, TelemetryReport]] = {}
         self._stalled_nodes: set[int] = set()
         self._quiet_nodes: set[int] = set()
@@ -209,7 +203,7 @@ class _Generation:
             max(config.hang_s, config.hang_steps * step_s),
             self._probes.fault if fresh else None,
             fresh or len(self._reports) < 2,
-            self._restarted_loaders,
+            self._hangs,
             self._earlier_step_s,
         )
 
@@ -223,8 +217,6 @@ class _Generation:
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:
         if found.failures:
-            if found.evidence.get("section") == "data loading":
-                self._restarted_loaders.add(found.step)
             yield found
             yield from self.close()
         elif (found.ranks, found.step) not in self._reported_hangs:

@@ -8,9 +8,10 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-_Action = Callable[[ModuleType], None]
+_Action = Callable[[ModuleType], object]
 # Called with the name of a module that is as its import has left it.
 BEFORE_ACTIONS: list[Callable[[str], None]] = []
+_actions: dict[str, list[_Action]] = {}
 
 
 def when_imported(name: str, action: _Action) -> None:
@@ -18,36 +19,42 @@ def when_imported(name: str, action: _Action) -> None:
     if (module := sys.modules.get(name)) is not None:
         action(module)
     else:
-        sys.meta_path.insert(0, _Finder(name, action))
+        _actions.setdefault(name, []).append(action)
+        sys.meta_path[:] = [_FINDER, *(one for one in sys.meta_path if one is not _FINDER)]
+
+
+def forget(name: str, action: _Action) -> None:
+    """Undo :func:`when_imported`."""
+    if action in _actions.get(name, ()):
+        _actions[name].remove(action)
 
 
 class _Finder:
-    """Asks the finders behind it, and wraps the loader that they return."""
+    """Asks the other finders, and wraps the loader that they return."""
 
-    def __init__(self, name: str, action: _Action) -> None:
-        self._name, self._action = name, action
-        self._asking = False
+    def __init__(self) -> None:
+        self._asking: set[str] = set()  # another library's hook may ask all finders too
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != self._name or self._asking:  # another library's hook may ask all finders too
+        if not _actions.get(name) or name in self._asking:
             return None
-        self._asking = True
+        self._asking.add(name)
         try:
             finders = [one for one in sys.meta_path if hasattr(one, "find_spec")]
             spec = next(filter(None, (one.find_spec(name, path, target) for one in finders)), None)
         finally:
-            self._asking = False
+            self._asking.discard(name)
         if spec is not None and spec.loader is not None:
-            loader: Any = _Loader(spec.loader, self._action)
+            loader: Any = _Loader(spec.loader)
             spec.loader = loader
         return spec
 
 
 class _Loader:
-    def __init__(self, loader: Any, action: _Action) -> None:
-        self._loader, self._action = loader, action
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
@@ -58,4 +65,8 @@ class _Loader:
         self._loader.exec_module(module)
         for observer in BEFORE_ACTIONS:
             observer(name)
-        self._action(module)
+        for action in tuple(_actions.get(name, ())):
+            action(module)
+
+
+_FINDER = _Finder()

@@ -1,7 +1,7 @@
-"""The private interfaces of torch and DeepSpeed that ftrain uses, and the check that they exist.
+"""The features of a rank: what each changes in the process, and which private interfaces it uses.
 
-Any release may rename them.  Code that uses a new one adds it here, which a test enforces.  An
-interface is written in one of two ways:
+docs/patches.md is generated from this list.  Any release of torch or DeepSpeed may rename a private
+interface.  Code that uses a new one adds it here, which a test enforces, in one of two ways:
 
 - ``module:a.b`` is an attribute.
 - ``module:Class#name`` is an attribute of instances, or a key.  It is taken to exist if the class's
@@ -26,17 +26,20 @@ TESTED = {"torch": "2.13 and 2.14", "torchdata": "0.11", "deepspeed": "0.20"}
 
 @dataclass(frozen=True, slots=True)
 class Feature:
-    """Something that ftrain does with the help of private interfaces."""
+    """Something that ftrain does in a rank.  One with a ``key`` is optional: it runs no collective,
+    and a resume is correct without it.  See switches.py."""
 
     name: str
-    interfaces: tuple[str, ...]
-    without: str = ""  # what is lost if it is switched off; empty: it can't be
+    interfaces: tuple[str, ...] = ()
+    without: str = ""  # what is lost if it is off; empty: a missing interface is an error
     if_imported: bool = False  # an interface matters only if the script has imported its module
+    key: str = ""  # its name in launch.disabled_features
+    changes: str = ""  # what it replaces or hooks, and why, in Markdown
 
     @property
     def package(self) -> str:
         """The library that has the interfaces."""
-        return self.interfaces[0].partition(":")[0].partition(".")[0]
+        return "".join(self.interfaces[:1]).partition(":")[0].partition(".")[0]
 
 
 def _each(prefix: str, names: str) -> tuple[str, ...]:
@@ -68,6 +71,10 @@ SESSION = Feature(
         *_each(f"{_JOIN}:Join#", "_enable _device _process_group _throw_on_early_termination"),
         f"{_JOIN}:Joinable#_join_config",
     ),
+    changes="Step hooks on all optimizers, and the given GradScaler's `step` and `update`, to "
+    "count updates and wait for the snapshot. `Join.__enter__`, `notify_join_context` and "
+    "`_get_num_nonjoined_procs`, to notice uneven steps. The script's handlers of stop signals, to "
+    "tell a stop from the end of the run",
 )
 DDP = Feature("DistributedDataParallel", (f"{_DDP}#_comm_hooks",))
 DTENSOR = Feature(
@@ -86,6 +93,7 @@ DATA_LOADER = Feature(
         "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter#_worker_init_fn",
         "torch.utils.data._utils.worker:_generate_state",
     ),
+    changes="In the given loader's workers, `_DatasetKind.create_fetcher`, to seed each batch",
 )
 STATEFUL_LOADER = Feature(
     "resuming a StatefulDataLoader",
@@ -115,9 +123,13 @@ DEEPSPEED_SESSION = Feature(
         *(f"{kind}#_hp_optimizer_states_linked" for kind in (_ZERO, _BF16)),
         f"{_ZERO}#_hp_mapping",
     ),
+    changes="The given engine's `_take_model_step`, to count updates and wait for the snapshot",
 )
 DEEPSPEED_SAVES = Feature(
-    "DeepSpeed's checkpoint engine", _each(f"{_ENGINE}.", "_take_model_step _copy_recovery_script")
+    "DeepSpeed's checkpoint engine",
+    _each(f"{_ENGINE}.", "_take_model_step _copy_recovery_script"),
+    changes="After `use()`: `create_checkpoint_engine`, and the engine's `load_checkpoint`, "
+    "`_take_model_step` and `_copy_recovery_script`, to save and choose checkpoints",
 )
 DEEPSPEED_PEERS = Feature(
     "saving from DeepSpeed", ("torch.distributed.distributed_c10d:_get_default_store",)
@@ -154,6 +166,8 @@ COLLECTIVE_COUNT = Feature(
     "counting collectives",
     ("torch.distributed.distributed_c10d:_get_default_group", _SEQUENCE, _END_COALESCING),
     "a rank that skips a collective is not detected, and its snapshots are trusted",
+    changes="`ProcessGroup.send`, `recv`, `recv_anysource` and `_end_coalescing`, to leave "
+    "transfers out: a snapshot is kept only if all ranks have made the same collectives",
 )
 BACKWARD_FRAME = Feature(
     "recognizing a wait in backward",
@@ -180,6 +194,10 @@ DIAGNOSIS = Feature(
         _END_COALESCING,
     ),
     "slow ranks and hangs across nodes are not diagnosed",
+    key="diagnosis",
+    changes="With several ranks: kernels on the `c10d` operators and `wait_tensor`, `Work.wait`, "
+    "`get_future`, `ProcessGroup._start_coalescing`, `_end_coalescing` and `Stream.wait_event`, to "
+    "record and time collectives. Threads follow the GPU and sample the main thread's stack",
 )
 IN_PLACE = Feature(
     "recovery.in_place",
@@ -194,6 +212,10 @@ IN_PLACE = Feature(
         *_each("torch.serialization:", "_open_zipfile_writer _save"),
     ),
     "all ranks restart after a failure",
+    changes="If it is set: kernels on the `c10d` operators, `_new_process_group_helper`, "
+    "`rendezvous`, `_store_based_barrier`, `_sync_params_and_buffers`, `_start_coalescing` and "
+    "`_end_coalescing`, to reconnect groups. `_open_zipfile_writer`, `_save`, `serialize_file` and "
+    "`_tensor_to_object`, so that a discarded step saves and sends nothing",
 )
 SPIKE_VALUES = Feature(
     "reading the unscaled loss and the gradient norm",
@@ -206,7 +228,10 @@ SPIKE_VALUES = Feature(
 WORKER_SIGNALS = Feature(
     "protecting DataLoader workers from stop signals",
     ("torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",),
-    "a signal to all processes ends the workers of loaders that the Session was not given",
+    "a signal to all processes may end DataLoader workers before the last step is saved",
+    key="worker_signals",
+    changes="`_set_worker_signal_handlers`, and in DataLoader workers the stop signals and "
+    "`Popen.__init__`, so that workers finish the last step when a scheduler signals every process",
 )
 DYNAMIC_SHAPES = Feature(
     "saving torch.compile's dynamic sizes",
@@ -217,6 +242,7 @@ DYNAMIC_SHAPES = Feature(
     ),
     "after a restart, a function whose input sizes vary may get kernels that round differently",
     if_imported=True,
+    changes="Dynamo's `update_automatic_dynamic`, so that a restart compiles the same graphs",
 )
 COMPILE_CACHES = Feature(
     "sharing torch.compile's caches",
@@ -230,6 +256,9 @@ COMPILE_CACHES = Feature(
         "torch.compiler._cache:CacheArtifactManager.record_artifact",
     ),
     "a spare compiles anew, and a kill can leave a damaged library in Inductor's cache",
+    key="compile_caches",
+    changes="Inductor's `CppBuilder.build`, `iterate_over_candidates`, `_load_library`, "
+    "`_probe_load`, `record_artifact` and `LocalCacheBackend._get`, to copy compiled code",
 )
 SKIP_INIT = Feature(
     "skipping the initialization of weights",
@@ -246,9 +275,110 @@ SKIP_INIT = Feature(
         "torch._dynamo.eval_frame:_callback_from_stance",
     ),
     "a restart initializes the weights that it then restores",
+    key="skip_init",
+    changes="While a model of over 2 million parameters is set up: a `TorchFunctionMode`, "
+    "`Module._call_impl`, `Thread.start`, `_no_grad_trunc_normal_`, `_broadcast_coalesced` and "
+    "Dynamo's `_callback_from_stance`, to skip random fills in a restart",
+)
+
+BACKWARD = Feature(
+    "the non-finite check and audits",
+    ("torch._subclasses.fake_tensor:is_fake",),
+    changes="`torch.autograd.backward`, to see the loss. It is left alone while `spikes`, "
+    "`nan_origin` and audits are off",
+)
+ATTACH = Feature(
+    "ftrain.attach()",
+    changes="Methods of the attached trainer and its loops, to drive the steps. Under `--attach` "
+    "also each trainer class's training method and `__init_subclass__`, and `__build_class__` if "
+    "the program defines that class",
+)
+PRELOADING = Feature(
+    "preloading imports",
+    changes="In the fork server only, during an import: `os.environ`, `random`, `tempfile` and "
+    "`is_initialized`, to see whether ranks can share that import",
+)
+
+
+def _optional(key: str, without: str, changes: str) -> Feature:
+    return Feature(key, without=without, key=key, changes=changes)
+
+
+SPIKES = _optional(
+    "spikes",
+    "loss spikes are not found",
+    "`clip_grads_with_norm_` and `_clip_grads_with_norm_`, to read the gradient norm",
+)
+NAN_ORIGIN = _optional(
+    "nan_origin",
+    "a non-finite update is found later and not traced to a rank, and NaN buffers get no warning",
+    "A gradient hook on one parameter, or on all in a replay, to see which rank had a NaN first",
+)
+RESTART_CHECK = _optional(
+    "restart_check", "restarts are unchecked", "Reads batches, losses and state, to compare them"
+)
+UNSAVED_VALUES = _optional(
+    "unsaved_values",
+    "values that no snapshot holds get no warning",
+    "Reads the script's variables and source in the first updates",
+)
+RESIZE_WARNING = _optional(
+    "resize_warning",
+    "state that can't be resized is found only at a resize",
+    "In an elastic job, compares the ranks' state once through the process group's store",
+)
+BUDGET = _optional(
+    "overhead_budget",
+    "the snapshot interval no longer follows the cost of snapshots",
+    "Times ftrain's work in each step, with CUDA events on a GPU",
+)
+TRACKERS = _optional(
+    "trackers",
+    "a restart may begin a new tracker run or output folder, and log steps twice",
+    "Functions of W&B, MLflow and TensorBoard that start a run or log a value, the default folders "
+    "of Trainer and Lightning, and the clock of Hydra's `${now:...}`, to continue one run",
+)
+CACHED = _optional(
+    "cached",
+    "functions with ftrain.cached run each time",
+    "During such a call: `os.environ`, `sys.argv`, `os.stat`, `lstat`, `access`, the receiving "
+    "methods of sockets, `Connection._send_bytes` and the class of your own modules, to see what "
+    "it reads. An audit hook stays, and is idle between calls",
+)
+STEP_COUNTER = _optional(
+    "step_counter",
+    "a script without a Session shows no progress, and gets no fault at a given step",
+    "Step hooks on all optimizers until a Session's loop starts, to count steps",
+)
+LATE_IMPORTS = _optional(
+    "late_imports",
+    "a restart repeats the imports inside the script's functions",
+    "importlib's `_find_and_load_unlocked` until the first step, to record what to preload",
+)
+SHARED_MEMORY = _optional(
+    "shared_memory",
+    "a killed rank's named shared memory stays in /dev/shm",
+    "`shm_open`, and the resource tracker's `register` and `unregister`, to mark segments",
+)
+ARGUMENT_ERRORS = _optional(
+    "argument_errors",
+    "every rank prints usage messages, and wrong arguments cause restarts",
+    "`ArgumentParser.error` and `print_help`, to print a message once for all ranks",
+)
+DEBUGGER = _optional(
+    "debugger",
+    "the debugger has no terminal",
+    "`Pdb.interaction`, to prompt on the launch's terminal",
+)
+LAUNCHER_GUARD = _optional(
+    "launcher_guard",
+    "a program that starts another launcher trains unprotected",
+    "Under `--attach`: `Popen.__init__`, `os.system`, `execv`, `execve`, torchrun's `run` and "
+    "Accelerate's launchers, to refuse them until a trainer is attached",
 )
 
 FEATURES = tuple(value for value in tuple(globals().values()) if isinstance(value, Feature))
+OPTIONAL = {feature.key: feature for feature in FEATURES if feature.key}
 
 
 @functools.cache

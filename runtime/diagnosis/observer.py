@@ -1,0 +1,98 @@
+"""Connects diagnosis to the steps of a rank."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.backends.snapshots import SnapshotBackend
+from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
+from ftrain.runtime.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.features.catalog import DIAGNOSIS
+from ftrain.runtime.features.switches import failed
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
+
+
+@observer(Order.DIAGNOSIS, DIAGNOSIS)
+class _DiagnosisObserver(StepObserver):
+    """Records collectives, step times and digests, where there are ranks to compare."""
+
+    _telemetry: RankTelemetry | None = None
+
+    def ready(self) -> None:
+        self._wait = ExitStack()
+        environment, models = self._generation.environment, self._run.training.models
+        self._telemetry = RankTelemetry.open(self._page, environment, models, self._lifecycle.warn)
+        if self._telemetry is not None:
+            self._generation.polls.append(self._telemetry.poll)
+            self._telemetry.optimizer_state = lambda ranks: self._run.training.shared_with(ranks)[1]
+            if isinstance(backend := self._generation.backend, SnapshotBackend):
+                self._telemetry.watch_copies(backend.gpu_progress)
+
+    def step_began(self, now_ns: int) -> None:
+        if self._telemetry is not None:
+            self._telemetry.begin_step(self._lifecycle.batch)
+
+    def snapshot_wait_began(self) -> None:
+        if self._telemetry is not None:
+            self._wait.enter_context(self._telemetry.snapshot_wait())
+
+    def snapshot_wait_ended(self) -> None:
+        if self._telemetry is not None:
+            self._wait.close()
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        if self._telemetry is not None:
+            equal = self._lifecycle.stepped and self._lifecycle.in_lockstep
+            self._telemetry.end_step(self._run.step, replicas_equal=equal)
+
+    def before_finish(self) -> None:
+        if self._telemetry is not None:
+            self._telemetry.compare_last_step()
+
+    def phase_changed(self, phase: Phase) -> None:
+        if self._telemetry is not None:
+            self._telemetry.set_phase(phase)
+
+    def close(self) -> None:
+        if self._telemetry is not None:
+            self._telemetry.close()
+
+
+@observer(Order.DIAGNOSIS + 1)
+class _FailureObserver(StepObserver):
+    """Tells the agent if diagnosis has failed in this process, also in an earlier generation."""
+
+    def ready(self) -> None:
+        self._generation.polls.append(self._publish)
+
+    def _publish(self) -> None:
+        self._page[Word.DIAGNOSIS_FAILED] = DIAGNOSIS.key in failed
+
+
+class _GpuWorkObserver(StepObserver):
+    """Shows the watchdog that the GPU of a job's only rank is working."""
+
+    def __init__(self, lifecycle: StepView) -> None:
+        super().__init__(lifecycle)
+        self._progress = GpuProgress(self._page)
+
+    def step_began(self, now_ns: int) -> None:
+        if self._progress.stream is None:
+            self._progress.begin_step()
+            self._progress.mark()  # starts the thread that probes the stream
+
+    def close(self) -> None:
+        self._progress.close()
+
+
+@observer(Order.DIAGNOSIS + 2, DIAGNOSIS)
+def _observe_only_rank(lifecycle: StepView) -> StepObserver | None:
+    environment = lifecycle.generation.environment
+    alone = environment.context is not None and environment.world_size == 1
+    detection = environment.config.detection
+    return (
+        _GpuWorkObserver(lifecycle) if alone and detection.enabled and detection.diagnosis else None
+    )

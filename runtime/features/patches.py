@@ -1,0 +1,95 @@
+"""The one way in which ftrain replaces a function of another library, and undoes that."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from contextlib import ExitStack
+from types import FunctionType, ModuleType
+from typing import Any
+
+from ftrain.comms.errors import SessionError
+from ftrain.runtime.features.catalog import ATTACH, Feature
+from ftrain.runtime.features.imports import forget, when_imported
+from ftrain.runtime.features.switches import guarded, shielded, with_own_code
+
+_Call = Callable[..., Any]
+_ABSENT = object()
+
+
+class Patches(ExitStack):
+    """Wraps functions and methods.  Leaving its ``with`` block restores them."""
+
+    def __init__(self, feature: Feature = ATTACH) -> None:
+        super().__init__()
+        self._feature = feature
+
+    def wrap(self, owner: Any, name: str, around: Callable[..., Any]) -> Callable[..., Any]:
+        """Have ``owner.name(...)`` call ``around(original, ...)``; returns the wrapper.
+
+        ``owner`` is a module, a class, or a single object, whose copies are not affected.
+        """
+        original: Any = getattr(owner, name, None)
+        if original is None:
+            label = getattr(owner, "__name__", type(owner).__name__)
+            text = f"{label} has no {name}(), which {self._feature.name} needs"
+            if self._feature.key:
+                raise AttributeError(text)
+            raise SessionError(
+                f"{text}: this version of the framework is not supported, so install an earlier one"
+            )
+        found = inspect.getattr_static(owner, name, None) if isinstance(owner, type) else None
+        kind = type(found) if isinstance(found, classmethod | staticmethod) else None
+        original = getattr(found, "__func__", None) if kind else original
+        call, active = shielded(self._feature, around), [True]
+
+        @with_own_code
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return call(original, *args, **kwargs) if active else original(*args, **kwargs)
+
+        value: Any = functools.update_wrapper(wrapper, original)
+        if not isinstance(owner, type | ModuleType):
+            value = functools.update_wrapper(_OfOneObject(wrapper), original)
+            value.place = owner, name
+        self.replace(owner, name, kind(value) if kind else value)
+        self.callback(active.clear)  # a library may have kept the wrapper, or wrapped it in turn
+        return wrapper
+
+    def replace(self, owner: Any, name: str, value: Any) -> None:
+        """Set an attribute, where a wrapper won't do.  The caller guards the code in ``value``."""
+        self.callback(_restore, owner, name, value, vars(owner).get(name, _ABSENT))
+        _set(owner, name, value)
+
+    def when_imported(self, module: str, action: Callable[[ModuleType], object]) -> None:
+        """Call ``action(module)`` now if the module is imported, and else after its import."""
+        when_imported(module, call := guarded(self._feature)(action))
+        self.callback(forget, module, call)
+
+
+class _OfOneObject(functools.partial[Any]):
+    """Pickled or copied with its object, it becomes the copy's own method."""
+
+    place: tuple[Any, str]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, self.place
+
+
+def _restore(owner: Any, name: str, value: Any, before: Any) -> None:
+    """In any order: a wrapper that another one covers goes when that one does."""
+    if vars(owner).get(name) is value:
+        while (undone := getattr(before, "_ftrain_undone", None)) and undone[0] is before:
+            before = undone[1]
+        _set(owner, name, before)
+    elif isinstance(value, FunctionType | _OfOneObject):
+        vars(value)["_ftrain_undone"] = value, before  # functools.wraps copies it to others
+
+
+def _set(owner: Any, name: str, value: Any) -> None:
+    if isinstance(owner, type):
+        delattr(owner, name) if value is _ABSENT else setattr(owner, name, value)
+    elif value is _ABSENT:
+        del vars(owner)[name]
+    else:
+        vars(owner)[name] = value  # past a __setattr__ that refuses it

@@ -1,0 +1,78 @@
+"""Tells the agent how far a rank is."""
+
+from __future__ import annotations
+
+import time
+
+from torch.optim import Optimizer
+
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.backends.snapshots import SnapshotBackend
+from ftrain.runtime.monitor.step_counter import stop_counting
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepControl
+from ftrain.runtime.stop_signals import STOPS
+from ftrain.snapshot.protocol.budget import parity_steps
+from ftrain.snapshot.protocol.schedule import NEVER
+
+
+@observer(Order.PROGRESS)
+class _ProgressObserver(StepObserver):
+    """Writes phases, step counts and snapshot costs to the telemetry page, for the agent."""
+
+    _lifecycle: StepControl
+
+    def restored(self) -> None:
+        self._generation.report_start(self._run.step, saved=True)
+        self._page[Word.RESTORED_NS] = time.monotonic_ns()
+
+    def loop_started(self) -> None:
+        stop_counting()  # its global hooks would prevent the trial step that sizes optimizer state
+        STOPS.loop_started(self._page)
+
+    def before_batch(self) -> None:
+        self._page[Word.LOADING_SINCE_NS] = time.monotonic_ns()
+
+    def after_batch(self) -> None:
+        self._page[Word.LOADING_SINCE_NS] = 0
+
+    def step_began(self, now_ns: int) -> None:
+        self._page[Word.STEP_BEGAN_NS] = now_ns
+        STOPS.step_began(self._generation.environment.config.launch.stop_grace_s)
+        self._lifecycle.set_phase(Phase.STEP)
+
+    def before_optimizer(self) -> None:
+        self._lifecycle.set_phase(Phase.OPTIMIZER)
+
+    def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
+        page, statistics = self._page, self._generation.backend.statistics()
+        page[Word.OPTIMIZER_STEPS] = self._lifecycle.optimizer_steps
+        if in_step:
+            self._lifecycle.set_phase(Phase.STEP)
+        page[Word.BARRIER_NS] = statistics.barrier_ns
+        page[Word.CAPTURE_NS] = statistics.copy_ns + statistics.hash_ns
+        page[Word.CAPTURE_BYTES] = statistics.bytes_copied
+        page[Word.CAPTURES_SKIPPED] = statistics.skipped
+        page[Word.CAPTURED_STEP] = statistics.captured_step + 1
+
+    def body_ended(self) -> None:
+        self._lifecycle.set_phase(Phase.BOUNDARY)
+
+    def step_counted(self) -> None:
+        if isinstance(backend := self._generation.backend, SnapshotBackend):
+            backend.pacer.every_update = bool(self._page[Word.EVERY_UPDATE])
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        page = self._page
+        if isinstance(backend := self._generation.backend, SnapshotBackend):
+            pacer = backend.pacer
+            every = 0 if pacer.every >= NEVER else pacer.every
+            has_parity = every and pacer.client.needs_parity
+            page[Word.SNAPSHOT_EVERY] = every
+            page[Word.PARITY_EVERY] = parity_steps(every, pacer.parity_every) if has_parity else 0
+        page[Word.STEP] = self._run.step
+        page.record_boundary(self._run.step, collectives, now_ns)
+        page[Word.FIRST_STEP_NS] = page[Word.FIRST_STEP_NS] or now_ns
+        if self._run.finished:
+            STOPS.forget_loop()

@@ -1,0 +1,51 @@
+"""Fires injected faults at their points of a step."""
+
+from __future__ import annotations
+
+from torch.optim import Optimizer
+
+from ftrain.comms.protocol.phases import Phase
+from ftrain.recovery.injection.bit_flip import poll_bit_flip
+from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
+from ftrain.recovery.injection.step_holds import HoldReader
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+
+
+@observer(Order.FAULTS)
+class _FaultObserver(StepObserver):
+    """Fires the faults that the injector has armed in the telemetry page."""
+
+    _holds: HoldReader | None = None
+
+    def before_restore(self) -> None:
+        poll_fault(self._page, self._run.step, Phase.RESTORING)
+
+    def loop_started(self) -> None:
+        context = self._generation.environment.context
+        if context is not None and context.step_holds:
+            self._holds = HoldReader(context, self._run.training.rank)
+            with self._lifecycle.in_phase(Phase.UNTRACKED):
+                self._holds.load()
+
+    def before_batch(self) -> None:
+        poll_loader_fault(self._page, self._run.step)
+
+    def step_began(self, now_ns: int) -> None:
+        if self._holds is not None:
+            self._holds.wait(self._page)
+        if poll_fault(self._page, self._run.step, Phase.STEP) is not None:
+            self._run.ddp.skip_average()
+
+    def before_optimizer(self) -> None:
+        poll_fault(self._page, self._run.step, Phase.OPTIMIZER)
+
+    def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
+        if in_step:
+            poll_bit_flip(self._page, self._run.step, self._run.training.named_parameters)
+
+    def body_ended(self) -> None:
+        poll_fault(self._page, self._run.step, Phase.BOUNDARY)
+        self._run.ddp.average_again()
+
+    def close(self) -> None:
+        self._run.ddp.average_again()

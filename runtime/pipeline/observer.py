@@ -1,0 +1,51 @@
+"""Connects a pipeline stage to the steps of its rank."""
+
+from __future__ import annotations
+
+from torch.optim import Optimizer
+
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import WEIGHT_ONE, Word
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.pipeline.stage import StageState
+
+
+class _PipelineObserver(StepObserver):
+    """A pipeline stage's part in CheckFree, and the last check of its batches."""
+
+    def __init__(self, lifecycle: StepView, stage: StageState) -> None:
+        super().__init__(lifecycle)
+        self._stage = stage
+
+    def before_restore(self) -> None:
+        local_ranks = self._generation.environment.local_world_size
+        self._stage.prepare(self._run.training, local_ranks, self._lifecycle.warn)
+
+    def restored(self) -> None:
+        with self._lifecycle.in_phase(Phase.UNTRACKED):
+            self._stage.rebuild(self._generation.rebuilds)
+        self._page[Word.REBUILD_STAGE] = self._stage.pipeline.stage
+        self._page[Word.REBUILD_WEIGHT] = round(self._stage.first_weight * WEIGHT_ONE)
+        if self._generation.rebuilds and self._run.finished:
+            self._lifecycle.warn(
+                "no step is left to train the rebuilt stage: raise total_steps and resume"
+            )
+
+    def optimizer_called(self, optimizer: Optimizer) -> None:
+        self._stage.before_optimizer(optimizer)
+
+    def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
+        self._stage.after_optimizer(optimizer)
+
+    def before_finish(self) -> None:
+        self._stage.pipeline.batch_check.verify(wait=True)
+
+    def objection(self, *, regroup: bool) -> str:
+        return "it is a pipeline stage"
+
+
+@observer(Order.STATE + 1)
+def _observe(lifecycle: StepView) -> StepObserver | None:
+    stage = StageState.of(lifecycle.run.training)
+    return None if stage is None else _PipelineObserver(lifecycle, stage)

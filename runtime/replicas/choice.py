@@ -1,0 +1,21 @@
+"""Chooses how a rank synchronises with other replica groups."""
+
+from __future__ import annotations
+
+from ftrain.comms.environment import RankEnvironment
+from ftrain.runtime.replicas.diloco.strategy import DilocoStrategy
+from ftrain.runtime.replicas.place import fleet_place
+from ftrain.runtime.replicas.strategy import ReplicaStrategy, StrategyContext
+from ftrain.runtime.replicas.sync import SyncStrategy
+
+
+def open_strategy(
+    context: StrategyContext, environment: RankEnvironment, replicas: str | None
+) -> ReplicaStrategy:
+    """``replicas`` is the Session's argument."""
+    place = fleet_place(environment, replicas)
+    if place is None:
+        return ReplicaStrategy(context)
+    if replicas == "diloco":
+        return DilocoStrategy(context, place, environment.config.diloco)
+    return SyncStrategy(context, place)

@@ -1,0 +1,138 @@
+"""A DDP job that uses every optional feature: ``features_job.py plain | healthy | broken``.
+
+``broken`` plants an exception in each feature in turn.  Rank 0 writes result.json.
+"""
+
+import argparse
+import hashlib
+import json
+import os
+import pkgutil
+import signal
+import subprocess
+import sys
+import types
+from multiprocessing.shared_memory import SharedMemory
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+
+STEPS, KILLED_IN = 16, 14
+MODE = sys.argv[1]
+# By the step before which they are planted. Some errors follow the script's own call.
+IN_STEPS = {
+    0: "runtime.unsaved.check:look_at",
+    1: "runtime.state.resizing:per_rank_entries",
+    2: "runtime.numerics.spikes:unscaled",
+    3: "runtime.numerics.origin:local_part",
+    4: "runtime.diagnosis.recorder:CollectiveRecorder.submitted",
+    5: "runtime.trackers.history:History.step_ended",
+    6: "runtime.budget.observer:BudgetObserver._measure",
+    7: "runtime.check.observer:batch_digest",
+}
+
+
+def plant(place):
+    def fail(*args, **kwargs):
+        raise ZeroDivisionError(f"planted in {place}")
+
+    if MODE == "broken":
+        module, _, path = place.partition(":")
+        owner, _, name = path.rpartition(".")
+        setattr(pkgutil.resolve_name(f"ftrain.{module}:{owner}"), name, fail)
+
+
+def break_the_set_up():
+    import pdb
+
+    plant("launch.worker.import_recorder:own_file_of")
+    import torch._inductor.codecache
+    from torch._inductor.remote_cache import LocalCacheBackend
+
+    assert __import__("colorsys").rgb_to_hls(0, 0, 0) == (0, 0, 0)
+    plant("runtime.compiler.caches:_RankCaches._relative")
+    assert LocalCacheBackend()._get(__file__) == Path(__file__).read_bytes()
+    plant("launch.worker.start_errors:rank_environment")
+    argparse.ArgumentParser("features").print_help()
+    plant("launch.common.shared_segments:suppress")
+    segment = SharedMemory(create=True, size=1)
+    segment.close()
+    segment.unlink()
+    plant("launch.worker.launcher_guard:refuse_launcher")
+    subprocess.run(["true"], check=True)
+    plant("launch.worker.debugger:_terminal")
+    debugger = pdb.Pdb(nosigint=True, readrc=False)
+    debugger.cmdqueue.append("continue")
+    debugger.set_trace()
+    plant("runtime.cache.cached:save_result")
+    assert __import__("ftrain").cached(lambda: 7)() == 7
+    plant("runtime.monitor.step_counter:_turn")
+    torch.optim.SGD([torch.zeros(1)]).step()
+    plant("runtime.data.worker_signals:_block")
+    plant("runtime.initial_weights.record:Record.add")
+
+
+def replaced_names():
+    """Attributes of other libraries that hold ftrain's code, found without asking ftrain."""
+
+    def is_ours(value):
+        value = value.__func__ if type(value) in (classmethod, staticmethod) else value
+        value = value.__func__ if type(value) is types.MethodType else value
+        return type(value) is types.FunctionType and (
+            value.__globals__.get("__name__", "").startswith("ftrain.")
+            or is_ours(vars(value).get("__wrapped__"))
+        )
+
+    found = set()
+    for name, module in list(sys.modules.items()):
+        if not name.startswith(("ftrain", "__main__", "__mp_main__")):
+            for key, value in list(getattr(module, "__dict__", {}).items()):
+                is_class = issubclass(type(value), type) and "ftrain" not in str(value.__module__)
+                members = vars(value) if is_class else {key: value}
+                found |= {one for one, member in members.items() if is_ours(member)}
+    kernels = torch._C._dispatch_get_registrations_for_dispatch_key("BackendSelect")
+    return sorted(found | {"c10d" for one in kernels if "c10d" in one})
+
+
+def train():
+    rank, first_attempt = int(os.environ["RANK"]), os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+    if MODE == "broken" and first_attempt:
+        break_the_set_up()
+    elif MODE == "broken":
+        plant(IN_STEPS[7])
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    layers = torch.nn.Linear(1024, 2048), torch.nn.Dropout(), torch.nn.Linear(2048, 64)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    samples = torch.randn(2, STEPS, 1024)[rank]
+    data = DataLoader(samples, num_workers=1, generator=torch.Generator())
+    if MODE == "plain":
+        steps = enumerate(data)
+    else:
+        import ftrain
+
+        steps = ftrain.Session(model=model, optimizer=optimizer, data=data).steps()
+    for step, batch in steps:
+        if (
+            first_attempt and step in IN_STEPS and (rank == 1 or step % 4)
+        ):  # some fail on one rank only
+            plant(IN_STEPS[step])
+        model(batch).square().mean().backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == KILLED_IN and MODE != "plain" and first_attempt and rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+    if rank == 0:
+        weights = b"".join(one.detach().numpy().tobytes() for one in model.parameters())
+        finders = sum(type(one).__module__.startswith("ftrain.runtime") for one in sys.meta_path)
+        result = {"digest": hashlib.sha256(weights).hexdigest(), "finders": finders}
+        Path("result.json").write_text(json.dumps(result | {"replaced": replaced_names()}))
+
+
+if __name__ == "__main__":
+    train()
+    dist.destroy_process_group()  # after DDP is freed: see CONTRIBUTING.md
