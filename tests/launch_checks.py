@@ -93,12 +93,28 @@ def verdicts_for(incident, formations, update_steps):
         return {"unchecked"}
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
     # The newest update's fingerprint may have been lost with the ranks.
-    comparable = before & after and incident["steps_recomputed"] > update_steps
+    comparable = before & after and _comparable_steps(incident, formations) > update_steps
     if comparable:  # the ranks may have no fingerprints from before their own first step
         comparable = _restored_step(formations[incident["epoch"]]) <= _restored_step(incident)
     if comparable and incident["check_reason"] not in _INTERRUPTED:
         return {"exact"}
     return {"exact", "unchecked"}
+
+
+def _comparable_steps(incident, formations):
+    """How many repeated steps train in both runs, before the first that only one of them skips."""
+    first = _restored_step(incident)
+    end = first + incident["steps_recomputed"]
+    if incident["new_epoch"] > incident["epoch"] + 1:  # each of its restarts has counted them
+        end = min(end, incident["step"])
+    before, after = _skipped(formations.get(incident["epoch"], {})), _skipped(incident)
+    end = min([end, *(step for step in before ^ after if step >= first)])
+    return len(set(range(first, end)) - after)
+
+
+def _skipped(record):
+    skips = record.get("restore", {}).get("skips", ())
+    return {skip["step"] + offset for skip in skips for offset in range(skip["count"])}
 
 
 def _restored_step(record):

@@ -44,6 +44,22 @@ def test_verdicts(tmp_path):
     assert not passes(tmp_path, [incident("unchecked", 1)], checks=EXACT_IF_REPEATED)
 
 
+def test_skipped_steps_cannot_be_compared(tmp_path):
+    def skipping(step):
+        restore = {"unchecked": "", "skips": [{"step": step, "count": 1}]}
+        return incident("unchecked", 3) | {"restore": restore}
+
+    assert passes(tmp_path, [skipping(1)])
+    assert not passes(tmp_path, [skipping(2)])  # two updates come before it
+
+
+def test_steps_that_several_restarts_repeat_count_once(tmp_path):
+    third = {"kind": "formation", "formation": {"epoch": 3, "places": [PLACE]}}
+    twice = incident("unchecked", 2) | {"new_epoch": 3}
+    assert passes(tmp_path, [third, twice | {"step": 1}])
+    assert not passes(tmp_path, [third, twice | {"step": 2}])
+
+
 def test_lapses(tmp_path):
     assert passes(tmp_path, [lapse("parity")], lapses=("parity",))
     assert not passes(tmp_path, [lapse("snapshot")], lapses=("parity",))
