@@ -145,6 +145,7 @@ def by_ddp(job: Job) -> None:
     for number in range(job.steps):
         job.step(wrapped, optimizer)
         job.record(number + 1, dist.get_world_size())
+    del wrapped  # before its group: see CONTRIBUTING.md
     dist.destroy_process_group()
 
 

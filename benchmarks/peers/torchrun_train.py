@@ -83,9 +83,9 @@ def main() -> None:
                 if step % args.save_every == 0 and place.rank == 0:
                     state = {"model": llama.state_dict(), "optimizer": optimizer.state_dict()}
                     save(checkpoint, {**state, "step": step})
-    if place.world_size > 1:
-        dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    if dist.is_initialized():
+        dist.destroy_process_group()  # after DDP is freed: see CONTRIBUTING.md
