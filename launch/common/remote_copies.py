@@ -102,6 +102,7 @@ class RemoteCopies:
         self._copied: VersionKey | None = None
         self._turn = 0  # of remote_every_steps: the newest that came
         self._due = asyncio.Event()
+        self._running: asyncio.Task[Any] | None = None
         self._unswept = False  # older copies could not be removed, last time
         self._failing = ""  # kind of the newest failure; "": the newest copy went well
 
@@ -110,6 +111,7 @@ class RemoteCopies:
 
         ``elapsed_s`` of the first interval are over already.
         """
+        self._running = asyncio.current_task()
         try:
             while True:
                 left_s, elapsed_s = self._config.remote_every_s - elapsed_s, 0.0
@@ -120,6 +122,12 @@ class RemoteCopies:
                 await self.copy_newest()
         finally:
             await self._client.close()
+
+    def stop(self) -> None:
+        """Cancel :meth:`run`.  A sweep may then delete the checkpoint that it was copying."""
+        if self._running is not None:
+            self._running.cancel()
+        self.active = frozenset()
 
     def retry(self) -> None:
         """Copy the newest checkpoint now, unless one is being copied."""

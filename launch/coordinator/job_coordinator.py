@@ -864,6 +864,13 @@ class Coordinator:
         or with the launch, whose identifier is its time."""
         return max(0.0, time.time() - max(last_s, int(self._launch) / 1e9))
 
+    async def _last_sweep(self) -> None:
+        """Delete what earlier sweeps have kept for an upload or for a comparison of replicas."""
+        if self._uploads is not None:
+            self._uploads.stop()  # the supervisor uploads the last checkpoint
+        if self._uploads is not None or self._ranks_publish or self._checkpoints.pins:
+            await self._as_leader(self._checkpoints.sweep)
+
     async def _end(self, effect: EndJob) -> None:
         self._diagnosis.close()
         self._incidents.flush("the job ended first")
@@ -873,8 +880,8 @@ class Coordinator:
                 self._input(self._machine.discovered, self._checkpoints.newest)
         if effect.exit_code != EXIT_FORCED:
             await self._repair.stored()
-        if effect.exit_code in (0, 75) and (self._ranks_publish or self._checkpoints.pins):
-            await self._as_leader(self._checkpoints.sweep)  # with the last comparison's pin
+        if effect.exit_code in (0, 75):
+            await self._last_sweep()
         self._first_cause.show(settled=True)
         for report in self._machine.reports:
             self._account.step = max(self._account.step, report.step_max)

@@ -214,6 +214,20 @@ def test_a_store_that_hangs_and_goes_away_stops_nobody(s3: S3Server, tmp_path: P
     assert sorted(losses(launch.run_dir)) == list(range(120))
 
 
+def test_an_unfinished_upload_keeps_no_checkpoint_beyond_the_end(tmp_path):
+    tokens = [f"checkpoint.remote={(tmp_path / 'mounted').as_uri()}", "checkpoint.remote_end_s=0"]
+    tokens += ["checkpoint.remote_every_steps=1", "checkpoint.remote_bytes_per_s_max=1"]
+    tokens += ["checkpoint.every_steps=3", "checkpoint.keep_last=1"]
+    (tmp_path / "wait").touch()
+    with launched(tmp_path, TRAINING, *tokens, lapses=("upload",)) as launch:
+        wait_for(lambda: len(launch.events("published")) > 2)
+        (tmp_path / "wait").unlink()
+        assert launch.wait() == 0
+    assert not launch.events("copied")
+    assert not launch.events("copy_failed")
+    assert [one.step for one in DurableStore(launch.run_dir / "checkpoints").versions()] == [120]
+
+
 def test_a_store_that_refuses_is_said_before_anything_starts(
     s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
