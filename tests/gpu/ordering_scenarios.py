@@ -214,13 +214,15 @@ def small_state_waits_for_its_tensors(delay_s):
 
 def frozen_check_does_not_wait_for_the_next_step(delay_s):
     frozen = StateTensor.whole("frozen", filled(300_000), "0,1", Changes.NEVER)
+    torch.cuda.synchronize()  # it is filled in another stream than the one that captures it
     with torch.cuda.stream(torch.cuda.default_stream()), Capture(frozen=[frozen]) as capture:
         capture.memory.open.clear()
         capture.start()
         busy(2 + delay_s)
         capture.memory.open.set()
         assert capture.engine.drain(30)
-        assert capture.engine.statistics().captured == 2
+        statistics = capture.engine.statistics()
+        assert statistics.captured == 2, statistics.skip_reason
         assert not torch.cuda.current_stream().query()
 
 
