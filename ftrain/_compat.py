@@ -198,6 +198,8 @@ MOVED: dict[str, tuple[str, ...]] = {
     "snapshot.remains": ("snapshot.parity.survivors",),
     "snapshot.scrubber": ("snapshot.parity.scrubber",),
     "snapshot.stripes": ("snapshot.parity.stripes",),
+    "runtime.state.summaries": ("runtime.values.objects", "runtime.values.walker"),
+    "runtime.unsaved.changes": ("runtime.values.samples",),
     "snapshot.survival": ("snapshot.parity.loss_probability",),
 }
 
@@ -224,6 +226,7 @@ RENAMED: dict[str, str] = {
     "SnapshotKeeper": "SnapshotBackend",
     "StoreOrders": "StoreRequests",
     "Strike": "FaultAction",
+    "Summaries": "Walker",
     "Suspicion": "CorruptionCounter",
     "Uplink": "CoordinatorClient",
     "Victim": "TargetProcess",

@@ -38,6 +38,7 @@ from ftrain.runtime.state.loop_variables import LoopVariables
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.values.walker import Change
 
 _PLAIN = frozenset({bool, int, float, str, type(None)})
 _WARM_UP_STEP = 1  # scripts evaluate and save in step 0
@@ -209,6 +210,7 @@ class Rollback:
     def _saved_objects(self) -> list[object]:
         run, training = self._run, self._run.training
         registered = [*training.optimizers.values(), *training.objects.values(), *self._modules]
+        registered += self._parameters
         loader = [getattr(run.data.data, name, None) for name in ("sampler", "generator")]
         registered += self._framework.saved_objects() if self._framework is not None else []
         return [*registered, run.data.data, *loader, run.user, *run.user.values()]
@@ -223,7 +225,11 @@ class Rollback:
         return self._changed_variables() or (self._framework.obstacle() if self._framework else "")
 
     def _changed_variables(self) -> str:
-        names = [f"`{name}`" for name in self._variables.changed(self._saved_objects())]
+        found = self._variables.compare(self._saved_objects())
+        names = [f"`{name}`" for name, change in found.items() if change is Change.CHANGED]
+        if found and not names:
+            name = next(iter(found))
+            return f"its loop may change `{name}`, which is an iterator or too large to compare"
         if len(names) > 1:
             return f"its loop changes the variables {', '.join(names)}, which are not saved"
         return f"its loop changes the variable {names[0]}, which is not saved" if names else ""

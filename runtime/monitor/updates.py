@@ -9,7 +9,7 @@ from ftrain.comms.errors import FtrainError
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepControl
-from ftrain.runtime.unsaved.changes import sample_digest, sample_tensors
+from ftrain.runtime.values.samples import Sample, sample_digest
 
 _GAPS_KEPT = 4
 _QUIET_STEPS_MIN = 8
@@ -53,7 +53,7 @@ class UpdateObserver(StepObserver):
         training, before = self._run.training, self._digest
         with suppress(RuntimeError, FtrainError):  # the script meets a failed GPU by itself
             weights = (one for one in training.named_parameters().values() if one.requires_grad)
-            self._digest = sample_digest(sample_tensors(weights))
+            self._digest = sample_digest(Sample(weights).joined)
         if before not in (None, self._digest):
             self._publish()
             self._lifecycle.warn(

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.state.summaries import Summaries, is_scripts
 from ftrain.runtime.state.temporaries import temporaries
+from ftrain.runtime.values.objects import is_scripts
+from ftrain.runtime.values.walker import Budget, Change, Reading, Walker
 
 _Key = tuple[object, str]  # the scope, and the name
+_BUDGET = Budget(items=1 << 15, nbytes=1 << 26, elements=256)  # of each variable
 
 
 class LoopVariables:
@@ -24,37 +26,45 @@ class LoopVariables:
 
     def __init__(self) -> None:
         self._names: set[_Key] | None = None
-        self._values: dict[_Key, object] = {}
+        self._values: dict[_Key, Reading] = {}
 
     def remember(self, saved: Iterable[object]) -> None:
         """A loop begins; ``saved``: the objects that a restore writes to.
 
         A name that first appears in a loop is set there before it is read, or a restart would fail.
         """
-        found, summaries = dict(_variables()), Summaries(set(map(id, saved)))
-        self._names = set(found) if self._names is None else self._names
-        self._values = {key: summaries.of(found[key]) for key in found if key in self._names}
+        self._values = _read(saved, self._names)
+        self._names = set(self._values) if self._names is None else self._names
+
+    def compare(self, saved: Iterable[object]) -> dict[str, Change]:
+        """The variables that may be read again and are not known to be as they were, by name."""
+        now = _read(saved, self._values.keys())
+        changes = {key: self._values[key].compare(reading) for key, reading in now.items()}
+        found = [key for key, change in changes.items() if change is not Change.SAME]
+        if found and (frame := next(script_frames(inspect.currentframe()), None)) is not None:
+            scope, harmless = list(_scopes(frame))[-1], temporaries(frame)
+            found = [
+                (where, name) for where, name in found if where != scope or name not in harmless
+            ]
+        return {key[1]: changes[key] for key in found}
 
     def changed(self, saved: Iterable[object]) -> list[str]:
-        """The names of the variables that may have changed since then, and may be read again."""
-        summaries = Summaries(set(map(id, saved)))
-        found = [
-            key
-            for key, value in dict(_variables()).items()
-            if key in self._values and key not in KEPT.names  # a restore sets those
-            if self._values[key] != summaries.of(value)
-        ]
-        if not found or (frame := next(script_frames(inspect.currentframe()), None)) is None:
-            return [name for _, name in found]
-        scope, harmless = list(_scopes(frame))[-1], temporaries(frame)
-        return [name for where, name in found if where != scope or name not in harmless]
+        """The names of those variables."""
+        return list(self.compare(saved))
 
 
-def _variables() -> Iterator[tuple[_Key, object]]:
+def _read(saved: Iterable[object], names: Container[_Key] | None) -> dict[_Key, Reading]:
+    """Without the kept variables, which a restore sets."""
+    found, skipped = {}, {*map(id, saved), *KEPT.held()}
     for frame in script_frames(inspect.currentframe()):
+        skipped.add(id(frame.f_globals))
         for scope, variables in _scopes(frame).items():
-            named = list(variables.items())
-            yield from (((scope, name), value) for name, value in named if name[:1] != "_")
+            for name, value in list(variables.items()):
+                if name[:1] != "_" and (names is None or (scope, name) in names):
+                    found[scope, name] = value
+    found = {key: value for key, value in found.items() if key not in KEPT.names}
+    walker = Walker(skipped, _BUDGET, follows_code=True, kept=KEPT.names)
+    return dict(zip(found, walker.of_each(found.values()), strict=True))
 
 
 def _scopes(frame: FrameType) -> dict[str, dict[str, Any]]:

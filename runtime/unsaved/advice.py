@@ -10,8 +10,8 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.value_types import take_apart
-from ftrain.runtime.state.summaries import attributes, defines, is_scripts, items, module_of
 from ftrain.runtime.unsaved.findings import Finding
+from ftrain.runtime.values.objects import attributes, defines, is_scripts, items, module_of
 
 _SIMPLE = (int, float, complex, str, bytes, np.generic, np.ndarray, torch.Tensor, Enum)
 

@@ -27,9 +27,10 @@ from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.tensor_parts import parts_of, shard_of, storage_of
 from ftrain.runtime.state.user_state import ValueCheck
 from ftrain.runtime.stop_signals import STOPS
-from ftrain.runtime.unsaved.changes import ChangeWatch, sample_digest
+from ftrain.runtime.unsaved.changes import ChangeWatch
 from ftrain.runtime.unsaved.places import Kind, Place, Search
 from ftrain.runtime.unsaved.storable import Storable, UnstorableError, holds_arrays, rebuilt
+from ftrain.runtime.values.samples import sample_digest
 
 # Batches change their shapes, which is cheap only in the small state.
 _SMALL_BYTES_MAX = 128 * 1024 * 1024  # of all values

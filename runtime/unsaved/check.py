@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import sys
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from weakref import WeakSet
 
@@ -15,9 +18,12 @@ from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.replicas.identity import group_of
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.tensor_parts import storage_of
 from ftrain.runtime.unsaved.advice import name_of, warning
 from ftrain.runtime.unsaved.findings import Finding, Findings, Sample
-from ftrain.runtime.unsaved.values import is_driver, look_at
+from ftrain.runtime.unsaved.values import Key, Look, is_metric, look_at
+from ftrain.runtime.values.objects import attributes, items
+from ftrain.runtime.values.walker import Reading, Walker
 
 UPDATES = 4  # that are observed
 
@@ -69,12 +75,12 @@ class UnsavedObserver(StepObserver):
 
     def _look(self, samples: list[Sample]) -> None:
         look = look_at(self._run)
-        samples.append(Sample(self._run.data.epoch, look.summaries))
+        samples.append(Sample(self._run.data.epoch, _read(look, self._run)))
         if len(samples) <= UPDATES:
             return
         self._samples = None
         _looked.add(self._run)
-        has_trainer = is_driver(self._run.training.objects.get("trainer"))
+        has_trainer = look.has_trainer
         found: list[Finding] = list(Findings(look, samples, has_trainer=has_trainer))
         names = sorted({name_of(one) for one in found})
         self._add_names(names)
@@ -105,3 +111,25 @@ class UnsavedObserver(StepObserver):
         except OSError:
             return is_rank_0
         return True
+
+
+def _read(look: Look, run: RunState) -> dict[Key, Reading]:
+    """Without what is saved under another name, such as a view of a parameter."""
+    storages = cache(lambda: set(map(storage_of, _saved_tensors(look, run))) - {0})
+    walker = Walker(look.saved | look.data, ignored=lambda one: storage_of(one) in storages())
+    values = {key: value for key, value in look.values.items() if not is_metric(value)}
+    return dict(zip(values, walker.of_each(values.values()), strict=True))
+
+
+def _saved_tensors(look: Look, run: RunState) -> Iterator[torch.Tensor]:
+    for parameter in run.training.named_parameters().values():
+        yield parameter
+        if parameter.grad is not None:
+            yield parameter.grad
+    for layer in look.layers:
+        for name, buffer in layer._buffers.items():
+            if buffer is not None and name not in layer._non_persistent_buffers_set:
+                yield buffer
+    for optimizer in run.training.optimizers.values():
+        for state in items(attributes(optimizer).get("state"), sys.maxsize)[1]:
+            yield from (one for one in items(state, sys.maxsize)[1] if type(one) is torch.Tensor)

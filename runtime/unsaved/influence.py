@@ -20,6 +20,7 @@ from ftrain.runtime.unsaved.program import (
     is_self,
     last_name,
     mutates,
+    named_attribute,
     paired,
     words,
 )
@@ -191,7 +192,7 @@ class Influence:
             **{number: self._reads(one, control) for number, one in enumerate(node.args)},
             **{one.arg: self._reads(one.value, control) for one in node.keywords},
         }
-        read = receiver.union(*given.values())
+        read = receiver.union(*given.values(), self._reads(named_attribute(node), control))
         callees = self._program.callees(node.func, self._scope)
         inherited = any(last_name(part) == "super" for part in chain(node.func))
         for callee in callees:

@@ -14,6 +14,7 @@ from ftrain.runtime.unsaved.program import (
     is_self,
     last_name,
     mutates,
+    named_attribute,
     paired,
     words,
 )
@@ -34,6 +35,7 @@ class Accesses:
     written: set[Name] = field(default_factory=set)  # set or changed, whatever the settings are
     periodic: set[Name] = field(default_factory=set)  # likewise, but only in some steps
     updated: set[Name] = field(default_factory=set)  # set or changed after such a read
+    touched: set[Name] = field(default_factory=set)  # set or changed, with some settings
     advanced: set[Name] = field(default_factory=set)  # by next()
 
     def then(self, later: Accesses, *, always: bool = True) -> None:
@@ -45,6 +47,7 @@ class Accesses:
         self.reads_first |= later.reads_first - self.may_set
         self.may_set |= later.may_set
         self.written |= later.written
+        self.touched |= later.touched
         self.periodic |= later.periodic
         self.advanced |= later.advanced
         if always:
@@ -53,6 +56,7 @@ class Accesses:
     def write(self, names: list[Name]) -> None:
         """Append a statement that sets or changes them."""
         self.written.update(names)
+        self.touched.update(names)
         self.updated.update(self.may_read.intersection(names))
 
 
@@ -72,7 +76,7 @@ class Liveness:
 
     def __init__(self, program: Program, models: Collection[str]) -> None:
         self._program, self._models = program, models
-        self._functions: dict[Scope, Accesses] = {}
+        self.functions: dict[Scope, Accesses] = {}  # those that were met so far
         self._keys: set[tuple[Name, object]] = set()  # items that were set under a constant key
         self._in_forward = False
 
@@ -90,7 +94,7 @@ class Liveness:
         """The methods with these names, of all classes or of one family."""
         found = [one for name in names for one in self._program.functions.get(name, ())]
         found = [one for one in found if one.is_method and family in (None, one.family)]
-        return unordered([self._function(one) for one in found])
+        return unordered([self.of_function(one) for one in found])
 
     def of_forward(self) -> Accesses:
         """A call of a model.  What it writes in some steps only is usually a cache."""
@@ -101,12 +105,17 @@ class Liveness:
         self._in_forward, seen.periodic, seen.written = False, set(), set()
         return seen
 
-    def _function(self, scope: Scope) -> Accesses:
-        if scope not in self._functions:
-            self._functions[scope], seen = Accesses(), Accesses()  # for recursive calls
+    def of_block(self, body: Iterable[ast.AST], scope: Scope) -> Accesses:
+        """Statements of ``scope``."""
+        return self._block(body, scope, Accesses())
+
+    def of_function(self, scope: Scope) -> Accesses:
+        """One call."""
+        if scope not in self.functions:
+            self.functions[scope], seen = Accesses(), Accesses()  # for recursive calls
             self._block(scope.body, scope, seen)
-            self._functions[scope] = seen
-        return self._functions[scope]
+            self.functions[scope] = seen
+        return self.functions[scope]
 
     # ---- statements
 
@@ -179,7 +188,7 @@ class Liveness:
             names = self._program.names(node, scope)
             self._use([(h, n) for h, n in names if (f"{h}[]", n) not in seen.may_set], seen)
             for function in self._program.callees(node, scope, getters=True):
-                seen.then(self._function(function))  # a function runs also if it is passed on
+                seen.then(self.of_function(function))  # a function runs also if it is passed on
             if isinstance(node, ast.Attribute):
                 self._read(node.value, scope, seen)
         elif isinstance(node, ast.Call):
@@ -212,9 +221,11 @@ class Liveness:
         if isinstance(function, ast.Attribute) and name in _RESETS and not methods:
             self._set(function.value, scope, seen)
         self._read(function, scope, seen)
-        seen.then(unordered([self._function(one) for one in methods]))
+        seen.then(unordered([self.of_function(one) for one in methods]))
         if isinstance(function, ast.Attribute) and mutates(name):
             seen.write(self._program.names(container(function.value), scope))
+        if attribute := named_attribute(node):
+            self._use(self._program.names(attribute, scope), seen)
         if name == "next" and node.args:
             seen.advanced.update(self._program.names(node.args[0], scope))
         if name in self._models or is_self(function):

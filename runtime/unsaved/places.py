@@ -20,16 +20,16 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.nested import is_plain_class
 from ftrain.runtime.state.sharding import is_dtensor, reshard
-from ftrain.runtime.state.summaries import attributes, classes, defines, is_scripts, module_of
 from ftrain.runtime.unsaved.changes import Tensors
-from ftrain.runtime.unsaved.storable import ATOMS, is_record
+from ftrain.runtime.unsaved.storable import is_record
 from ftrain.runtime.unsaved.values import own_classes
+from ftrain.runtime.values.objects import attributes, classes, defines, is_scripts, module_of
+from ftrain.runtime.values.walker import ATOMS, MODULE_ATTRIBUTES
 
 _DEPTH_MAX = 3
 _ATTRIBUTES_MAX = 512  # of one object
 _OBJECTS_MAX = 64  # in a list or dict
 _ASSIGNMENT = re.compile(r"\bself\.(\w+)(?=(?:, self\.\w+)*(?::[^=\n]+)? [-+|]?= )")
-_MODULE_ATTRIBUTES = frozenset(vars(Module()))
 
 
 class Kind(Enum):
@@ -215,7 +215,7 @@ def _inherited(value: Any) -> frozenset[str]:
 @cache
 def _assigned_by_bases(kind: Any) -> frozenset[str]:
     """The attributes that the frameworks among its bases assign, by their source code."""
-    names = set(_MODULE_ATTRIBUTES if issubclass(kind, Module) else ())
+    names = set(MODULE_ATTRIBUTES if issubclass(kind, Module) else ())
     own = classes(kind) if _is_metric(kind) else own_classes(kind)
     for name in {module_of(one) for one in classes(kind) if one not in own}:
         module = sys.modules.get(name)

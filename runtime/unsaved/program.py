@@ -11,7 +11,7 @@ import linecache
 import re
 import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -58,6 +58,7 @@ class Program:
         self._bases = {one.name: [last_name(base) for base in one.bases] for one in classes}
         for module, tree in trees.items():
             self._add(Scope(module, tree.body), f"{module}:")
+        self._imports = dict(_imports(self.scopes, trees.keys()))
         self._find_bindings(classes)
 
     def family(self, name: str) -> str:
@@ -77,9 +78,11 @@ class Program:
         if isinstance(node, ast.Name):
             while node.id not in scope.variables and scope.parent is not None:
                 scope = scope.parent
-            return [(scope.key, node.id)]
+            return [self._imports.get((scope.key, node.id), (scope.key, node.id))]
         if not isinstance(node, ast.Attribute):
             return []
+        if module := self._module(node.value, scope):
+            return [(module, node.attr)]
         if is_self(node.value):
             return [self.attribute(scope.family, node.attr)]
         return [(f".{one}", node.attr) for one in ("", *self._families.get(node.attr, ()))]
@@ -87,8 +90,10 @@ class Program:
     def callees(self, function: ast.expr, scope: Scope, *, getters: bool = False) -> list[Scope]:
         """The known functions that a call of ``function`` may run, or else its ``getters``."""
         found = self.functions.get(last_name(function), [])
-        if isinstance(function, ast.Name):
-            home = self.names(function, scope)[0][0]
+        of_module = isinstance(function, ast.Attribute) and self._module(function.value, scope)
+        if isinstance(function, ast.Name) or of_module:
+            home, name = self.names(function, scope)[0]
+            found = self.functions.get(name, [])
             return [
                 one for one in found if not one.is_method and one.parent and one.parent.key == home
             ]
@@ -112,6 +117,11 @@ class Program:
     def values(self, node: ast.AST, scope: Scope) -> list[ast.expr | None]:
         """All that is assigned to a variable or an attribute."""
         return [value for name in self.names(node, scope) for value in self.bindings.get(name, ())]
+
+    def _module(self, node: ast.AST, scope: Scope) -> str:
+        """The known module that a variable stands for, or ""."""
+        home, name = self.names(node, scope)[0] if isinstance(node, ast.Name) else ("", "")
+        return "" if name else home
 
     def _add(self, scope: Scope, prefix: str) -> None:
         self.scopes.append(scope)
@@ -178,6 +188,24 @@ def _parse(module: Mapping[str, Any]) -> ast.Module:
             return ast.parse("")
 
 
+def _imports(scopes: Iterable[Scope], modules: Collection[str]) -> Iterator[tuple[Name, Name]]:
+    """Each global that is imported from one of ``modules``, and its name there; "": the module."""
+
+    def known(name: str, relative: bool) -> str:
+        found = (one for one in modules if one == name or (relative and one.endswith(f".{name}")))
+        return next(found, "")
+
+    for scope in scopes:
+        for node in (one for one in scope.nodes if isinstance(one, ast.Import | ast.ImportFrom)):
+            package, relative = getattr(node, "module", None) or "", getattr(node, "level", 0) > 0
+            for alias in node.names:
+                name = scope.key.partition(":")[0], alias.asname or alias.name
+                if module := known(f"{package}.{alias.name}".lstrip("."), relative):
+                    yield name, (module, "")
+                elif package and (module := known(package, relative)):
+                    yield name, (module, alias.name)
+
+
 def _classes(body: Iterable[ast.AST]) -> Iterator[ast.ClassDef]:
     for node in body:
         if isinstance(node, ast.ClassDef):
@@ -215,6 +243,13 @@ def paired(target: ast.expr, value: ast.expr | None) -> Iterator[tuple[ast.expr,
     else:
         for one in target.elts:
             yield from paired(one, value)
+
+
+def named_attribute(call: ast.Call) -> ast.Attribute | None:
+    """``a.b`` for ``getattr(a, "b", …)``."""
+    name = getattr(call.args[1], "value", None) if len(call.args) > 1 else None
+    is_getter = last_name(call.func) == "getattr" and isinstance(name, str)
+    return ast.Attribute(call.args[0], str(name)) if is_getter else None
 
 
 def is_self(node: ast.AST) -> bool:

@@ -1,4 +1,4 @@
-"""The script's live values that are in no snapshot, and summaries that show when they change."""
+"""Finds the script's live variables and attributes, and what a restore sets among them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import inspect
 import random
 import sys
 from argparse import Namespace
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from types import SimpleNamespace
@@ -18,26 +18,29 @@ from torch.nn import Module
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.summaries import (
-    Summaries,
+from ftrain.runtime.values.objects import (
     attributes,
+    class_name,
     classes,
     defines,
+    globals_of,
     is_scripts,
     items,
     module_of,
-    writes,
+    packages_of,
 )
-from ftrain.runtime.state.tensor_parts import storage_of
+from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, is_atom
 
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
 _FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning"}
 _FRAMEWORKS |= {"lightning_fabric", *sys.stdlib_module_names}
-_TORCHS = {*vars(Module()), "state", "param_groups", "defaults"}  # of modules and optimizers
-_INSTANCES_MAX = 8  # of one class
-_ITEMS_MAX = 256  # of one value
-_SAMPLE = 32  # elements of a tensor
+_TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
+_ITEMS_MAX = 256  # of one container of registered objects
+_DATA_ITEMS_MAX = 32  # of one container in the data
+
+Key = tuple[Any, str]
+"""A scope or an owner's id, and a name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,55 +60,104 @@ class Owner:
     variable: tuple[str, str] | None = None  # through which it was found
     path: str = ""  # an expression for it in that variable's scope
     parent: tuple[int, str] | None = None  # the owner and attribute that hold it
+    label: str = ""  # identifies it in any process
 
 
 @dataclass(slots=True)
 class Look:
-    """What there is at the start of a step.  A key is a scope or an owner's id, and a name."""
+    """What there is between two steps."""
 
     loops: list[Loop] = field(default_factory=list)  # innermost first
     modules: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # their globals
     owners: dict[int, Owner] = field(default_factory=dict)
-    values: dict[tuple[Any, str], Any] = field(default_factory=dict)
-    summaries: dict[tuple[Any, str], object] = field(default_factory=dict)
+    values: dict[Key, Any] = field(default_factory=dict)
     saved: set[int] = field(default_factory=set)  # the ids of objects that a restore sets
+    data: set[int] = field(default_factory=set)  # those of the loader and its parts
     # The attributes of a Trainer subclass that are saved automatically: holder's id, and name.
     covered: set[tuple[int, Any]] = field(default_factory=set)
     models: set[str] = field(default_factory=set)  # names that hold a module
     sessions: set[str] = field(default_factory=set)  # names that hold the Session
+    layers: list[Module] = field(default_factory=list)  # all of the registered models
+    loader: Any = None
+    has_trainer: bool = False
+
+    def add_owner(self, owner: Owner) -> list[tuple[str, Any]]:
+        """Add an object and its attributes, which it returns."""
+        kind, key = type(owner.value), id(owner.value)
+        self.owners[key] = owner
+        for name in map(module_of, own_classes(kind)):
+            if name in sys.modules and name not in self.modules:
+                self.modules[name] = globals_of(sys.modules[name])
+        found = attributes(owner.value)
+        if issubclass(kind, Module):
+            self.models.update(found["_modules"])
+            found |= {k: found["_buffers"].get(k) for k in found["_non_persistent_buffers_set"]}
+        skipped = _TORCHS if issubclass(kind, Module | torch.optim.Optimizer) else ()
+        added = [
+            (name, value)
+            for name, value in found.items()
+            if not (name in skipped or (key, name) in KEPT.names or (key, name) in self.covered)
+        ]
+        self.values.update(((key, name), value) for name, value in added)
+        return added
 
 
-def look_at(run: RunState) -> Look:
-    """The variables of the calling script, and the attributes of its objects."""
-    look, training = Look(), run.training
-    modules = [one for model in training.models.values() for one in model.modules()]
-    saved = _saved(run, modules)
-    summaries = _Summaries(saved, run)
-    registered = [*training.optimizers.values(), *_each(training.objects.values()), *modules]
-    watched: dict[int, Owner] = {id(one): Owner(one, saved=True) for one in registered}
-    if is_driver(driver := training.objects.get("trainer")):
-        assert driver is not None
-        watched |= {id(one): Owner(one, saves) for one, saves in driver.watched()}
-        for holder, name, value in driver.attributes.covered() if driver.attributes else ():
-            look.covered.add((id(holder), name))
-            saved.update(() if isinstance(value, int | float | str | None) else [id(value)])
-    saved.update(watched)
-    look.saved = saved
+def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
+    """The variables of the calling script, and the attributes of its objects.
+
+    Args:
+        variables: the only ones to look at.
+        instances: how many objects of one class.
+    """
+    look = Look()
+    watched = _registered(look, run)
     for (scope, name), value in _variables(look):
+        if variables is not None and (scope, name) not in variables:
+            continue
         if (scope, name) not in KEPT.names:
             look.values[scope, name] = value
-        if (owner := watched.get(id(value))) is None and id(value) not in saved and is_plain(value):
-            owner = watched[id(value)] = Owner(value, saved=False)
-        if owner is not None and not owner.path:
+        known = id(value) in watched or id(value) in look.saved or id(value) in look.data
+        if not known and is_plain(value):
+            watched[id(value)] = Owner(value, saved=False, label=f"{scope}:{name}")
+        if (owner := watched.get(id(value))) is not None and not owner.path:
             owner.variable, owner.path = (scope, name), name
-    _add_owners(look, list(watched.values()), saved)
-    for key, value in look.values.items():
-        look.summaries[key] = summaries.of_value(value)
+    _add_owners(look, list(watched.values()), instances)
+    for (_, name), value in look.values.items():
         if issubclass(type(value), Module):
-            look.models.add(key[1])
-        elif module_of(type(value)) == "ftrain.runtime.session":
-            look.sessions.add(key[1])
+            look.models.add(name)
+        elif not is_atom(value) and module_of(type(value)) == "ftrain.runtime.session":
+            look.sessions.add(name)
     return look
+
+
+def _registered(look: Look, run: RunState) -> dict[int, Owner]:
+    """Note what a restore sets; returns the objects among that which may have other state too."""
+    training, watched = run.training, dict[int, Owner]()
+    for name, one in (*training.optimizers.items(), *training.objects.items()):
+        for number, part in enumerate(_each([one])):
+            watched[id(part)] = Owner(part, saved=True, label=f"{name}#{number}")
+    is_own: dict[int, bool] = {}
+    for name, model in training.models.items():
+        for number, layer in enumerate(model.modules()):
+            look.layers.append(layer)
+            if id(kind := type(layer)) not in is_own:
+                is_own[id(kind)] = bool(own_classes(kind))
+            if is_own[id(kind)] or not number:
+                watched[id(layer)] = Owner(layer, saved=True, label=f"{name}#{number}")
+    look.saved, look.loader = _saved(run, look.layers), run.data.data
+    if is_driver(driver := training.objects.get("trainer")):
+        assert driver is not None
+        look.has_trainer, look.loader = True, driver.position and driver.position.data
+        names: list[str] = []
+        for one, saves in driver.watched():
+            names.append(name := class_name(type(one)))
+            watched[id(one)] = Owner(one, saves, label=f"{name}#{names.count(name)}")
+        for holder, name, value in driver.attributes.covered() if driver.attributes else ():
+            look.covered.add((id(holder), name))
+            look.saved.update(() if is_atom(value) else [id(value)])
+    look.saved.update(watched)
+    look.data = _inside(look.loader) - look.saved
+    return watched
 
 
 def _variables(look: Look) -> Iterator[tuple[tuple[str, str], Any]]:
@@ -124,31 +176,21 @@ def _variables(look: Look) -> Iterator[tuple[tuple[str, str], Any]]:
             return  # what has started the script is no part of it
 
 
-def _add_owners(look: Look, pending: list[Owner], saved: set[int]) -> None:
+def _add_owners(look: Look, pending: list[Owner], instances: int) -> None:
     counts: dict[int, int] = {}
     for owner in pending:
         kind, key = type(owner.value), id(owner.value)
         counts[id(kind)] = counts.get(id(kind), 0) + (key not in look.owners)
-        if key in look.owners or counts[id(kind)] > _INSTANCES_MAX:
+        if key in look.owners or counts[id(kind)] > instances:
             continue
-        if not (own := own_classes(kind)) and not (owner.path or is_plain(owner.value)):
+        if not (owner.path or own_classes(kind) or is_plain(owner.value)):
             continue
-        look.owners[key] = owner
-        for name in map(module_of, own):
-            if name in sys.modules:
-                look.modules.setdefault(name, vars(sys.modules[name]))
-        found = attributes(owner.value)
-        if issubclass(kind, Module):
-            look.models.update(found["_modules"])
-            found |= {k: found["_buffers"].get(k) for k in found["_non_persistent_buffers_set"]}
-        skipped = _TORCHS if issubclass(kind, Module | torch.optim.Optimizer) else ()
-        for name, value in islice(found.items(), _ITEMS_MAX):
-            if name in skipped or (key, name) in KEPT.names or (key, name) in look.covered:
+        for name, value in look.add_owner(owner):
+            if owner.parent is not None or id(value) in look.saved or id(value) in look.data:
                 continue
-            look.values[key, name] = value
-            if owner.parent is None and id(value) not in saved and is_plain(value):
-                path = owner.path and f"{owner.path}.{name}"
-                pending.append(Owner(value, False, owner.variable, path, (key, name)))
+            if is_plain(value):
+                path, label = owner.path and f"{owner.path}.{name}", f"{owner.label}.{name}"
+                pending.append(Owner(value, False, owner.variable, path, (key, name), label))
 
 
 def is_driver(value: object) -> bool:
@@ -164,14 +206,19 @@ def own_classes(kind: type) -> list[type]:
     return [one for one, package in packages if package not in _FRAMEWORKS]
 
 
+def is_metric(value: object) -> bool:
+    """Whether it is one of torchmetrics, which only collects what is logged."""
+    return issubclass(type(value), Module) and "torchmetrics" in packages_of(type(value))
+
+
 def is_plain(value: object) -> bool:
     """Whether it is a namespace or one of the script's objects, with no ``state_dict``."""
     kind = type(value)
-    if issubclass(kind, type | tuple | dict | list | torch.Tensor) or defines(kind, "state_dict"):
+    if is_atom(value) or issubclass(kind, type | tuple | dict | list | torch.Tensor):
         return False
-    return issubclass(kind, SimpleNamespace | Namespace) or (
-        is_scripts(module_of(kind)) and not defines(kind, "__next__")
-    )
+    known = issubclass(kind, SimpleNamespace | Namespace)
+    own = known or (is_scripts(module_of(kind)) and not defines(kind, "__next__"))
+    return own and not defines(kind, "state_dict")
 
 
 def _each(objects: Iterable[Any]) -> Iterator[Any]:
@@ -181,88 +228,34 @@ def _each(objects: Iterable[Any]) -> Iterator[Any]:
         yield from items(one, _ITEMS_MAX)[1]
 
 
-def _saved(run: RunState, modules: list[Module]) -> set[int]:
+def _saved(run: RunState, layers: list[Module]) -> set[int]:
     """The ids of the objects that a restore sets."""
     training = run.training
-    found: list[Any] = [torch.default_generator, vars(random).get("_inst"), *modules]
+    found: list[Any] = [torch.default_generator, vars(random).get("_inst"), *layers]
+    found += (one for layer in layers for one in layer._parameters.values())
     for optimizer in training.optimizers.values():
         held = attributes(optimizer)
         found += [optimizer, held.get("state"), *_each([held.get("param_groups")])]
     found += _each(training.objects.values())
     for one in [*training.models.values(), *training.objects.values()]:  # such as an engine's
         if not own_classes(type(one)):
-            found += [v for v in attributes(one).values() if defines(type(v), "state_dict")]
-    for level in ([run.user], [run.data.data]):
-        for _ in range(4):
-            found += level
-            inside = ([*items(one, _SAMPLE)[1], *_parts(one)] for one in level)
-            level = list(islice((value for values in inside for value in values), 4 * _ITEMS_MAX))
-    return {*map(id, found), *map(id, run.user.values()), *KEPT.held()}
+            parts = (part for part in attributes(one).values() if not is_atom(part))
+            found += [part for part in parts if defines(type(part), "state_dict")]
+    return {*map(id, found), *_inside(run.user), *map(id, run.user.values()), *KEPT.held()}
+
+
+def _inside(root: object) -> set[int]:
+    """The ids of an object and of its first parts, four levels deep."""
+    found, level = {id(root)}, [root]
+    for _ in range(4):
+        inside = ([*items(one, _DATA_ITEMS_MAX)[1], *_parts(one)] for one in level)
+        objects = (value for values in inside for value in values if not is_atom(value))
+        level = [value for value in islice(objects, 2 * _ITEMS_MAX) if id(value) not in found]
+        found.update(map(id, level))
+    return found
 
 
 def _parts(value: object) -> Iterable[Any]:
-    is_code = issubclass(type(value), type | type(sys))
-    return () if is_code else islice(attributes(value).values(), _ITEMS_MAX)
-
-
-class _Summaries(Summaries):
-    """Also sees modules, optimizers and most writes through ``.data``, but not iterators."""
-
-    def __init__(self, saved: set[int], run: RunState) -> None:
-        super().__init__(saved)
-        self._run, self._left = run, 0
-        self._storages: set[int] | None = None
-
-    def of_value(self, value: Any) -> object:
-        self._left = _ITEMS_MAX
-        return self.of(value)
-
-    def of(self, value: Any, depth: int = 1) -> object:
-        self._left -= 1
-        kind = type(value)
-        if self._left < 0 or id(value) in self.saved:
-            is_scalar = value is None or issubclass(kind, int | float | str)
-            return super().of(value, depth) if is_scalar else None
-        if issubclass(kind, Module):
-            held = attributes(value)
-            if not self.holds_state(kind):
-                return None
-            parts = [held.get(key) for key in ("_parameters", "_buffers", "_modules")]
-            return [self.of(one) for part in parts for one in items(part, _SAMPLE)[1]]
-        if issubclass(kind, torch.optim.Optimizer):
-            held = attributes(value)
-            if id(held.get("optimizer", held.get("_optimizer"))) in self.saved:  # a wrapper
-                return None
-            return self.of([*items(held.get("state"), _SAMPLE)[1], held.get("param_groups")])
-        return super().of(value, depth)
-
-    def of_tensor(self, tensor: torch.Tensor) -> object:
-        if self._storages is None:
-            self._storages = set(map(storage_of, self._saved_tensors())) - {0}
-        if storage_of(tensor) in self._storages:
-            return None
-        sample = None
-        if storage_of(tensor) and tensor.is_cpu and tensor.is_contiguous():
-            sample = repr(tensor.detach().view(-1)[:_SAMPLE].tolist())
-        return super().of_tensor(tensor), writes(tensor), sample
-
-    def of_iterator(self, iterator: Any) -> object:
-        return self.of(attributes(iterator)) if self.holds_state(type(iterator)) else None
-
-    def holds_state(self, kind: type) -> bool:
-        packages = {module_of(one).partition(".")[0] for one in classes(kind)}
-        return packages.isdisjoint({"ftrain", "torchmetrics", "tqdm"}) and super().holds_state(kind)
-
-    def _saved_tensors(self) -> Iterator[torch.Tensor]:
-        training = self._run.training
-        for parameter in training.named_parameters().values():
-            yield parameter
-            if parameter.grad is not None:
-                yield parameter.grad
-        for module in (one for model in training.models.values() for one in model.modules()):
-            for name, buffer in module._buffers.items():
-                if buffer is not None and name not in module._non_persistent_buffers_set:
-                    yield buffer
-        for optimizer in training.optimizers.values():
-            for state in items(attributes(optimizer).get("state"), sys.maxsize)[1]:
-                yield from (v for v in items(state, _SAMPLE)[1] if type(v) is torch.Tensor)
+    kind = type(value)
+    skipped = issubclass(kind, type | type(sys) | torch.Tensor) or kind is list or kind is dict
+    return () if skipped else islice(attributes(value).values(), _ITEMS_MAX)

@@ -30,7 +30,7 @@ NOT_CAPTURE = (
     "runtime/rollback.py",  # that its collectives have ended; the restore has a wait of its own
     "runtime/state/replica_comparison.py",
     "runtime/state/resizing.py",
-    "runtime/unsaved/changes.py",
+    "runtime/values/",
 )
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}
 ORDERING_CALLS |= {"StreamEvents", "thread_initializer"}

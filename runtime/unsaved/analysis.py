@@ -1,0 +1,196 @@
+"""What the script's source says about its loop: what a step reads and sets, and what matters."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from itertools import pairwise
+from typing import Any
+
+from ftrain.runtime.unsaved.influence import Influence
+from ftrain.runtime.unsaved.liveness import Accesses, Liveness
+from ftrain.runtime.unsaved.program import Name, Program, Scope, last_name, paired, words
+from ftrain.runtime.unsaved.values import Look
+
+# The hooks of Hugging Face's and Lightning's trainers, in the order of their calls.
+_STEP_HOOKS = (
+    "get_batch_samples on_before_batch_transfer transfer_batch_to_device on_after_batch_transfer",
+    "on_step_begin on_train_batch_start",
+    "training_step _prepare_inputs compute_loss forward",
+    "on_before_zero_grad on_before_backward backward on_after_backward on_substep_end",
+    "on_pre_optimizer_step on_before_optimizer_step configure_gradient_clipping optimizer_step",
+    "on_optimizer_step lr_scheduler_step on_step_end on_train_batch_end",
+)
+_PERIODIC_HOOKS = (
+    "log on_log",
+    "evaluate on_validation_start on_validation_epoch_start",
+    "prediction_step on_prediction_step validation_step on_validation_batch_end",
+    "on_validation_epoch_end on_validation_end on_evaluate on_save",
+)
+_EPOCH_HOOKS = ("on_epoch_begin on_train_epoch_start", "on_epoch_end on_train_epoch_end")
+STATE_METHODS = (
+    "state_dict",
+    "state",
+    "get_extra_state",
+    "on_save_checkpoint",
+    "_save_to_state_dict",
+    "load_state_dict",
+    "set_extra_state",
+    "on_load_checkpoint",
+)
+_RESTORED = {"step", "updates", "state", "epoch", "batch_index", "steps", "epochs"}  # of a Session
+_COUNTERS = {"global_step", "current_epoch", "last_epoch"}  # of trainers and schedulers
+
+
+class ScriptAnalysis:
+    """Of the loop that ``look`` was taken in; ``modules``: the globals of those to read."""
+
+    def __init__(
+        self, look: Look, modules: Mapping[str, Mapping[str, Any]], *, has_trainer: bool
+    ) -> None:
+        self._look = look
+        self.program = program = Program(modules.values())
+        self.influence, self._liveness = Influence(program), Liveness(program, look.models)
+        self.scopes = {scope.key: scope for scope in program.scopes}
+        self._loops = [
+            (loop, self.scopes[one.scope])
+            for one in look.loops
+            if one.scope in self.scopes and not has_trainer
+            for loop in _loops_around(one.line, self.scopes[one.scope])
+        ]
+        self.levels = self._trainer_levels() if has_trainer else self._loop_levels()
+        """What one step does, then one iteration of each loop around it."""
+        self.derived = self._find_derived()
+        """What the set-up computes from the restored step or state."""
+
+    @cached_property
+    def callbacks(self) -> list[Accesses]:
+        """Of each function that the loop is not seen to call, but a library may: a hook."""
+        known = {
+            *self._liveness.functions,
+            *(self.scopes.get(one.scope) for one in self._look.loops),
+        }
+        others = [one for one in self.program.scopes if one.name and one not in known]
+        ignored = {*STATE_METHODS, "__init__", "__post_init__", "__repr__", "__str__"}
+        return [self._liveness.of_function(one) for one in others if one.name not in ignored]
+
+    @cached_property
+    def read_afterwards(self) -> set[Name]:
+        """By the code that follows the loop."""
+        found: set[Name] = set()
+        for one in (one for one in self._look.loops if one.scope in self.scopes):
+            scope = self.scopes[one.scope]
+            end = max([one.line, *(n.end_lineno or 0 for n in _loops_around(one.line, scope))])
+            later = [n for n in scope.nodes if isinstance(n, ast.stmt) and n.lineno > end]
+            found |= self._liveness.of_block(sorted(later, key=lambda n: n.lineno), scope).may_read
+        return found
+
+    @cached_property
+    def inside_step(self) -> set[str]:
+        """The functions on the stack that the loop calls, whose variables last for one step."""
+        scopes = [one.scope for one in self._look.loops]
+        first = scopes.index(self._loops[0][1].key) if self._loops else 0
+        return {scope for scope in scopes[:first] if ":" in scope}
+
+    @cached_property
+    def ends_steps_itself(self) -> bool:
+        """Whether the loop calls ``end_step()``, so that more of its body may follow a snapshot."""
+        nodes = (node for scope in self.program.scopes for node in scope.nodes)
+        return any(last_name(node) == "end_step" for node in nodes)
+
+    # ---- what runs in a step, then what runs in an epoch
+
+    def _loop_levels(self) -> list[Accesses]:
+        levels = [self._liveness.of_loop(*one) for one in self._loops]
+        for inner, outer in pairwise(levels):
+            outer.periodic |= outer.written - inner.written
+        if levels:  # in case the call of the model was not recognized
+            levels[0].then(self._liveness.of_forward())
+        return levels
+
+    def _trainer_levels(self) -> list[Accesses]:
+        step, of_methods = Accesses(), self._liveness.of_methods
+        self._liveness.of_forward()
+        for hooks in _STEP_HOOKS:
+            step.then(of_methods(hooks.split()))
+        step.periodic -= of_methods(["forward"]).periodic
+        periodic, epoch = Accesses(), Accesses()
+        for hooks in _PERIODIC_HOOKS:
+            periodic.then(of_methods(hooks.split()))
+        periodic.periodic |= periodic.written
+        step.then(periodic, always=False)
+        start, end = (of_methods(hooks.split()) for hooks in _EPOCH_HOOKS)
+        for part in (start, step, end):
+            epoch.then(part)
+        epoch.periodic |= start.written | end.written
+        return [step, epoch]
+
+    def loop_counters(self) -> Iterator[Name]:
+        """``i`` of ``enumerate(session.steps())``, or of a ``range`` around ``begin_step()``."""
+        for loop, scope in self._loops[:1]:
+            if isinstance(loop, ast.For) and isinstance(call := loop.iter, ast.Call):
+                name = last_name(call.func)
+                start = [*call.args[1:], *call.keywords] if name == "enumerate" else call.args
+                if name in ("enumerate", "range") and not any(
+                    self._reads_restored(one, scope, self.derived) for one in start
+                ):
+                    counter = next(paired(loop.target, None))[0]
+                    if self.influence.relevant.intersection(self.program.names(counter, scope)):
+                        yield scope.key, last_name(counter)
+
+    # ---- what the script sets from restored values
+
+    def _find_derived(self) -> set[Name]:
+        in_loop = {id(node) for loop, _ in self._loops[:1] for node in ast.walk(loop)}
+        derived: set[Name] = set()
+        for scope in self.program.scopes:
+            on_stack = any(scope.key == one.scope for one in self._look.loops)
+            starts = words(scope.name) & {"init", "setup", "load", "resume", "restore"} or (
+                words(scope.name) & {"start", "begin"}
+                and words(scope.name) & {"train", "fit"}
+                and not words(scope.name) & {"batch"}
+            )
+            end = min((loop.lineno for loop, home in self._loops[:1] if home is scope), default=0)
+            nodes = scope.nodes if on_stack or starts else _when_unset(scope)
+            assignments = [n for n in nodes if isinstance(n, ast.Assign | ast.AnnAssign)]
+            for node in sorted(assignments, key=lambda one: one.lineno):
+                if id(node) in in_loop or 0 < end < node.lineno:
+                    continue
+                for targets in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                    for target, value in paired(targets, node.value):
+                        if value is not None and self._reads_restored(value, scope, derived):
+                            derived.update(self.program.names(target, scope))
+        return derived
+
+    def _reads_restored(self, value: ast.AST, scope: Scope, derived: set[Name]) -> bool:
+        for node in ast.walk(value):
+            if derived.intersection(self.program.names(node, scope)):
+                return True
+            if isinstance(node, ast.Attribute):
+                holder = last_name(node.value)
+                of_session = holder in self._look.sessions or "session" in words(holder)
+                if node.attr in _COUNTERS or (of_session and node.attr in _RESTORED):
+                    return True
+        return False
+
+
+def _loops_around(line: int, scope: Scope) -> list[ast.For | ast.While]:
+    """Innermost first."""
+    loops = [node for node in scope.nodes if isinstance(node, ast.For | ast.While)]
+    around = [loop for loop in loops if loop.lineno <= line <= (loop.end_lineno or line)]
+    return sorted(around, key=lambda loop: -loop.lineno)
+
+
+def _when_unset(scope: Scope) -> Iterator[ast.AST]:
+    """The statements that run if something ``is None``, as in a new process."""
+    for node in scope.nodes:
+        if isinstance(node, ast.If):
+            test = node.test
+            parts = (
+                test.values
+                if isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And)
+                else [test]
+            )
+            if any(isinstance(p, ast.Compare) and isinstance(p.ops[0], ast.Is) for p in parts):
+                yield from node.body

@@ -1,0 +1,146 @@
+"""Looks into objects and classes without calling a property, a metaclass or another method."""
+
+from __future__ import annotations
+
+import random
+import sys
+import weakref
+from collections import deque
+from itertools import islice
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftrain.comms.source_files import is_own_file
+
+CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+GENERATORS = (
+    random.Random,
+    torch.Generator,
+    np.random.Generator,
+    np.random.RandomState,
+    np.random.BitGenerator,
+)
+_MRO, _MEMBERS, _MODULE = (
+    vars(type)[name].__get__ for name in ("__mro__", "__dict__", "__module__")
+)
+_own_files: dict[str, bool] = {}
+
+
+class Identity:
+    """Equal for the same object, which it does not keep alive."""
+
+    def __init__(self, value: object) -> None:
+        self._reference = weakref.ref(value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Identity) and self._reference() is other._reference()
+
+
+def writes(tensor: torch.Tensor) -> int:
+    """How often it was written to, other than through ``.data``."""
+    with torch._C.DisableTorchFunction():
+        return 0 if tensor.is_inference() else tensor._version
+
+
+def generator_state(value: Any) -> Any:
+    """The state of a random number generator, as built-in values and arrays; else None."""
+    kind = type(value)
+    if issubclass(kind, random.Random):
+        return None if issubclass(kind, random.SystemRandom) else random.Random.getstate(value)
+    if issubclass(kind, torch.Generator):
+        return torch.Generator.get_state(value).numpy().tobytes()
+    kind = type(value := source_of(value))
+    is_numpys = issubclass(kind, np.random.BitGenerator) and module_of(kind).startswith("numpy.")
+    return _without_arrays(value.state) if is_numpys else None
+
+
+def source_of(generator: Any) -> Any:
+    """The object that has a generator's state: for NumPy's, its bit generator."""
+    has_source = type(generator) is np.random.Generator or type(generator) is np.random.RandomState
+    return generator._bit_generator if has_source else generator
+
+
+def _without_arrays(state: Any) -> Any:
+    if type(state) is dict:
+        return tuple(map(_without_arrays, state.values()))
+    return state.tobytes() if type(state) is np.ndarray else state
+
+
+def items(value: Any, limit: int) -> tuple[int, list[Any]]:
+    """The length and the first values of a built-in container; none for other objects."""
+    for base in CONTAINERS:
+        if issubclass(type(value), base):
+            every = dict.values(value) if base is dict else vars(base)["__iter__"](value)
+            return vars(base)["__len__"](value), list(islice(every, limit))
+    return 0, []
+
+
+def attributes(value: object) -> dict[str, Any]:
+    """What an object stores in its ``__dict__`` and its slots."""
+    found: dict[str, Any] = {}
+    for kind in _MRO(type(value)):
+        members = _MEMBERS(kind)
+        if type(getter := members.get("__dict__")) in (GetSetDescriptorType, MemberDescriptorType):
+            held = getter.__get__(value)
+            found.update(held if type(held) is dict else dict.items(held))
+        for name, member in members.items() if "__slots__" in members else ():
+            if type(member) is MemberDescriptorType:
+                try:
+                    found[name] = member.__get__(value)
+                except AttributeError:  # an empty slot
+                    continue
+    return found
+
+
+def classes(kind: type) -> tuple[type, ...]:
+    """The class and its bases, without asking a metaclass."""
+    found: tuple[type, ...] = _MRO(kind)
+    return found
+
+
+def class_members(kind: type) -> dict[str, Any]:
+    """What the class itself defines."""
+    members: dict[str, Any] = _MEMBERS(kind)
+    return members
+
+
+def defines(kind: type, name: str) -> bool:
+    """Whether the class or one of its bases defines ``name``."""
+    return any(name in _MEMBERS(one) for one in _MRO(kind))
+
+
+def module_of(kind: type) -> str:
+    """The name of the module that defines the class."""
+    return str(_MODULE(kind))
+
+
+def class_name(kind: type) -> str:
+    """Its qualified name, without the module."""
+    return str(vars(type)["__qualname__"].__get__(kind))
+
+
+def packages_of(kind: type) -> set[str]:
+    """The top-level packages that define the class and its bases."""
+    return {module_of(one).partition(".")[0] for one in _MRO(kind)}
+
+
+def globals_of(module: Any) -> dict[str, Any]:
+    """Of a Python module.  A lazy one imports nothing."""
+    found: dict[str, Any] = vars(ModuleType)["__dict__"].__get__(module)
+    return found
+
+
+def is_scripts(module: str) -> bool:
+    """Whether a module is the script's own.  Libraries' objects change for their own reasons."""
+    if module == "__main__" or module.startswith("ftrain."):
+        return module == "__main__"
+    if not issubclass(type(found := sys.modules.get(module)), ModuleType):
+        return False
+    if type(path := globals_of(found).get("__file__")) is not str:
+        return False
+    if path not in _own_files:
+        _own_files[path] = is_own_file(path)
+    return _own_files[path]

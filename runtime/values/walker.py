@@ -1,0 +1,469 @@
+"""Reads any value within a budget, to tell later whether it is the same, changed or unknown.
+
+It runs none of the script's code, such as ``__eq__``, ``__len__`` or a property.  It advances no
+iterator, keeps no tensor alive, and waits for no GPU.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import itertools
+import marshal
+from argparse import Namespace
+from collections import UserDict, UserList
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, Flag, auto
+from pathlib import PurePath
+from types import FunctionType, GeneratorType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+from torch.nn import Module
+from torch.utils.data import DataLoader
+
+from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.checkpoint.scatter import memory_at
+from ftrain.runtime.values.objects import (
+    CONTAINERS,
+    GENERATORS,
+    Identity,
+    attributes,
+    class_members,
+    class_name,
+    classes,
+    defines,
+    generator_state,
+    globals_of,
+    is_scripts,
+    items,
+    module_of,
+    packages_of,
+    source_of,
+)
+from ftrain.runtime.values.samples import ELEMENTS, Sample
+
+ATOMS = frozenset({type(None), bool, int, float, str, bytes})
+MODULE_ATTRIBUTES = frozenset(vars(Module()))
+_NUMBERS = ATOMS - {str, bytes}
+_ATOMS_PER_ITEM = 16  # they are read in C
+_DEPTH_MAX = 32
+_ARRAY_SAMPLE = 1024  # elements of an array that is over the budget
+_File = io.IOBase.__mro__[1]  # a check against the abstract class would call a metaclass
+_COUNTED: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))  # iterators
+_SCALARS: dict[type, Callable[[Any], Any]] = {
+    int: int.__index__,
+    float: float.hex,
+    complex: complex.__repr__,
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    bytearray: bytearray.hex,
+    range: repr,
+    torch.dtype: str,
+    itertools.count: itertools.count.__repr__,
+    PurePath: PurePath.__str__,
+    np.generic: np.generic.tobytes,
+}
+
+
+class Change(Enum):
+    """How a value compares with an earlier reading of it."""
+
+    SAME = auto()
+    CHANGED = auto()
+    UNKNOWN = auto()  # what was read is the same, but that was not all
+
+
+class Holds(Flag):
+    """What a reading has met."""
+
+    NOTHING = 0
+    FLOATS = auto()
+    TEXT = auto()
+    ARRAYS = auto()  # or tensors
+    GENERATORS = auto()  # of random numbers
+    SAMPLED = auto()  # an array or a tensor of which it has only some elements
+    UNREAD = auto()  # more than the budget allows
+    ITERATORS = auto()  # whose position can't be read
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """For one value."""
+
+    items: int
+    nbytes: int  # of strings, arrays and CPU tensors that are read whole
+    elements: int = ELEMENTS  # of each tensor's sample
+
+
+@dataclass(slots=True, eq=False)
+class Reading:
+    """A value at one time.  Two are equal if they :meth:`compare` as the same."""
+
+    host_digest: int = 0  # of all but the tensors' samples
+    holds: Holds = Holds.NOTHING
+    marks: list[object] = field(default_factory=list)  # identities, and torch's counts of writes
+    sample: Sample | None = None
+    span: slice | None = None  # its tensors in the sample
+
+    @property
+    def digest(self) -> int:
+        """Equal for equal values in any process.  It may wait for a GPU."""
+        if self.sample is None or self.span is None:
+            return self.host_digest
+        return xxhash.xxh3_64_intdigest(self.sample.of(self.span), self.host_digest)
+
+    @property
+    def ready(self) -> bool:
+        """Whether :attr:`digest` would not wait."""
+        return self.sample is None or self.sample.ready
+
+    def compare(self, later: Reading, *, wait: bool = True) -> Change:
+        """For two readings in one process.  Without ``wait``, a busy GPU makes it unknown."""
+        if self.host_digest != later.host_digest or self.marks != later.marks:
+            return Change.CHANGED
+        if not (wait or (self.ready and later.ready)):
+            return Change.UNKNOWN
+        if self.digest != later.digest:
+            return Change.CHANGED
+        unread = (self.holds | later.holds) & (Holds.UNREAD | Holds.ITERATORS)
+        return Change.UNKNOWN if unread else Change.SAME
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Reading) and self.compare(other) is Change.SAME
+
+
+class Walker:
+    """Looks into containers, modules, optimizers, records, objects with a ``state_dict``, and the
+    script's own objects, functions, classes and Python modules.  Any other object is a *handle*,
+    such as a file or a logger, and counts by its class and its identity.
+
+    Args:
+        skipped: the ids of objects that don't count, such as those that a restore writes to.
+        ignored: whether a tensor does not count.
+        by_identity: another tensor is a change.  A ``state_dict`` may make new ones at each call.
+        follows_code: it also reads the script's closures, globals, and the plain attributes of
+            its classes and torch modules.
+        kept: attributes and variables that don't count, each with its owner's id or its scope.
+    """
+
+    def __init__(
+        self,
+        skipped: Collection[int],
+        budget: Budget = Budget(items=512, nbytes=1 << 18),
+        *,
+        ignored: Callable[[torch.Tensor], bool] = lambda _: False,
+        by_identity: bool = True,
+        follows_code: bool = False,
+        kept: Collection[tuple[object, str]] = (),
+    ) -> None:
+        self._skipped, self._budget, self._ignored = skipped, budget, ignored
+        self._by_identity, self._follows_code, self._kept = by_identity, follows_code, kept
+        self.generators: set[int] = set()  # the ids of those that it has read; see source_of()
+        self._readers: dict[int, tuple[type, Callable[[Walker, Any, int], None]]] = {}
+
+    def of(self, value: Any) -> Reading:
+        """Read one value."""
+        return self.of_each([value])[0]
+
+    def of_each(self, values: Iterable[Any]) -> list[Reading]:
+        """Read several, each with its own budget.  They share one sample of their tensors."""
+        self._tensors: list[torch.Tensor] = []
+        with torch._C.DisableTorchFunction():
+            readings = [self._read(value) for value in values]
+        tensors, self._tensors, self._seen = self._tensors, [], dict[int, object]()
+        sample = Sample(tensors, self._budget.elements) if tensors else None
+        for reading in readings:
+            reading.sample = sample if reading.span is not None else None
+        return readings
+
+    def _read(self, value: Any) -> Reading:
+        self._reading, self._parts, self._seen = (reading := Reading()), list[Any](), {}
+        self._items, self._bytes = self._budget.items, self._budget.nbytes
+        first = len(self._tensors)
+        self._add(value, 0)
+        # Version 2 writes equal values as equal bytes, whichever of them are the same object.
+        reading.host_digest = xxhash.xxh3_64_intdigest(marshal.dumps(self._parts, 2))
+        reading.span = slice(first, len(self._tensors)) if first < len(self._tensors) else None
+        return reading
+
+    def _add(self, value: Any, depth: int) -> None:
+        kind = type(value)
+        self._items -= 1
+        if kind is int or kind is bool or value is None:
+            self._parts.append(value)
+        elif kind is float:
+            self._parts.append(value)
+            self._reading.holds |= Holds.FLOATS
+        elif kind is str or kind is bytes:
+            self._text(value)
+        elif id(value) in self._skipped or id(value) in self._seen:
+            self._parts.append(...)
+        elif depth > _DEPTH_MAX:
+            self._reading.holds |= Holds.UNREAD
+        else:
+            if id(kind) not in self._readers:
+                self._readers[id(kind)] = kind, _reader(kind)
+            self._readers[id(kind)][1](self, value, depth + 1)
+
+    def _open(self, value: Any, parts: Any, depth: int) -> None:
+        """Add the parts of ``value``, which may refer to it."""
+        self._seen[id(value)] = value
+        self._add(parts, depth)
+
+    def _all(self, values: list[Any], depth: int) -> None:
+        kinds = set(map(id, map(type, values)))
+        is_text = kinds == {id(str)} and sum(map(len, values)) <= self._bytes
+        if is_text or kinds <= _NUMBER_IDS:
+            self._items -= len(values) // _ATOMS_PER_ITEM
+            self._bytes -= sum(map(len, values)) if is_text else 0
+            self._reading.holds |= Holds.FLOATS if id(float) in kinds else Holds.NOTHING
+            self._reading.holds |= Holds.TEXT if is_text else Holds.NOTHING
+            self._parts.append(values)
+            return
+        for value in values:
+            if self._items <= 0:
+                self._reading.holds |= Holds.UNREAD
+                return
+            self._add(value, depth)
+
+    def _container(self, value: Any, depth: int) -> None:
+        count, shown = items(value, max(1, self._items) * _ATOMS_PER_ITEM)
+        self._parts.append(count)
+        if count > len(shown):
+            self._reading.holds |= Holds.UNREAD
+        if issubclass(type(value), set | frozenset):  # whose order depends on the process
+            plain = count == len(shown) and set(map(id, map(type, shown))) <= _ATOM_IDS
+            self._parts.append(plain and sorted(marshal.dumps(one, 2) for one in shown))
+            self._reading.marks += () if plain else map(id, shown)
+            return
+        self._seen[id(value)] = value
+        if issubclass(type(value), dict):
+            holds = self._reading.holds
+            self._all(list(itertools.islice(dict.keys(value), len(shown))), depth)
+            self._reading.holds = holds | (self._reading.holds & ~Holds.TEXT)
+        self._all(shown, depth)
+        del self._seen[id(value)]  # a restored copy may not share what the original did
+
+    def _text(self, value: str | bytes) -> None:
+        self._reading.holds |= Holds.TEXT
+        shown = value[: max(self._bytes, _ARRAY_SAMPLE)]
+        self._bytes -= len(shown)
+        self._parts += (len(value), shown)
+        if len(shown) < len(value):  # it can't change, only be replaced
+            self._reading.holds |= Holds.SAMPLED
+            self._reading.marks.append(id(value))
+
+    def _scalar(self, value: Any, depth: int) -> None:
+        base = next(one for one in _SCALARS if issubclass(type(value), one))
+        self._parts.append(_SCALARS[base](value))
+        if issubclass(type(value), float | np.floating):
+            self._reading.holds |= Holds.FLOATS
+
+    def _member(self, value: Any, depth: int) -> None:
+        self._parts.append(str(attributes(value).get("_name_")))
+
+    def _tensor(self, tensor: torch.Tensor, depth: int) -> None:
+        if self._ignored(tensor):
+            return
+        reading = self._reading
+        self._tensors.append(tensor)
+        self._parts.append(type(tensor) is not torch.Tensor and tensor.requires_grad)
+        version = 0 if tensor.is_inference() else tensor._version
+        reading.marks += (version, self._by_identity and Identity(tensor))
+        reading.holds |= Holds.ARRAYS
+        plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and is_plain(tensor)
+        if not (plain and not tensor.is_mkldnn and tensor.is_contiguous()):
+            reading.holds |= Holds.SAMPLED
+            return
+        self._parts.append(tuple(tensor.shape))
+        if tensor.numel() <= self._budget.elements:
+            return
+        if tensor.is_cpu and tensor.nbytes <= self._bytes and tensor.data_ptr():
+            self._bytes -= tensor.nbytes
+            self._parts.append(xxhash.xxh3_64_digest(memory_at(tensor.data_ptr(), tensor.nbytes)))
+        else:
+            reading.holds |= Holds.SAMPLED
+
+    def _array(self, value: Any, depth: int) -> None:
+        array = np.asarray(value)
+        self._reading.holds |= Holds.ARRAYS
+        self._parts.append(array.shape)
+        if array.dtype.hasobject:
+            self._add(array.flat[: max(1, self._items) + 1].tolist(), depth)
+        elif not array.flags.writeable and issubclass(type(value), np.memmap):
+            self._reading.marks.append(Identity(value))  # reading it would wait for a disk
+        elif array.nbytes <= self._bytes:
+            self._bytes -= array.nbytes
+            self._parts.append(xxhash.xxh3_64_digest(array.tobytes()))
+        else:
+            self._reading.holds |= Holds.UNREAD if array.flags.writeable else Holds.SAMPLED
+            self._reading.marks.append(Identity(value))
+            if not issubclass(type(value), np.memmap):
+                self._parts.append(array.flat[:: array.size // _ARRAY_SAMPLE | 1].tobytes())
+
+    def _generator(self, value: Any, depth: int) -> None:
+        self._reading.holds |= Holds.GENERATORS
+        self.generators.add(id(source_of(value)))
+        self._parts.append(generator_state(value))
+
+    def _iterator(self, value: Any, depth: int) -> None:
+        kind = type(value)
+        if any(kind is one for one in _COUNTED):
+            self._parts.append(value.__length_hint__())
+        elif not (kind is GeneratorType and (value.gi_running or not value.gi_frame)):
+            self._reading.holds |= Holds.ITERATORS
+
+    def _module(self, module: Module, depth: int) -> None:
+        """Its tensors don't use up the budget: a model has too many, and few enough."""
+        held, kind = self._unkept(id(module), attributes(module)), type(module)
+        self._seen[id(module)] = module
+        self._items += 1
+        for key in ("_parameters", "_buffers", "_modules"):
+            for part in dict.values(held.get(key, {})):
+                self._items += 1
+                self._add(part, depth)
+        if self._follows_code and (
+            is_scripts(module_of(kind)) or "torchmetrics" in packages_of(kind)
+        ):
+            self._all(
+                [value for name, value in held.items() if name not in MODULE_ATTRIBUTES], depth
+            )
+
+    def _optimizer(self, optimizer: Any, depth: int) -> None:
+        held = attributes(optimizer)
+        if (inner := held.get("optimizer", held.get("_optimizer"))) is not None:  # a wrapper
+            self._open(optimizer, inner, depth)
+        else:
+            state = items(held.get("state"), self._budget.items)[1]
+            self._open(optimizer, (held.get("param_groups"), state), depth)
+
+    def _object(self, value: Any, depth: int) -> None:
+        held = self._unkept(id(value), attributes(value))
+        held.pop("_opt_called", None)  # a scheduler's mark on a framework's wrapped optimizer
+        self._parts.append(class_name(type(value)))
+        self._open(value, (held, type(value)) if self._follows_code else held, depth)
+
+    def _code(self, value: Any, depth: int) -> None:
+        self._parts.append(code_name(value))
+        if self._follows_code and (parts := parts_of_code(value)):
+            owner = closure_scope(value) if type(value) is FunctionType else id(value)
+            self._open(value, list(self._unkept(owner, parts).values()), depth)
+
+    def _globals(self, value: Any, depth: int) -> None:
+        self._parts.append(name := str(globals_of(value).get("__name__")))
+        if self._follows_code and is_scripts(name):
+            self._add(Globals(globals_of(value)), depth)
+
+    def _namespace(self, value: Globals, depth: int) -> None:
+        """Names with a leading underscore are left out, as among the loop's variables."""
+        if id(held := value.variables) not in self._skipped and id(held) not in self._seen:
+            public = {name: part for name, part in list(held.items()) if name[:1] != "_"}
+            self._open(held, self._unkept(held.get("__name__"), public), depth)
+
+    def _unkept(self, owner: object, parts: dict[str, Any]) -> dict[str, Any]:
+        kept = self._kept
+        return {k: v for k, v in parts.items() if (owner, k) not in kept} if kept else parts
+
+    def _handle(self, value: Any, depth: int) -> None:
+        self._parts.append(class_name(type(value)))
+        try:
+            self._reading.marks.append(Identity(value))
+        except TypeError:  # it has no weak references
+            self._reading.marks.append(id(value))
+
+
+_NUMBER_IDS, _ATOM_IDS = set(map(id, _NUMBERS)), set(map(id, ATOMS))
+
+
+@dataclass(frozen=True, slots=True)
+class Globals:
+    """The variables of one of the script's Python modules."""
+
+    variables: Mapping[str, Any]
+
+
+def _reader(kind: type) -> Callable[[Walker, Any, int], None]:
+    readers: tuple[tuple[Any, Callable[[Walker, Any, int], None]], ...] = (
+        (Enum, Walker._member),
+        (tuple(_SCALARS), Walker._scalar),
+        (CONTAINERS, Walker._container),
+        (torch.Tensor, Walker._tensor),
+        (np.ndarray, Walker._array),
+        (GENERATORS, Walker._generator),
+        (Module, Walker._module),
+        (torch.optim.Optimizer, Walker._optimizer),
+        (CODE, Walker._code),
+        (ModuleType, Walker._globals),
+        (Globals, Walker._namespace),
+        (_File, Walker._handle),
+    )
+    bases = set(map(id, classes(kind)))  # issubclass() would ask the metaclass of an abstract base
+    for listed, reader in readers:
+        if not bases.isdisjoint(map(id, listed if type(listed) is tuple else [listed])):
+            return reader
+    if holds_state(kind):
+        return Walker._object
+    return Walker._iterator if defines(kind, "__next__") else Walker._handle
+
+
+def is_atom(value: object) -> bool:
+    """Whether it is None, or a built-in number or string."""
+    return id(type(value)) in _ATOM_IDS
+
+
+def holds_state(kind: type) -> bool:
+    """Whether an instance's attributes count.  A loader's position belongs to its iterator."""
+    bases = set(map(id, classes(kind)))
+    if id(DataLoader) in bases or not packages_of(kind).isdisjoint({"ftrain", "tqdm"}):
+        return False
+    if not bases.isdisjoint(map(id, (SimpleNamespace, Namespace, UserDict, UserList))):
+        return True
+    known = defines(kind, "state_dict") or defines(kind, "__dataclass_fields__")
+    return known or is_scripts(module_of(kind))
+
+
+CODE = (type, FunctionType, MethodType, functools.partial)
+
+
+def code_name(value: Any) -> str:
+    """Of one of :data:`CODE`."""
+    if issubclass(type(value), type):
+        return class_name(value)
+    function = value.__func__ if type(value) is MethodType else value
+    return function.__qualname__ if type(function) is FunctionType else ""
+
+
+def closure_scope(function: FunctionType) -> str:
+    """The module and the name of the function whose variables it refers to."""
+    outer = function.__code__.co_qualname.rpartition(".<locals>.")[0]
+    return f"{function.__globals__.get('__name__')}:{outer}"
+
+
+def parts_of_code(value: Any) -> dict[str, Any]:
+    """What a class or a function of the script holds, or what a method or a partial is bound to."""
+    kind = type(value)
+    if kind is MethodType:
+        return {"__self__": value.__self__, "__func__": value.__func__}
+    if issubclass(kind, functools.partial):
+        return {name: vars(functools.partial)[name].__get__(value) for name in _PARTIAL}
+    if kind is not FunctionType:
+        own = (one for one in reversed(classes(value)) if is_scripts(module_of(one)))
+        members = (pair for one in own for pair in class_members(one).items())
+        return {name: member for name, member in members if not name.startswith(("__", "_abc_"))}
+    found = {name: part for name, part in vars(value).items() if name == "__wrapped__"}
+    if is_scripts(str(value.__globals__.get("__name__"))):
+        code, defaults = value.__code__, value.__defaults__ or ()
+        found = {"__globals__": Globals(value.__globals__), **vars(value)}
+        found |= zip(code.co_varnames[: code.co_argcount][::-1], defaults[::-1], strict=False)
+        for name, cell in zip(code.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):  # not assigned yet
+                found[name] = cell.cell_contents
+    return found
+
+
+_PARTIAL = ("func", "args", "keywords")
