@@ -349,6 +349,11 @@ def gpu_rng_states() -> list[torch.Tensor]:
     return torch.cuda.get_rng_state_all()
 
 
+def default_gpu_generators() -> tuple[torch.Generator, ...]:
+    """None before CUDA is initialized."""
+    return tuple(torch.cuda.default_generators)
+
+
 def seeded_gpu_rng_states(seeds: Iterable[int]) -> list[torch.Tensor]:
     """The states of new generators, one for each GPU in order."""
     return [

@@ -20,6 +20,7 @@ from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
 from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.monitor.records import StepRecords
 from ftrain.runtime.restore.restorer import collector_paused
+from ftrain.runtime.state.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
 
 _unsaved = ""  # outlives the generation
@@ -78,7 +79,8 @@ class Generation:
         All ranks call it, and they wait for each other in ``waiting``.  ``loaded`` are called once
         the registered objects have their values.
         """
-        run.loss = LossWatch.of(self.environment)
+        run.loss, run.restored_inventory = LossWatch.of(self.environment), None
+        NOTES.clear()
         with collector_paused():
             small = self.backend.restore(run.training)
         for call in loaded:

@@ -28,6 +28,7 @@ class Expected:
 
     # The restart check's verdicts: one for all incidents, or a list. None: see verdicts_for().
     checks: str | list[str] | None = None
+    resume_differs: bool = False  # the check of a new launch finds a lost value
     update_steps: int = 1  # the Session's steps in one optimizer update
     # The tiers that the test breaks: snapshot, parity, checkpoint, upload; and "final" if the
     # launch may finish or stop with a checkpoint that lacks completed updates.
@@ -63,6 +64,8 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
                 tier = event["data"]["tier"]
                 saved = tier == "final" and event["data"]["step"] <= saved_by_others
                 assert saved or tier in lapses, f"unexpected: {event['text']}"
+            elif event["kind"] == "resume":
+                assert (event["check"] == "differs") == expected.resume_differs, event["text"]
             elif event["kind"] == "incident":
                 verdicts.append(event["check"])
                 repeated.append(event["steps_recomputed"])
@@ -89,14 +92,17 @@ def check_features(text, expected=()):
 
 def verdicts_for(incident, formations, update_steps):
     """`exact`, unless the records show a situation that docs/restart_check.md lists."""
-    if incident["restore"]["unchecked"] or not incident["progress_known"]:
+    restore = incident["restore"]
+    if not (restore["checks_values"] and incident["progress_known"]):
         return {"unchecked"}
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
+    if before and {size for *_, size in before} != {size for *_, size in after}:
+        return {"changed"} if restore["version"] else {"unchecked"}
     # The newest update's fingerprint may have been lost with the ranks.
     comparable = before & after and _comparable_steps(incident, formations) > update_steps
     if comparable:  # the ranks may have no fingerprints from before their own first step
         comparable = _restored_step(formations[incident["epoch"]]) <= _restored_step(incident)
-    if comparable and incident["check_reason"] not in _INTERRUPTED:
+    if comparable and not restore["unchecked"] and incident["check_reason"] not in _INTERRUPTED:
         return {"exact"}
     return {"exact", "unchecked"}
 

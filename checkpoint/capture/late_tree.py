@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
+
 import torch
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host
 from ftrain.checkpoint.formats import codec
+from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 
 _LONGEST_NUMBER = 2**63  # takes as many bytes as any float or int
 _BYTE = torch.zeros(1, dtype=torch.uint8, device="cpu")
@@ -93,3 +96,40 @@ SmallState = bytes | LateTree
 def packed(small: SmallState) -> SmallState:
     """See :meth:`LateTree.packed`; for a boundary that is saved."""
     return small.packed() if isinstance(small, LateTree) else small
+
+
+def with_entry(
+    small: SmallState,
+    key: str,
+    read: Callable[[], object],
+    nbytes: int,
+    gpus: Collection[torch.device],
+) -> SmallState:
+    """``small`` with one more item, which takes ``nbytes`` at most.  ``read`` returns its value,
+    and waits for ``gpus`` to do so."""
+    extended = _Extended(small := packed(small), lambda: {key: read()}, nbytes, gpus)
+    if len(extended) > SMALL_BYTES_MAX:
+        return small
+    return extended if extended.gpus else bytes(extended)
+
+
+class _Extended(LateTree):
+    def __init__(
+        self,
+        base: SmallState,
+        read: Callable[[], object],
+        nbytes: int,
+        gpus: Collection[torch.device],
+    ) -> None:
+        self._base, self._read, self._nbytes = base, read, len(base) + nbytes
+        self._gpus = {*gpus, *getattr(base, "gpus", ())}
+
+    def packed(self) -> LateTree:
+        return self
+
+    @property
+    def gpus(self) -> tuple[torch.device, ...]:
+        return tuple(self._gpus)
+
+    def __bytes__(self) -> bytes:
+        return codec.joined(bytes(self._base), codec.encode_tree(self._read()))

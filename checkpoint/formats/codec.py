@@ -156,6 +156,15 @@ def pack(structure: object, read: Callable[[Any], object] | None = None) -> byte
     return _MAGIC + msgspec.msgpack.encode(structure, enc_hook=read)
 
 
+def joined(first: bytes, second: bytes) -> bytes:
+    """The encoded dict with the items of two encoded dicts, which have no key in common."""
+    head, tail = (
+        msgspec.msgpack.decode(memoryview(one)[len(_MAGIC) :], type=list[msgspec.Raw])
+        for one in (first, second)
+    )
+    return pack([*head, *tail[1:]])
+
+
 def check_size(tree: object, name: str, nbytes: int) -> None:
     """Raise StateError if a tree that is encoded in ``nbytes`` is too large."""
     if nbytes > SMALL_BYTES_MAX:

@@ -84,12 +84,13 @@ class FailureKind(StrEnum):
 
 
 class CheckOutcome(StrEnum):
-    """How the steps that a restart repeats compare with their first run."""
+    """How a resumed job compares with the run that it continues."""
 
     EXACT = "exact"
     CLOSE = "close"  # they differ by rounding
     DIFFERS = "differs"
     UNCHECKED = "unchecked"
+    CHANGED = "changed"  # by the user, or to another number of ranks
 
     __repr__ = str.__repr__
 
@@ -100,10 +101,11 @@ class RestartCheck:
 
     epoch: int
     outcome: CheckOutcome
-    reason: str  # what was compared; DIFFERS: the first difference; UNCHECKED: why
+    reason: str  # what was compared; DIFFERS, CHANGED: what is not as before; UNCHECKED: why
     remedy: str = ""  # EXACT, CLOSE: why later steps may differ all the same
     same_data: bool | None = None  # None: unknown
     state_compared: bool = False  # and not only batches and losses
+    conclusive: bool = False  # it holds even if the other ranks have computed the same state
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -390,6 +392,7 @@ class RestorePlan:
     audits: bool = True  # False: this launch has found that its steps can't be audited
     check_steps: int = 0  # by which `version` is older than the newest, for the restart check
     unchecked: str = ""  # why repeated steps are not compared with their first run
+    checks_values: bool = False  # the ranks report a check all the same, of the script's values
 
     def nearest_to(self, node: int) -> tuple[int, ...]:
         """The few sources that hold the small state and the tensors of the ranks of ``node``."""

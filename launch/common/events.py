@@ -191,6 +191,15 @@ class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
     same_data: bool | None = None
 
 
+class ResumeEvent(TextEvent, frozen=True, kw_only=True, tag="resume"):
+    """The check of a generation that continues the run without a failure, as in a new launch."""
+
+    step: int = 0
+    epoch: int = 0
+    check: str = ""  # a CheckOutcome
+    check_reason: str = ""
+
+
 class UnrecoveredEvent(TextEvent, frozen=True, kw_only=True, tag="unrecovered"):
     """The launch ended during an incident."""
 

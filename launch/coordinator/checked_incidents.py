@@ -1,4 +1,4 @@
-"""Holds an incident's record back until the nodes have reported their restart checks."""
+"""Holds the record of an incident or a resume back until the nodes have reported their checks."""
 
 from __future__ import annotations
 
@@ -12,21 +12,28 @@ import msgspec
 
 from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.background import FileQueue
-from ftrain.comms.protocol.messages import CheckOutcome, NodeReport, RestartCheck
+from ftrain.comms.protocol.messages import CheckOutcome, Formation, NodeReport, RestartCheck
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.launch.reporting.incidents import IncidentRecord
+from ftrain.launch.reporting.incidents import IncidentRecord, ResumeRecord
 from ftrain.recovery.protocol.restart_check import combined
 
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
     launch: str
-    record: IncidentRecord
+    record: IncidentRecord | None
     nodes: frozenset[int]
+    resume: ResumeRecord | None = None  # in place of an incident
+
+    @property
+    def epoch(self) -> int:
+        """Of the generation that is checked."""
+        record = self.record or self.resume
+        return record.new_epoch if record else 0
 
 
 class CheckedIncidents:
-    """Calls ``publish`` once for each incident, with its check.
+    """Calls ``publish`` once for each incident and each resume, with its check.
 
     A waiting record is also in the file ``path``, for the next coordinator if this one dies.
     ``logged``: the generations whose incidents the event log already has.
@@ -37,7 +44,7 @@ class CheckedIncidents:
         path: Path,
         launch: str,
         files: FileQueue,
-        publish: Callable[[IncidentRecord], None],
+        publish: Callable[[IncidentRecord | ResumeRecord], None],
         logged: Collection[int],
     ) -> None:
         self._path, self._launch, self._files, self._publish = path, launch, files, publish
@@ -45,19 +52,28 @@ class CheckedIncidents:
         self._waiting: _Waiting | None = None
         with suppress(OSError, *BAD_INPUT):
             stored = msgspec.json.decode(path.read_bytes(), type=_Waiting)
-            if stored.launch == launch and stored.record.new_epoch not in logged:
+            if stored.launch == launch and stored.epoch not in logged:
                 self._waiting = stored
 
     def add(self, record: IncidentRecord, nodes: Collection[int]) -> None:
         """Every one of ``nodes`` has completed a step after this incident."""
         self.flush("another failure came first")
-        why = record.restore.unchecked
+        why = "" if record.restore.checks_values else record.restore.unchecked
         if not record.progress_known:
             why = "the script runs no ftrain.Session loop"
         self._waiting = _Waiting(self._launch, record, frozenset(() if why else nodes))
         if self._is_complete():
             self.flush(why)
         else:
+            self._files.submit(partial(self._store, msgspec.json.encode(self._waiting)))
+
+    def expect_resume(self, formation: Formation) -> None:
+        """``formation`` follows no failure."""
+        self.flush("the job was resized first")
+        if (plan := formation.restore).checks_values and plan.version is not None:
+            nodes = frozenset(place.node for place in formation.places)
+            resume = ResumeRecord(plan.version.step, formation.epoch)
+            self._waiting = _Waiting(self._launch, None, nodes, resume)
             self._files.submit(partial(self._store, msgspec.json.encode(self._waiting)))
 
     def hear(self, report: NodeReport) -> None:
@@ -68,26 +84,28 @@ class CheckedIncidents:
                 self.flush("")
 
     def flush(self, why: str) -> None:
-        """Publish the waiting record; ``why`` is the reason if no node has compared anything."""
+        """Publish the waiting record; ``why`` is the reason if a node has not reported."""
         if (waiting := self._waiting) is None:
             return
-        record, results = waiting.record, self._results()
+        results = self._results()
         if why or not results:  # first, so that a replacement node's reason doesn't hide it
-            results.insert(0, RestartCheck(record.new_epoch, CheckOutcome.UNCHECKED, why))
+            missing = RestartCheck(waiting.epoch, CheckOutcome.UNCHECKED, why, conclusive=True)
+            results.insert(0, missing)
         self._waiting = None
-        self._publish(replace(record, check=combined(results)))
+        if waiting.record is not None:
+            self._publish(replace(waiting.record, check=combined(results)))
+        elif waiting.resume is not None and len(results) > bool(why):  # else it has taken no step
+            self._publish(replace(waiting.resume, check=combined(results)))
         self._files.submit(self._remove)
 
     def _results(self) -> list[RestartCheck]:
         assert self._waiting is not None
         found = (self._checks.get(node) for node in self._waiting.nodes)
-        return [one for one in found if one and one.epoch == self._waiting.record.new_epoch]
+        return [one for one in found if one and one.epoch == self._waiting.epoch]
 
     def _is_complete(self) -> bool:
         assert self._waiting is not None
-        epoch = self._waiting.record.new_epoch
-        found = (self._checks.get(node) for node in self._waiting.nodes)
-        return all(one is not None and one.epoch == epoch for one in found)
+        return len(self._results()) == len(self._waiting.nodes)
 
     def _store(self, content: bytes) -> None:
         with suppress(OSError):  # on a full disk the record stays in memory

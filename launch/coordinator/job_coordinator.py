@@ -122,6 +122,7 @@ from ftrain.launch.coordinator.waits import JobWaits
 from ftrain.launch.reporting.incidents import (
     FailedStarts,
     IncidentRecord,
+    ResumeRecord,
     begins,
     complete_at,
     make_record,
@@ -265,6 +266,7 @@ class Coordinator:
 
     def _make_incidents(self, summary: LaunchSummary) -> CheckedIncidents:
         logged = {incident.new_epoch for incident in summary.incidents}
+        logged |= {resume.epoch for resume in summary.resumes}
         path = self._state / "incident.json"
         return CheckedIncidents(path, self._launch, self._files, self._report_incident, logged)
 
@@ -534,6 +536,8 @@ class Coordinator:
         )
         formation = effect.in_place(formation)
         self._log(FormationEvent(formation=formation))
+        if self._machine.hard.incident is None:
+            self._incidents.expect_resume(formation)
         if effect.restarts == 0:
             where, start = self._job.run_dir, begins(restore, self._recovery.state.published)
             self._notifier.announce(Notice("info", f"ftrain: run directory {where}; {start}", {}))
@@ -824,9 +828,10 @@ class Coordinator:
         nodes = [place.node for place in incident.formation.places]
         self._incidents.add(self._last_step.annotate(record), nodes)
 
-    def _report_incident(self, record: IncidentRecord) -> None:
+    def _report_incident(self, record: IncidentRecord | ResumeRecord) -> None:
         self._log(record.event(self._launch))
-        self._notifier.show(Notice("incident", record.line, {"step": record.step}))
+        kind = "incident" if isinstance(record, IncidentRecord) else "info"
+        self._notifier.show(Notice(kind, record.line, {"step": record.step}))
         if record.warning and self._job.config.recovery.check != "stop":  # else the error says it
             self._warn(record.warning)
 

@@ -24,7 +24,7 @@ HELP = {
     "incidents_total": "Failures that the job recovered from, by root cause.",
     "gpu_errors_total": "CUDA errors in those failures, by rank and message.",
     "restores_total": "Recoveries, by the source of the restored state.",
-    "restart_checks_total": "Recoveries, by how the repeated steps compare with their first run.",
+    "restart_checks_total": "Recoveries and resumed launches, by the result of their check.",
     "failed_starts_total": "Starts that failed before every rank had completed a step.",
     "recomputed_steps_total": "Steps that were repeated after a restore.",
     "recovery_phase_seconds_total": "Time spent in each phase of recovery.",

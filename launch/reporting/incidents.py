@@ -29,8 +29,10 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.launch.common.events import (
     IncidentEvent,
+    ResumeEvent,
 )
 from ftrain.launch.common.formatting import count_text
+from ftrain.recovery.protocol.restart_check import alarm
 
 _SECOND_NS = 1_000_000_000
 _LATE_DETECTION_S = 2.0  # then the restart's time alone would understate the pause
@@ -120,13 +122,7 @@ class IncidentRecord:
     @property
     def warning(self) -> str:
         """What to tell the user if the check has found a difference; else ""."""
-        if self.check is None or self.check.outcome != CheckOutcome.DIFFERS:
-            return ""
-        return (
-            f"THE RESTART IS NOT EXACT: {self.check.reason} differs from the step's first run. "
-            f"Usual remedy: {self.check.remedy}. `ftrain verify` shows more, "
-            "and recovery.check=stop ends the job in this case"
-        )
+        return _warning(self.check)
 
     def event(self, launch: str) -> IncidentEvent:
         """The incident as an event of ``launch``."""
@@ -134,6 +130,46 @@ class IncidentRecord:
         check = self.check or RestartCheck(self.new_epoch, CheckOutcome.UNCHECKED, "")
         fields |= {"check": str(check.outcome), "check_reason": check.reason}
         return msgspec.convert(fields | {"same_data": check.same_data}, IncidentEvent)
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeRecord:
+    """A generation that continues the run without a failure: after a new launch or a resize."""
+
+    step: int
+    new_epoch: int
+    check: RestartCheck | None = None  # None: it is not known yet
+
+    @property
+    def line(self) -> str:
+        """For the terminal."""
+        return f"step {self.step}: resumed." + (
+            f" Check: {_outcome(self.check)}." if self.check else ""
+        )
+
+    @property
+    def warning(self) -> str:
+        """What to tell the user if the check has found a difference; else ""."""
+        return _warning(self.check)
+
+    def event(self, launch: str) -> ResumeEvent:
+        """It as an event of ``launch``."""
+        check = self.check or RestartCheck(self.new_epoch, CheckOutcome.UNCHECKED, "")
+        return ResumeEvent(
+            launch=launch,
+            text=self.line,
+            step=self.step,
+            epoch=self.new_epoch,
+            check=str(check.outcome),
+            check_reason=check.reason,
+        )
+
+
+def _warning(check: RestartCheck | None) -> str:
+    if check is None or check.outcome != CheckOutcome.DIFFERS:
+        return ""
+    more = "`ftrain verify` shows more, and recovery.check=stop ends the job in this case"
+    return f"{alarm(check)}. {more}"
 
 
 def make_record(

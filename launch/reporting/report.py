@@ -134,6 +134,8 @@ def _show_launch(number: int, launch: LaunchSummary, details: _Details) -> None:
         print(f"  command: {one_line(launch.command)}")
     for problem in launch.problems:
         print(f"  {problem.text}")
+    for resume in launch.resumes:
+        print(f"  {one_line(resume.text)}")
     for resize in launch.sizes:
         print(f"  step {resize.data.step}: {resize.text.removeprefix('ftrain: ')}")
     for schedule in filter(None, (launch.schedule, launch.interval)):

@@ -42,6 +42,7 @@ from ftrain.launch.common.events import (
     ProblemEvent,
     PublishedEvent,
     ResizeEvent,
+    ResumeEvent,
     RunningEvent,
     ScheduleEvent,
     SummaryEvent,
@@ -89,7 +90,7 @@ class Account:
     protection_share: float = 0.0  # of a median step; repeated steps are counted without it
     # (node, generation): bytes sent to and received from other replica groups
     fleet_bytes: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
-    checks: Counter[str] = field(default_factory=Counter)  # incidents, by their check's outcome
+    checks: Counter[str] = field(default_factory=Counter)  # incidents and resumes, by outcome
     diagnosis: DiagnosisSummary = field(default_factory=DiagnosisSummary)
 
     @classmethod
@@ -199,6 +200,7 @@ class LaunchSummary:
     command: str = ""  # the script and its arguments
     coordinators: int = 0  # processes, so restarts plus one
     incidents: list[IncidentEvent] = field(default_factory=list)
+    resumes: list[ResumeEvent] = field(default_factory=list)
     unrecovered: UnrecoveredEvent | None = None  # the incident that the launch ended in
     problems: list[ProblemEvent] = field(default_factory=list)
     published_steps: list[int] = field(default_factory=list)
@@ -254,6 +256,9 @@ class LaunchSummary:
                     self.account.checks[event.check] += 1
                 if self.phase != "stopping":  # else it waited for its check until the next one
                     self.restarting_since_s = 0.0
+            case ResumeEvent():
+                self.resumes.append(event)
+                self.account.checks[event.check] += 1
             case UnrecoveredEvent() if self.unrecovered is None:  # a new coordinator may repeat it
                 self.unrecovered = event
                 self.account.count(event.restart_s, steps_recomputed=0)

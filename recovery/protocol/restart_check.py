@@ -25,7 +25,13 @@ _WRONG_BEFORE = (
     FailureKind.LOSS,
     FailureKind.DESYNC,
 )
-_SEVERITY = (CheckOutcome.UNCHECKED, CheckOutcome.EXACT, CheckOutcome.CLOSE, CheckOutcome.DIFFERS)
+_SEVERITY = (
+    CheckOutcome.EXACT,
+    CheckOutcome.CLOSE,
+    CheckOutcome.UNCHECKED,
+    CheckOutcome.CHANGED,
+    CheckOutcome.DIFFERS,
+)
 
 
 def why_not_comparable(plan: RestorePlan, failures: Iterable[RankFailure]) -> str:
@@ -81,14 +87,27 @@ def _has_third_slot(memory: Memory) -> bool:
 
 
 def combined(checks: Collection[RestartCheck]) -> RestartCheck:
-    """One result for several ranks or nodes: the worst of those that could compare something.
+    """One result for several ranks or nodes: the worst.
 
-    A rank without the fingerprint of its state may see only that a batch or a logged loss differs.
-    That is harmless if every rank with such a fingerprint has computed the same bits.
+    A rank without the fingerprint of its state may see only that a batch or a logged loss differs,
+    or nothing at all.  That is harmless if every rank with such a fingerprint has the same bits.
     """
     of_state = [one for one in checks if one.state_compared]
     if of_state and all(one.outcome == CheckOutcome.EXACT for one in of_state):
-        checks = of_state
-    worst = max(checks, key=lambda one: (_SEVERITY.index(one.outcome), one.same_data is False))
+        checks = [one for one in checks if one.state_compared or one.conclusive]
+    worst = max(
+        checks,
+        key=lambda one: (
+            _SEVERITY.index(one.outcome),
+            one.conclusive,
+            one.same_data is False,
+            one.same_data is True,
+        ),
+    )
     known = {one.same_data for one in checks} - {None}
     return replace(worst, same_data=all(known) if known else None, state_compared=bool(of_state))
+
+
+def alarm(check: RestartCheck) -> str:
+    """What to tell the user of a check that differs."""
+    return f"THE RESTART IS NOT EXACT: {check.reason} differs from before. Remedy: {check.remedy}"

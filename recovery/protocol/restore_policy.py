@@ -89,6 +89,8 @@ class RestorePolicy:
         choice = self.bad_versions.choose(memory, usable, self._config)
         plan = with_replay(choice.plan, form.replay)
         plan = replace(plan, unchecked=self._why_unchecked(plan, failures))
+        checked = self._config.check != "off" and not self._in_fleet and not plan.stages
+        plan = replace(plan, checks_values=checked)
         moved = form.parked is not None and form.parked.reason is Park.MOVE
         if moved and plan.version is not None and plan.version.step >= form.reached:
             plan = replace(plan, unchecked=plan.unchecked or "no step is repeated")

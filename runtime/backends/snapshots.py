@@ -58,6 +58,7 @@ class Backend(Protocol):
     stop_asked: bool  # by a signal to this process
     unsaved: str  # why the run's last version is not durable, if this rank knows
     scans_snapshots: bool  # each boundary that capture() keeps is checked for non-finite values
+    complete_small: Callable[[int, SmallState], SmallState]  # for each boundary that is saved
 
     def restore(self, state: TrainingState) -> dict[str, Any] | None: ...
     def start_at(self, step: int) -> None: ...
@@ -122,6 +123,7 @@ class SnapshotBackend:
         )
         self._topology = ""
         self._note = note
+        self.complete_small: Callable[[int, SmallState], SmallState] = lambda step, small: small
         self.snapshots = 0  # that were due
         self.stalls: list[Stall] | None = None  # gets each wait for a snapshot
         self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
@@ -304,7 +306,7 @@ class SnapshotBackend:
                 self._engine.start(
                     version,
                     tensors,
-                    small,
+                    self.complete_small(step, small),
                     collectives,
                     wait_s=wait_s,
                     next_is_due=self.pacer.next_is_due,
@@ -329,7 +331,8 @@ class SnapshotBackend:
         try:
             plan = plan_image(tensors, self._group.share, 0, self._config.chunk_bytes)
             parts = live_parts(plan, tensors)
-            store.write_tensors(self.epoch, identity, plan, parts, bytes(packed(small)))
+            small = packed(self.complete_small(step, small))
+            store.write_tensors(self.epoch, identity, plan, parts, bytes(small))
         except (FtrainError, OSError, RuntimeError, MemoryError) as error:
             if not self._write_failed:
                 self._note(f"step {step} was not saved: {error}")

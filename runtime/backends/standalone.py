@@ -225,6 +225,7 @@ class StandaloneBackend:
         self._stopped_step = -1  # where a version was to be written because of a stop
         self._saved_at = time.monotonic()
         self._topology = ""
+        self.complete_small: Callable[[int, SmallState], SmallState] = lambda step, small: small
         self._fence = 0
         self._parent: VersionId | None = None  # what this run goes on from
         self._held = ""  # the directory, once it is held for this Session
@@ -375,7 +376,7 @@ class StandaloneBackend:
             self._refusal = ""
             with self._writing():
                 saved_step, began_s = self._saved_step, time.monotonic()
-                self._write(step, tensors, small, collectives)
+                self._write(step, tensors, self.complete_small(step, small), collectives)
                 if self._saved_step != saved_step and not (last or self.stop_here(step)):
                     self._follow_write(time.monotonic() - began_s)
             self.unsaved = ""

@@ -12,6 +12,8 @@ from ftrain.runtime.check.differences import (
     BATCH,
     LOSS,
     Difference,
+    Errors,
+    measure_errors,
     small_differences,
     tensor_difference,
 )
@@ -19,18 +21,19 @@ from ftrain.runtime.check.digests import WORD_BYTES, SnapshotSampler
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 
 _UPDATES_MAX = 8  # that it waits for a state whose fingerprint is known
-_TEXT_MAX = 300  # characters of a name from the script
+_SIZE_MIN = 1e-6
+_TEXT_MAX = 300  # bytes of a name from the script
 
 
 @dataclass(frozen=True, slots=True)
 class Tolerance:
-    """The rounding errors that one update may have."""
+    """Beyond these errors a step differs for certain.  Smaller ones need not be rounding."""
 
     loss: float  # relative to the loss
     state: float  # relative to the update
 
 
-DETERMINISTIC = Tolerance(loss=1e-4, state=0.02)  # another CPU or thread count still rounds apart
+DETERMINISTIC = Tolerance(loss=1e-4, state=0.02)  # threads may still sum in another order
 NONDETERMINISTIC = Tolerance(loss=1e-2, state=0.25)  # GPU kernels, possibly in 16 bits
 
 
@@ -56,7 +59,7 @@ class Comparison:
         ignored_objects: Collection[str],
         lost_optimizer: str = "",
     ) -> None:
-        self._lost = lost_optimizer and f"no snapshot holds {_shown(lost_optimizer)}"
+        self._lost = lost_optimizer and f"no snapshot holds {shown(lost_optimizer)}"
         self._log, self._epoch, self._rank, self._start = log, epoch, rank, step
         self._tolerance, self._unsaved, self._ignored = tolerance, unsaved, ignored_objects
         self._states = log.states(step)
@@ -64,6 +67,8 @@ class Comparison:
         self._same_data: bool | None = None
         self._first: tuple[int, Difference] | None = None  # of batches and losses; its step
         self._same_losses = True
+        self._same_forward: bool | None = None  # the losses before the first update; None: unknown
+        self.suspicious = False  # an unchecked result has seen a difference
         self._later_loss = False  # one was compared that depends on a repeated update
         self._rounded = False  # a digest of the state differs, and no sample says by how much
 
@@ -85,6 +90,8 @@ class Comparison:
         if first is not None and not (math.isnan(first.loss) or math.isnan(now.loss)):
             self._later_loss = self._updates > 0
             self._same_losses &= first.loss == now.loss
+            if not self._updates:
+                self._same_forward = self._same_losses
             tolerance = self._tolerance.loss * (self._updates + 1)
             if not math.isclose(first.loss, now.loss, rel_tol=tolerance, abs_tol=1e-6):
                 subject = f"the loss ({now.loss:.6g}, before {first.loss:.6g})"
@@ -135,8 +142,31 @@ class Comparison:
             return self._differs(now.step, found[0], of_state=True)
         if same and not whole and not _shows_update(sampler, before, state):
             return None
-        outcome = CheckOutcome.EXACT if same else CheckOutcome.CLOSE
-        return self._equal(now.step, outcome, of_state=True, sampled=not whole)
+        if same:
+            return self._equal(now.step, CheckOutcome.EXACT, of_state=True, sampled=not whole)
+        return self._small_difference(now.step, measure_errors(sampler, before, state, sample))
+
+    def _small_difference(self, step: int, errors: Errors) -> RestartCheck:
+        """Rounding needs evidence: two runs of the step that began with the same state, as their
+        equal losses show, and whose errors are as often up as down."""
+        size = f"{errors.size:.2g}" if errors.size >= _SIZE_MIN else f"less than {_SIZE_MIN:g}"
+        how = f"differs by {size} of the update"
+        if self._same_forward and self._same_data is not False and not errors.biased:
+            return self._equal(step, CheckOutcome.CLOSE, of_state=True, how=how)
+        if self._same_forward is None:
+            why = "no logged loss shows that the step began with the same state"
+        elif self._same_forward and errors.biased:
+            why = "its errors have a direction, unlike rounding"
+        else:
+            why = "so does the batch" if self._same_forward else "so does the logged loss before it"
+        return self._unchecked(f"the state after step {step} {how}, and {why}", of_state=True)
+
+    def _unchecked(self, why: str, *, of_state: bool = False) -> RestartCheck:
+        """After a difference that may or may not matter."""
+        self.suspicious = True
+        return RestartCheck(
+            self._epoch, CheckOutcome.UNCHECKED, why, "", self._same_data, of_state, of_state
+        )
 
     def _digests_compared(
         self, first: StepFingerprint, now: StepFingerprint, *, whole: bool
@@ -155,26 +185,31 @@ class Comparison:
             return self._differs(step, difference, of_state=False)
         if difference is not None:
             why = f"{difference.subject} differs, which is harmless only for a running mean"
-        elif self._later_loss:
-            exact = self._same_losses and not self._rounded
-            outcome = CheckOutcome.EXACT if exact else CheckOutcome.CLOSE
-            return self._equal(self._start, outcome, of_state=False)
         elif self._rounded:
-            why = "the state has other bits, and no logged loss says whether that is rounding"
-        why = self._lost or why
-        return RestartCheck(self._epoch, CheckOutcome.UNCHECKED, why, same_data=self._same_data)
+            why = "the state has other bits, and no sample of its first run says by how much"
+        elif not self._same_losses:
+            why = "the loss differs slightly, and no fingerprint of the state says why"
+        elif self._later_loss:
+            return self._equal(self._start, CheckOutcome.EXACT, of_state=False)
+        elif not self._lost:
+            return RestartCheck(self._epoch, CheckOutcome.UNCHECKED, why, same_data=self._same_data)
+        return self._unchecked(self._lost or why)
 
     def _equal(
-        self, step: int, outcome: CheckOutcome, *, of_state: bool, sampled: bool = False
+        self,
+        step: int,
+        outcome: CheckOutcome,
+        *,
+        of_state: bool,
+        sampled: bool = False,
+        how: str = "is the same",
     ) -> RestartCheck:
         if self._lost:  # the repeated steps may not have used it
-            return RestartCheck(
-                self._epoch, CheckOutcome.UNCHECKED, self._lost, same_data=self._same_data
-            )
+            return self._unchecked(self._lost)
         subject = f"the state after step {step}" if of_state else f"the loss from step {step} on"
         subject = f"a sample of {subject}" if sampled else subject
-        how = "is the same" if outcome is CheckOutcome.EXACT else "differs by rounding"
-        names = _shown(", ".join(self._unsaved()))
+        how += ", without a direction and from the same loss" * (outcome is CheckOutcome.CLOSE)
+        names = shown(", ".join(self._unsaved()))
         caveat = f"Later steps may differ, because no snapshot holds {names}" if names else ""
         return RestartCheck(self._epoch, outcome, f"{subject} {how}", caveat, True, of_state)
 
@@ -183,8 +218,8 @@ class Comparison:
         if difference is not BATCH and self._lost:
             remedy = f"{STAGES_ADVICE}, because {self._lost}"
         elif difference is not BATCH and (names := self._unsaved()):
-            remedy = f"use ftrain.keep() for {_shown(', '.join(names))}, which no snapshot holds"
-        reason = f"{_shown(difference.subject)} of step {step} on rank {self._rank}"
+            remedy = f"use ftrain.keep() for {shown(', '.join(names))}, which no snapshot holds"
+        reason = f"{shown(difference.subject)} of step {step} on rank {self._rank}"
         return RestartCheck(
             self._epoch, CheckOutcome.DIFFERS, reason, remedy, self._same_data, of_state
         )
@@ -197,5 +232,7 @@ def _shows_update(sampler: SnapshotSampler, before: StateSample | None, after: S
     return any(segment.nbytes > WORD_BYTES for segment in sampler.changed(before, after))
 
 
-def _shown(text: str) -> str:
-    return "".join(one if one.isprintable() else "?" for one in text[:_TEXT_MAX])
+def shown(text: str) -> str:
+    """A name from the script, short and printable."""
+    text = "".join(one if one.isprintable() else "?" for one in text[:_TEXT_MAX])
+    return text.encode()[:_TEXT_MAX].decode(errors="ignore")

@@ -23,6 +23,7 @@ from ftrain.runtime.check.digests import SnapshotSampler
 
 _ONE_TENSOR_FACTOR = 30.0  # a gradient that is all rounding noise differs by about its own size
 _ONE_TENSOR_ELEMENTS_MIN = 4
+_BIAS_DEVIATIONS = 3.5  # of a sign test
 _LEAVES_MAX = 50_000
 _COUNTER_MAX = 10**9  # larger integers are probably timestamps
 _MEASUREMENT = re.compile(
@@ -97,6 +98,38 @@ def tensor_difference(
         if _exceeds(torch.cat([ratios for _, ratios in tensors]), tolerance)
     ]
     return _tensor(max(found, key=lambda name: len(_kind(name)))) if found else None
+
+
+@dataclass(frozen=True, slots=True)
+class Errors:
+    """Of a step's second run, beyond the rounding of each tensor's own type."""
+
+    size: float  # the median relative to the update, of the kind of tensor with the largest
+    biased: (
+        bool  # one kind has moved further than the first time, or less far, too often for chance
+    )
+
+
+def measure_errors(
+    sampler: SnapshotSampler, before: StateSample | None, first: StateSample, second: StateSample
+) -> Errors:
+    """The arguments are those of :func:`tensor_difference`."""
+    known = before is not None and before.layout == first.layout
+    starts = {s.name: one for s, one in sampler.tensors(before)} if before and known else {}
+    ratios: dict[tuple[str, ...], list[torch.Tensor]] = defaultdict(list)
+    for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=False):
+        with suppress(RuntimeError):  # a packed type, which can't be converted
+            start = starts.get(segment.name)
+            error, change = _error_and_change(start, old, new)
+            moved = old.double() - (0.0 if start is None else start.double())
+            direction = ((new.double() - old.double()) * moved).sign().nan_to_num(0.0)
+            ratios[_kind(segment.name)].append(_ratios(error * direction, change))
+    kinds = [one for one in map(torch.cat, ratios.values()) if len(one)]
+    excesses = (one.sign().sum().abs() / one.count_nonzero().clamp(min=1).sqrt() for one in kinds)
+    return Errors(
+        max((float(one.abs().median()) for one in kinds), default=0.0),
+        any(excess > _BIAS_DEVIATIONS for excess in excesses),
+    )
 
 
 def _kind(name: str) -> tuple[str, ...]:

@@ -27,6 +27,7 @@ from ftrain.runtime.check.digests import (
     tensors_digest,
 )
 from ftrain.runtime.check.live_sample import LiveSampler, PendingSample
+from ftrain.runtime.check.resume import ResumeObserver
 from ftrain.runtime.features.catalog import RESTART_CHECK
 from ftrain.runtime.features.switches import guarded, is_on
 from ftrain.runtime.observers.base import Order, StepObserver, observer
@@ -38,7 +39,7 @@ _OPEN_STEPS = 8  # whose loss or snapshot may still arrive
 _SAMPLE_TIMEOUT_S = 1.0  # the GPU may hang
 
 
-class RestartCheckObserver(StepObserver):
+class RestartCheckObserver(ResumeObserver):
     """Snapshots arrive in the capture thread, and a GPU's losses in the thread of the records.
 
     If the first update after a snapshot gets none of its own, its live state is sampled.  A restart
@@ -61,11 +62,14 @@ class RestartCheckObserver(StepObserver):
         self._steps: dict[int, StepFingerprint] = {}
         self._sample: StateSample | None = None  # the newest, during the comparison
         self._error: RestartDiffersError | None = None
-        self._result_due = not context.formation.restore.unchecked
+        plan = context.formation.restore
+        self._reports = self._result_due = plan.checks_values or not plan.unchecked
+        self._of_steps: tuple[RestartCheck, bool] | None = None  # and whether any was compared
         self._updates: deque[tuple[int, int]] = deque(maxlen=_OPEN_STEPS)  # first step, boundary
 
     def loop_started(self) -> None:
         """Begin to record, and to compare if this generation follows a failure."""
+        super().loop_started()
         context, run, plan = self._context, self._run, self._context.formation.restore
         rank = run.training.rank
         self._updates.append((run.step, run.step))
@@ -74,6 +78,8 @@ class RestartCheckObserver(StepObserver):
         if isinstance(backend := self._generation.backend, SnapshotBackend):
             backend.watch_snapshots(self._snapshot_complete)
         if plan.unchecked:
+            nothing = RestartCheck(context.epoch, CheckOutcome.UNCHECKED, plan.unchecked)
+            self._of_steps = (nothing, False) if self._reports else None
             return
         exact = run.training.device.type == "cpu" or torch.are_deterministic_algorithms_enabled()
         self._comparison = Comparison(
@@ -89,6 +95,7 @@ class RestartCheckObserver(StepObserver):
 
     def step_began(self, now_ns: int) -> None:
         """Record the batch."""
+        super().step_began(now_ns)
         lifecycle, step = self._lifecycle, self._run.step
         self._finish_snapshot()
         now = StepFingerprint(step, lifecycle.skipping, batch_digest(lifecycle.batch))
@@ -100,6 +107,7 @@ class RestartCheckObserver(StepObserver):
 
     def before_snapshot(self) -> None:
         """Compare the loss, for which only a repeated step waits."""
+        super().before_snapshot()
         if self._lifecycle.stepped:
             with self._lock:
                 self._updates.append((self._updates[-1][1], self._run.step))
@@ -131,15 +139,18 @@ class RestartCheckObserver(StepObserver):
     def before_finish(self) -> None:
         """No further step will be compared."""
         self._finish_snapshot()
+        super().before_finish()
         with self._lock:
             if self._comparison is not None:
-                self._publish(self._comparison.conclude("no step was left to repeat"))
+                self._steps_compared(self._comparison.conclude("no step was left to repeat"))
+            self._publish()
         self._raise_if_stopped()
 
     def close(self) -> None:
         """Unmap the records.  After an error here, the agent still waits for a result."""
         if self._result_due and not is_on(RESTART_CHECK):
-            result = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, "the check failed")
+            why = f"the check has failed on rank {self._run.training.rank}"
+            result = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, why, conclusive=True)
             with closing(self._open_log()) as log:
                 log.put_result(result)
         if self._waiter is not None:
@@ -236,24 +247,41 @@ class RestartCheckObserver(StepObserver):
             check = compare(self._comparison)
         except Exception as error:  # the script's values may be anything, and training goes on
             why = f"the comparison failed with {type(error).__name__}"
-            check = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, why)
+            check = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, why, conclusive=True)
         if check is not None:
-            self._publish(check)
+            self._steps_compared(check)
 
-    def _publish(self, check: RestartCheck) -> None:
+    def _steps_compared(self, check: RestartCheck) -> None:
         assert self._log is not None
+        assert self._comparison is not None
+        seen = check.conclusive or self._comparison.suspicious
+        self._of_steps = check, seen or check.outcome is not CheckOutcome.UNCHECKED
         self._comparison = None
-        self._log.put_result(check)
-        self._result_due = False
-        if check.outcome == CheckOutcome.DIFFERS and self._context.config.recovery.check == "stop":
-            self._error = RestartDiffersError(
-                f"the restart is not exact, and recovery.check is stop: {check.reason} differs "
-                f"from the step's first run; {check.remedy}"
-            )
+        if self.notes is not None:
+            self._publish()
         for now in self._steps.values():
             self._log.put_step(now)
         if self._sample is not None:
             self._log.put_state(self._sample)
+
+    def _values_compared(self) -> None:
+        if not self._reports:
+            super()._values_compared()
+        with self._lock:
+            self._publish()
+
+    def _publish(self) -> None:
+        """Once, after the steps' result is known."""
+        if self._of_steps is None or self._log is None:
+            return
+        (steps, compared), self._of_steps = self._of_steps, None
+        self._log.put_result(check := self.with_values(steps, compared=compared))
+        self._result_due = False
+        if check.outcome == CheckOutcome.DIFFERS and self._context.config.recovery.check == "stop":
+            self._error = RestartDiffersError(
+                f"the restart is not exact, and recovery.check is stop: {check.reason} differs "
+                f"from before; {check.remedy}. To continue anyway, use recovery.check=warn"
+            )
 
     def _raise_if_stopped(self) -> None:
         if self._error is not None:
@@ -262,8 +290,10 @@ class RestartCheckObserver(StepObserver):
 
 @observer(Order.CHECKS + 2, RESTART_CHECK)
 def _observe(lifecycle: StepView) -> StepObserver | None:
-    context = lifecycle.generation.environment.context
-    if context is None or context.telemetry_fd < 0 or context.config.fleet.coordinator:
+    environment = lifecycle.generation.environment
+    if environment.config.recovery.check == "off":
         return None
-    checked = context.config.recovery.check != "off"
-    return RestartCheckObserver(lifecycle, context) if checked else None
+    context = environment.context
+    if context is None or context.telemetry_fd < 0 or context.config.fleet.coordinator:
+        return ResumeObserver(lifecycle)
+    return RestartCheckObserver(lifecycle, context)

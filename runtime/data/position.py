@@ -27,6 +27,7 @@ from ftrain.runtime.data.replay import RELOADED_MAX, RecordedIterator, digest
 from ftrain.runtime.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
 from ftrain.runtime.data.workers import Workers, has_worker_processes, replaced
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
+from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 
 
 @runtime_checkable
@@ -417,6 +418,7 @@ class DataPosition:
         elif saved["place"] != self._place or record["consumed"] > count:  # resharded
             recorded.restart(record)
         elif not recorded.resume(record):
+            NOTES.append(Note(Severity.POSSIBLE, "the position in the data"))
             warnings.warn(
                 f"rank {self._place[0]} could not reproduce batch {saved['at'] - 1} of epoch "
                 f"{self.epoch}, so samples of this epoch may be repeated or left out: "

@@ -38,6 +38,7 @@ from ftrain.runtime.integrations.pauses import is_later_launch, launch_of, small
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
 from ftrain.runtime.state.random_state import random_state
+from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
@@ -338,6 +339,7 @@ class StepDriver:
             assert self.position is not None
             assert self.saved is not None
             if change := difference(self.saved.get("dataset", {}), self._dataset):
+                NOTES.append(Note(Severity.CHANGED, "the dataset"))
                 self.lifecycle.warn(
                     f"the dataset {change}. Training continues at the saved position, so samples "
                     "may be repeated or left out. To start the data anew, load the weights in a "

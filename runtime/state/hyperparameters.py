@@ -43,6 +43,7 @@ class Hyperparameters:
         self._script = encode_tree({"groups": groups_of(optimizers), "objects": schedulers})
         self.in_effect = self._script  # the settings that the run's present values come from
         self.message = ""  # for the user, about the newest restore
+        self.overridden = False  # it has taken the script's values
 
     def reconcile(self, small: Mapping[str, Any], *, override: bool) -> None:
         """Compare with a saved small state; ``override``: write what was changed into it."""
@@ -51,6 +52,7 @@ class Hyperparameters:
         old = decode_tree(recorded) if recorded else _inferred(small, new, override)
         changes = list(_differences(old, new, ()))
         self.in_effect = self._script if override else encode_tree(old)
+        self.overridden = override
         self.message = _message(changes, override) if changes else ""
         for path, before, after in changes if override else ():
             _apply(small, path, before, after)

@@ -16,6 +16,7 @@ import torch
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.state.held_values import HeldValue
+from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 
 
 def keep(owner: Any, /, *attributes: str) -> None:
@@ -132,6 +133,7 @@ class Kept:
         ]
         for key in self._places:
             self._set(key)
+        NOTES.extend(Note(Severity.UNKNOWN, name) for name in lacking)
         if not lacking:
             return ""
         return (

@@ -24,6 +24,7 @@ from ftrain.runtime.state.ddp import Layouts
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
+from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user_state import ValueCheck
 
@@ -59,6 +60,7 @@ class RunState:
         self.updates: int | None = 0  # steps with an optimizer update; None: not known
         self.user: dict[str, Any] = {}  # session.state
         self.unsaved_optimizer = ""  # describes the first that has trained without being registered
+        self.restored_inventory: dict[str, Any] | None = None  # until the restart check takes it
         self.unsaved_names: list[str] = []  # values that carry over between steps, in no snapshot
         # Restored RNG state.  It is set when the loop starts: setup code may still draw numbers.
         self.random: dict[str, Any] | None = None
@@ -148,7 +150,10 @@ class RunState:
         self._load_own(small, None if rank < small["world"][1] else rank)
         same_ranks = small["world"] == [rank, self.training.world_size]
 
+        self._note_differences(small)
+
         def report(text: str) -> None:
+            NOTES.append(Note(Severity.CHANGED, "the dataset"))
             # After a resize, another rank may have loaded the state of one with other data.
             if same_ranks or rank == 0:
                 note(text)
@@ -176,10 +181,26 @@ class RunState:
         elif rank == 0 and small.get("hooks"):
             note("the number of ranks has changed, so DDP's communication hook is reset")
 
+    def _note_differences(self, small: Mapping[str, Any]) -> None:
+        """For the restart check."""
+        training, (rank, world_size) = self.training, small["world"]
+        if "inventory" in small and rank == training.rank:
+            position = {"step": small["step"], "world_size": world_size}
+            self.restored_inventory = small["inventory"] | position
+        if world_size != training.world_size:
+            NOTES.append(Note(Severity.CHANGED, "the number of ranks"))
+        if training.hyperparameters.message and training.hyperparameters.overridden:
+            NOTES.append(Note(Severity.CHANGED, "the hyperparameters"))
+        if lost := small.get("unsaved_optimizer"):
+            NOTES.append(Note(Severity.UNKNOWN, f"the state of {lost}"))
+        if "scaler" in training.objects and "scaler" not in small["state"]["objects"]:
+            NOTES.append(Note(Severity.CHANGED, "the loss scale"))
+
     def load_buckets(self, small: Mapping[str, Any], note: Callable[[str], None]) -> None:
         """After :meth:`load`, on every rank: restore DDP's bucket layout, which is a collective."""
         same_ranks = small.get("world") == [self.training.rank, self.training.world_size]
         if same_ranks and not self.ddp.restore(small["buckets"]):
+            NOTES.append(Note(Severity.POSSIBLE, "DDP's bucket layout"))
             note(
                 "DDP's bucket layout can't be restored (another model, or "
                 "mixed precision): with three or more ranks the next step's sums may differ in "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import Enum
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -20,9 +21,27 @@ def name_of(finding: Finding) -> str:
     """A variable's name, or a class and its attribute."""
     owner = finding.owner
     if owner is None:
-        return finding.name
+        module, _, function = finding.scope.partition(":")
+        home = f"{function.rpartition('<locals>.')[2]}()" if function else module
+        return f"{home}.{finding.name}" if finding.elsewhere else finding.name
     named = owner.path and not owner.path.startswith("self")
     return f"{owner.path if named else type(owner.value).__name__}.{finding.name}"
+
+
+def advice_for(finding: Finding, *, has_trainer: bool) -> str:
+    """How to save one value."""
+    if advice := _other_advice(finding, has_trainer):
+        return advice
+    where, owner = _place(finding, has_trainer)
+    advice, kind = (
+        f"{where}, add {_call(owner, [finding.name])}",
+        type(finding.owner and finding.owner.value),
+    )
+    if has_trainer and finding.owner is not None and not issubclass(kind, type | FunctionType):
+        return f"{advice}, or launch with recovery.keep=[{kind.__name__}.{finding.name}]"
+    if has_trainer and finding.owner is None and ":" not in finding.scope:
+        return f"{advice}, or launch with recovery.keep=[{finding.scope}:{finding.name}]"
+    return advice
 
 
 def warning(findings: Sequence[Finding], *, has_trainer: bool) -> str:
@@ -57,6 +76,8 @@ def _place(finding: Finding, has_trainer: bool) -> tuple[str, str]:
     owner, scope = finding.owner, finding.scope
     if owner is not None:
         kind = type(owner.value)
+        if issubclass(kind, type):
+            return "before training starts", owner.path
         if owner.variable is None or not owner.path:
             if is_scripts(module_of(kind)):
                 return f"at the end of {kind.__name__}.__init__()", "self"
@@ -65,6 +86,8 @@ def _place(finding: Finding, has_trainer: bool) -> tuple[str, str]:
     module, _, function = scope.partition(":")
     where = f" in {function.rpartition('<locals>.')[2]}()" if function else ""
     where += f" in {module}" if module != "__main__" else ""
+    if finding.elsewhere:
+        return where.strip() or "after its first assignment", ""
     when = "training starts" if has_trainer else "the training loop"
     return f"before {when}{where}", owner.path if owner is not None else ""
 

@@ -23,6 +23,7 @@ from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.nested import Captured
+from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.tensor_parts import parts_of, shard_of, storage_of
 from ftrain.runtime.state.user_state import ValueCheck
@@ -168,6 +169,7 @@ class TrainerAttributes:
             for path, one in self._first.items()
             if path not in present and _was_deleted(one)
         ]
+        state["unsaved"] = sorted(self._unsaved)
         state["set_up_flags"] = sorted(self._set_up_flags)
         return state | {"batching": list(self._subclass.batching)}
 
@@ -259,6 +261,7 @@ class TrainerAttributes:
             return
         self._is_new, self._set_up_flags = False, set(saved["set_up_flags"])
         resized = saved["batching"] != list(self._subclass.batching)
+        NOTES.extend([Note(Severity.CHANGED, "the batch size")] * resized)
         places = {one.path: one for one in self._places}
         lost = [
             *(p for p, one in saved["tensors"].items() if not self._fill(places.get(p), one)),
@@ -324,6 +327,7 @@ class TrainerAttributes:
     def _tell(
         self, saved: Mapping[str, Any], lost: list[str], resized: list[str], dropped: list[str]
     ) -> None:
+        NOTES.extend(Note(Severity.UNKNOWN, path) for path in (*lost, *saved.get("unsaved", ())))
         if lost:
             self._warn(
                 f"the saved run has {', '.join(lost)}, which this script has not created by the "
@@ -341,6 +345,9 @@ class TrainerAttributes:
         for path, sample in saved["samples"].items():
             watch = self._watches.get(path)
             if watch is not None and watch.sample and watch.first_digest != sample_digest(sample):
+                NOTES.append(
+                    Note(Severity.LOST, path, "create it in the same way in every process")
+                )
                 self._warn(
                     f"{path} has other values than in the saved run, which took it for a constant, "
                     "so the resumed run may differ: create it in the same way in every process, or "

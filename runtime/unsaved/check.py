@@ -116,7 +116,8 @@ class UnsavedObserver(StepObserver):
 def _read(look: Look, run: RunState) -> dict[Key, Reading]:
     """Without what is saved under another name, such as a view of a parameter."""
     storages = cache(lambda: set(map(storage_of, _saved_tensors(look, run))) - {0})
-    walker = Walker(look.saved | look.data, ignored=lambda one: storage_of(one) in storages())
+    restored = look.saved | look.data | look.user
+    walker = Walker(restored, ignored=lambda one: storage_of(one) in storages())
     values = {key: value for key, value in look.values.items() if not is_metric(value)}
     return dict(zip(values, walker.of_each(values.values()), strict=True))
 

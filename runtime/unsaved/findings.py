@@ -40,6 +40,7 @@ class Finding:
     owner: Owner | None = None
     counts_loop: bool = False  # the loop's own counter, which starts again
     derived: bool = False  # the script computes it again, unless other findings are restored
+    elsewhere: bool = False  # its scope is a module or a function that is not on the stack
 
 
 class Findings:
@@ -74,7 +75,7 @@ class Findings:
             for before, after in pairwise(samples)
             if before.epoch == after.epoch or before is samples[0] or len(self._levels) == 1
         ]
-        if self._is_saved(id(value)) and not is_number and not any(changes):
+        if self._look.is_restored(value) and not is_number and not any(changes):
             return False
         for number, level in enumerate(self._levels):
             if name not in level.may_read:
@@ -88,9 +89,6 @@ class Findings:
             if seen or (name in level.periodic and (any(changes) or own_code) and _is_data(value)):
                 return True
         return False
-
-    def _is_saved(self, key: int) -> bool:
-        return key in self._look.saved or key in self._look.data
 
     def _is_replaced(self, name: Name) -> bool:
         return any(name in level.may_set for level in self._levels[:1])

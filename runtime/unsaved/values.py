@@ -73,6 +73,7 @@ class Look:
     values: dict[Key, Any] = field(default_factory=dict)
     saved: set[int] = field(default_factory=set)  # the ids of objects that a restore sets
     data: set[int] = field(default_factory=set)  # those of the loader and its parts
+    user: set[int] = field(default_factory=set)  # those in session.state
     # The attributes of a Trainer subclass that are saved automatically: holder's id, and name.
     covered: set[tuple[int, Any]] = field(default_factory=set)
     models: set[str] = field(default_factory=set)  # names that hold a module
@@ -80,6 +81,10 @@ class Look:
     layers: list[Module] = field(default_factory=list)  # all of the registered models
     loader: Any = None
     has_trainer: bool = False
+
+    def is_restored(self, value: object) -> bool:
+        """Whether a restore sets this object."""
+        return id(value) in self.saved or id(value) in self.data or id(value) in self.user
 
     def add_owner(self, owner: Owner) -> list[tuple[str, Any]]:
         """Add an object and its attributes, which it returns."""
@@ -116,8 +121,7 @@ def look_at(run: RunState, variables: Container[Key] | None = None, instances: i
             continue
         if (scope, name) not in KEPT.names:
             look.values[scope, name] = value
-        known = id(value) in watched or id(value) in look.saved or id(value) in look.data
-        if not known and is_plain(value):
+        if is_plain(value) and id(value) not in watched and not look.is_restored(value):
             watched[id(value)] = Owner(value, saved=False, label=f"{scope}:{name}")
         if (owner := watched.get(id(value))) is not None and not owner.path:
             owner.variable, owner.path = (scope, name), name
@@ -156,7 +160,7 @@ def _registered(look: Look, run: RunState) -> dict[int, Owner]:
             look.covered.add((id(holder), name))
             look.saved.update(() if is_atom(value) else [id(value)])
     look.saved.update(watched)
-    look.data = _inside(look.loader) - look.saved
+    look.data, look.user = _inside(look.loader), {*_inside(run.user), *map(id, run.user.values())}
     return watched
 
 
@@ -186,9 +190,7 @@ def _add_owners(look: Look, pending: list[Owner], instances: int) -> None:
         if not (owner.path or own_classes(kind) or is_plain(owner.value)):
             continue
         for name, value in look.add_owner(owner):
-            if owner.parent is not None or id(value) in look.saved or id(value) in look.data:
-                continue
-            if is_plain(value):
+            if owner.parent is None and is_plain(value) and not look.is_restored(value):
                 path, label = owner.path and f"{owner.path}.{name}", f"{owner.label}.{name}"
                 pending.append(Owner(value, False, owner.variable, path, (key, name), label))
 
@@ -241,7 +243,7 @@ def _saved(run: RunState, layers: list[Module]) -> set[int]:
         if not own_classes(type(one)):
             parts = (part for part in attributes(one).values() if not is_atom(part))
             found += [part for part in parts if defines(type(part), "state_dict")]
-    return {*map(id, found), *_inside(run.user), *map(id, run.user.values()), *KEPT.held()}
+    return {*map(id, found), id(run.user), *KEPT.held()}
 
 
 def _inside(root: object) -> set[int]:
