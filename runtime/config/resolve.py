@@ -451,6 +451,14 @@ def _check_accumulation(config: FtrainConfig) -> None:
 
 
 def _check_recovery(config: FtrainConfig) -> None:
+    for entry in config.recovery.keep:
+        owner, _, name = entry.rpartition(":" if ":" in entry else ".")
+        parts = owner.split(".") if ":" in entry else [owner]
+        if not all(map(str.isidentifier, (*parts, name))):
+            raise ConfigError(
+                f"recovery.keep has '{entry}': write ClassName.attribute, such as "
+                "MyCallback.count, or module:variable, such as __main__:best"
+            )
     if config.recovery.plus and not config.recovery.checkfree:
         raise ConfigError("recovery.plus needs recovery.checkfree: write recovery=checkfree_plus")
     if config.recovery.rebuild != "average" and not config.recovery.checkfree:

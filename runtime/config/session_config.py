@@ -36,6 +36,7 @@ STANDALONE_KEYS = frozenset(
         "checkpoint.verify",
         "checkpoint.data_stage",
         "snapshot.chunk_bytes",
+        "recovery.keep",
         "numerics.enabled",
         "events.bytes_max",
     }

@@ -59,6 +59,7 @@ class Kept:
 
     def __init__(self) -> None:
         self.names: set[tuple[object, str]] = set()  # with the id of an object, or with a scope
+        self.before_start: Callable[[], None] = lambda: None  # may keep further values
         self._places: dict[str, _Place] = {}
         self._owners: dict[str, list[object]] = {}  # by the name of their class
         self._restored: dict[str, Any] = {}  # until the loop has started and a place has taken it
@@ -92,13 +93,23 @@ class Kept:
                     'lambda, after their first assignment; for an attribute use keep(obj, "name")'
                 )
         for name in code.co_names:
-            place = _Place(partial(found.__getitem__, name), partial(found.__setitem__, name))
-            self._add(f"{module}:{name}", place, (module, name))
+            self.add_global(module, found, name)
         scope = f"{module}:{code.co_qualname.rpartition('.<locals>.')[0]}"
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             content = (cell, "cell_contents")
             place = _Place(partial(getattr, *content), partial(setattr, *content))
             self._add(f"{scope}.{name}", place, (scope, name))
+
+    def add_global(self, module: str, variables: dict[str, Any], name: str) -> None:
+        """Keep one of a module's global ``variables``."""
+        place = _Place(partial(variables.__getitem__, name), partial(variables.__setitem__, name))
+        self._add(f"{module}:{name}", place, (module, name))
+
+    def has_restored(self, owner: Any, name: str) -> bool:
+        """Whether a restored value waits for this attribute of an object of ``owner``'s class."""
+        prefix = f"{type(owner).__qualname__}#"
+        waiting = self._restored.keys() - self._places.keys()
+        return any(key.startswith(prefix) and key.endswith(f".{name}") for key in waiting)
 
     def _add(self, key: str, place: _Place, name: tuple[object, str]) -> None:
         self._places[key] = place
@@ -125,6 +136,7 @@ class Kept:
 
     def start(self, *, resumed: bool) -> str:
         """The training loop begins; returns a warning about values that the run did not save."""
+        self.before_start()
         resumed, self._started = resumed and not self._started, True  # else it is in place
         lacking = [
             re.split(r"[:#]", key)[-1].rpartition(".")[2]

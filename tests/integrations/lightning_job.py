@@ -146,6 +146,8 @@ class Temperature(lightning.Callback):
 lightning.seed_everything(0)
 rows = torch.rand(52, 8) / 2
 rows[:, 0] += torch.arange(52)  # 13 batches a rank: 6 whole steps and a short one
+if OPTIONS.get("stateless"):
+    del Temperature.state_dict, Temperature.load_state_dict
 temperature = Temperature()
 best = callbacks.ModelCheckpoint(monitor="val_loss", save_last=True, **OPTIONS.get("saving", {}))
 chosen = [temperature, best]
