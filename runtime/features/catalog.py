@@ -338,6 +338,12 @@ TRACKERS = _optional(
     "Functions of W&B, MLflow and TensorBoard that start a run or log a value, the default folders "
     "of Trainer and Lightning, and the clock of Hydra's `${now:...}`, to continue one run",
 )
+TRAINER_FILES = _optional(
+    "trainer_files",
+    "a restart may leave the trainer's own checkpoints duplicated, outdated or missing",
+    "Trainer's `_save_checkpoint`, and `_save_checkpoint`, `_link_checkpoint` and "
+    "`_remove_checkpoint` of Lightning's `ModelCheckpoint`, to undo them in a restore",
+)
 CACHED = _optional(
     "cached",
     "functions with ftrain.cached run each time",

@@ -35,6 +35,7 @@ from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.pauses import is_later_launch, launch_of, small_parts
+from ftrain.runtime.integrations.trainer_files import TrainerFiles
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
 from ftrain.runtime.state.random_state import random_state
@@ -100,6 +101,7 @@ class StepDriver:
         self.saved: dict[str, Any] | None = None  # restored, until resume()
         self.limits: list[Any] = []  # the settings that decide when training ends
         self.attributes: TrainerAttributes | None = None
+        self.files = TrainerFiles(environment)
         self._first_step = 0  # of this process
         self._lifecycle: StepLifecycle | None = None
         self._state: FrameworkState | None = None
@@ -203,6 +205,7 @@ class StepDriver:
         if lifecycle.run.random is None or self.saved is None:  # a new run, or imported weights
             self.saved = None
             lifecycle.start_counting_at(step)
+            self.files.rewind(lifecycle, None)
         else:
             require_same_layout(self.saved.get("group"), self.group)
             self._begin_resume()
@@ -213,6 +216,7 @@ class StepDriver:
         assert saved is not None
         self._rewind = Rewind(run)
         self._load(last=False)
+        self.files.rewind(self.lifecycle, saved.get("files", 0))
         if (ended := saved["ended"]) and not run.finished and self._continues(saved):
             self.saved = saved = {**saved, "ended": {**ended, "limits": None, "before": None}}
             if before := ended.get("before"):
@@ -270,6 +274,7 @@ class StepDriver:
             "group": self.group and self.group.layout,
             "framework": self._state.save(),
             "attributes": self._attribute_state(),
+            "files": self.files.count,
             "data": self.position and self.position.state(),
             "dataset": self._dataset,
             "offset": self.position and self.position.offset,
@@ -544,6 +549,7 @@ class StepDriver:
                 "command continues the run"
             )
         self._session.close()
+        self.files.finish()
 
     def close(self) -> None:
         """The training call is returning or raising."""

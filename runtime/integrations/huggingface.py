@@ -72,6 +72,8 @@ class HuggingFaceAdapter:
             if driver.group is not None:
                 require_supported_in_group(trainer)
                 join_trainer(trainer, driver.group, patches)
+            else:
+                driver.files.follow_huggingface(trainer, patches)
             patches.wrap(trainer.callback_handler, "on_train_begin", self._on_train_begin)
             patches.wrap(trainer.callback_handler, "on_step_end", self._on_step_end)
             patches.wrap(trainer.callback_handler, "on_epoch_end", self._on_epoch_end)

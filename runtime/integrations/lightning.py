@@ -114,6 +114,8 @@ class LightningAdapter:
         total_steps = trainer.max_steps if automatic and trainer.max_steps > 0 else None
         if driver.group is not None:
             total_steps = prepare_fit(trainer, driver.group, self._patches)
+        else:
+            driver.files.follow_lightning(callbacks_of(trainer, "ModelCheckpoint"), self._patches)
         driver.open(
             self._progress,
             trainer.world_size,

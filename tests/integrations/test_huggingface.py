@@ -93,6 +93,11 @@ def test_variant(tmp_path, variant):
     options, kills = VARIANTS[variant]
     expected = plain(tmp_path / "plain", JOB, **options)
     assert killed(tmp_path / "killed", JOB, kills, **options) == expected
+    found, wanted = (
+        {one.relative_to(folder) for one in folder.glob("output/**/*")}
+        for folder in (tmp_path / "killed", tmp_path / "plain")
+    )
+    assert found == wanted
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+import torch
 from framework_runs import (
     FRAMEWORKS,
     TRAINED,
@@ -46,6 +47,13 @@ def test_a_pause_kills_and_a_preemption_change_nothing(tmp_path, reference, requ
     assert most_loads(run) <= 12  # no resume loads the epoch again
 
 
+def checkpoints(folder):
+    """The step in each of Lightning's checkpoints.  With FSDP2 they are directories."""
+    files = {one: one / "meta.pt" if one.is_dir() else one for one in folder.rglob("*.ckpt")}
+    saved = {one: torch.load(file, weights_only=True) for one, file in files.items()}
+    return {one.relative_to(folder): content["global_step"] for one, content in saved.items()}
+
+
 # Options that don't affect each other share a run.
 VARIANTS = {
     "validation inside a step": (
@@ -61,8 +69,10 @@ VARIANTS = {
         | {"arguments": {"max_epochs": 9}},
         [TO_EDGE, TO_MIDDLE, TRAINED],
     ),
-    "two loaders that are reloaded": (
-        {"two": True, "arguments": {"reload_dataloaders_every_n_epochs": 2}},
+    "two loaders that are reloaded, in an unchanged program with a stateless callback": (
+        {"two": True, "arguments": {"reload_dataloaders_every_n_epochs": 2}}
+        | {"unchanged": True, "stateless": True}
+        | {"tokens": ["--attach", "recovery.keep=[Temperature.value]"]},
         [["batch", 24], ["batch", 37]],
     ),
     "FSDP2 and persistent workers": (
@@ -81,7 +91,10 @@ VARIANTS = {
 def test_variant(tmp_path, variant):
     options, kills = VARIANTS[variant]
     expected = plain(tmp_path / "plain", JOB, **options)
-    assert killed(tmp_path / "killed", JOB, kills, **options) == expected
+    assert (
+        killed(tmp_path / "killed", JOB, kills, *options.get("tokens", ()), **options) == expected
+    )
+    assert checkpoints(tmp_path / "killed") == checkpoints(tmp_path / "plain") != {}
 
 
 @pytest.mark.slow

@@ -70,8 +70,22 @@ def break_the_set_up():
     assert __import__("ftrain").cached(lambda: 7)() == 7
     plant("runtime.monitor.step_counter:_turn")
     torch.optim.SGD([torch.zeros(1)]).step()
+    break_a_trainers_save()
     plant("runtime.data.worker_signals:_block")
     plant("runtime.initial_weights.record:Record.add")
+
+
+def break_a_trainers_save():
+    from ftrain.comms.environment import rank_environment
+    from ftrain.runtime.features.patches import Patches
+    from ftrain.runtime.integrations.trainer_files import TrainerFiles
+
+    plant("runtime.integrations.trainer_files:TrainerFiles._changing")
+    settings = types.SimpleNamespace(output_dir="output", global_step=1)
+    trainer = types.SimpleNamespace(args=settings, state=settings, _save_checkpoint=lambda: "saved")
+    with Patches() as patches:
+        TrainerFiles(rank_environment()).follow_huggingface(trainer, patches)
+        assert trainer._save_checkpoint() == "saved"
 
 
 def replaced_names():

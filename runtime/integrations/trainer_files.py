@@ -1,0 +1,308 @@
+"""Undoes what the steps that a restart repeats have done to a trainer's own checkpoints.
+
+The trainer names and rotates its checkpoints by what it finds on disk, so a restore has to bring
+the files back together with the state.  Every change has a number, and the saved state has that of
+the newest one.  Rank 0 writes each change to a journal before the trainer makes it, and keeps hard
+links to what it replaces or deletes, for as long as the newest snapshot or checkpoint needs them.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.features.catalog import TRAINER_FILES
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.switches import contained, is_on
+from ftrain.runtime.integrations.pauses import is_later_launch, launch_of
+from ftrain.runtime.lifecycle import StepLifecycle
+from ftrain.runtime.session import checkpoint_directory
+
+_Call = Callable[..., Any]
+_Stamp = frozenset[int] | None  # the modification times of a path's files; None: it doesn't exist
+_FOLDER = "trainer_files"  # in the checkpoint directory, which all hosts share
+_NEARBY = "_ftrain_replaced"  # on another file system; Trainer uploads no name that begins with _
+
+
+class _Change(msgspec.Struct):
+    number: int
+    step: int  # the number of completed steps
+    path: str
+    before: _Stamp
+    after: _Stamp = None
+    done: bool = False
+    backup: str = ""
+
+
+class _Content(msgspec.Struct):
+    launch: str = ""
+    forgotten: int = 0  # the changes up to this number can't be undone
+    changes: list[_Change] = msgspec.field(default_factory=list)
+
+
+class Journal:
+    """The recent changes to a trainer's files and directories, stored in ``folder``."""
+
+    def __init__(self, folder: Path, launch: str) -> None:
+        self._file, self._launch = folder / "journal.json", launch
+        try:
+            self._content = msgspec.json.decode(self._file.read_bytes(), type=_Content)
+        except (OSError, msgspec.DecodeError):
+            self._content = _Content()
+        self.written_by = self._content.launch
+        for change in self._content.changes:  # the run directory may be moved or copied
+            if change.backup and Path(change.backup).parent.name != _NEARBY:
+                change.backup = str(folder / Path(change.backup).name)
+
+    @contextmanager
+    def changing(
+        self,
+        number: int,
+        step: int,
+        restorable: Collection[int],
+        paths: Iterable[str] = (),
+        *,
+        new: Iterable[str] = (),
+        copy: bool = False,
+    ) -> Iterator[None]:
+        """Around code that may write or delete ``paths``, and that creates ``new``.
+
+        Args:
+            restorable: the steps that a restore may return to.  Nothing is kept for earlier ones.
+            copy: the files may be overwritten in place, which would change a hard link too.
+        """
+        self._prune(restorable)
+        changes = [_Change(number, step, _absolute(one), _stamp(one)) for one in paths]
+        changes += [_Change(number, step, _absolute(one), None) for one in new]
+        for change in changes:
+            is_local = change.before is not None and "://" not in change.path
+            if is_local and self._is_needed(change, restorable):
+                self._back_up(change, shutil.copy2 if copy else os.link)
+        self._content.changes += changes
+        self._write()
+        try:
+            yield
+        finally:
+            for change in changes:
+                change.after, change.done = _stamp(change.path), True
+                if change.after == change.before:
+                    _drop_backup(change)
+                    self._content.changes.remove(change)
+            self._write()
+
+    def undo(self, number: int, folders: Collection[str]) -> list[str]:
+        """Undo the changes after ``number``; returns the deleted paths that can't be brought back.
+
+        Paths outside ``folders`` are left alone, because the run directory may be a copy.
+        """
+        content, missing = self._content, []
+        if number < content.forgotten:
+            self.clear(number)
+            return []
+        later = [one for one in content.changes if one.number > number]
+        for path, last in {one.path: one for one in later}.items():
+            first, now = next(one for one in later if one.path == path), _stamp(path)
+            is_ours = not (now and last.done) or not now.isdisjoint(last.after or ())
+            if not (is_ours and any(map(Path(path).is_relative_to, map(_absolute, folders)))):
+                continue
+            if first.before is None:
+                _remove(path)
+            elif first.backup and _stamp(first.backup) == first.before:
+                _remove(path)
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                shutil.move(first.backup, path)
+            elif now is None:
+                missing.append(path)
+        self._forget(later)
+        return missing
+
+    def clear(self, number: int) -> None:
+        """Accept the files as they are, and continue after change ``number``."""
+        self._content.forgotten = number
+        self._forget(list(self._content.changes))
+
+    def drop_backups(self) -> None:
+        """No restore will need the replaced files."""
+        for change in self._content.changes:
+            _drop_backup(change)
+
+    def _forget(self, changes: list[_Change]) -> None:
+        for change in changes:
+            _drop_backup(change)
+            self._content.changes.remove(change)
+        if self._file.exists():
+            self._write()
+
+    def _prune(self, restorable: Collection[int]) -> None:
+        content = self._content
+        for change in content.changes:
+            if change.backup and not self._is_needed(change, restorable):
+                _drop_backup(change)
+        while content.changes and content.changes[0].step < min(restorable):
+            content.forgotten = content.changes.pop(0).number
+
+    def _is_needed(self, change: _Change, restorable: Collection[int]) -> bool:
+        """Whether what ``change`` replaces was there at one of these steps."""
+        same = (one for one in self._content.changes if one.path == change.path)
+        written = max((one.step for one in same if one.number < change.number), default=-1)
+        return any(written <= step <= change.step for step in restorable)
+
+    def _back_up(self, change: _Change, duplicate: _Call) -> None:
+        path, duplicate = Path(change.path), partial(duplicate, follow_symlinks=False)
+        for folder in (self._file.parent, path.parent / _NEARBY):
+            change.backup = str(folder / f"{change.number}-{path.name}.old")
+            _remove(change.backup)
+            with suppress(OSError):  # a hard link can't cross file systems, and some have none
+                folder.mkdir(parents=True, exist_ok=True)
+                if path.is_dir() and not path.is_symlink():
+                    shutil.copytree(path, change.backup, symlinks=True, copy_function=duplicate)
+                else:
+                    duplicate(path, change.backup)
+                return
+            _drop_backup(change)
+
+    def _write(self) -> None:
+        self._content.launch, temporary = self._launch, self._file.with_suffix(".tmp")
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        temporary.write_bytes(msgspec.json.encode(self._content))
+        temporary.replace(self._file)
+
+
+class TrainerFiles:
+    """Keeps the :class:`Journal` of one ``train()`` or ``fit()`` call."""
+
+    def __init__(self, environment: RankEnvironment) -> None:
+        self.count = 0  # of changes; part of the saved state
+        self._environment, self._directory = environment, checkpoint_directory(environment)
+        self._folders: Callable[[], list[str]] | None = None
+        self._open: tuple[Journal, StepLifecycle] | None = None  # on rank 0
+
+    def follow_lightning(self, callbacks: list[Any], outer: Patches) -> None:
+        """Record what these ``ModelCheckpoint`` objects do until ``outer`` is closed."""
+
+        def change(callback: Any, position: int, call: _Call, *given: Any, **named: Any) -> Any:
+            path = str([*given, *named.values()][position])
+            is_best = callback.monitor is not None and path in callback.best_k_models
+            with self._changing([path], copy=is_best):
+                return call(*given, **named)
+
+        self._folders = lambda: [str(one.dirpath) for one in callbacks]
+        patches = outer.enter_context(Patches(TRAINER_FILES))
+        methods = {"_save_checkpoint": 1, "_remove_checkpoint": 1, "_link_checkpoint": 2}
+        with contained(TRAINER_FILES):
+            for callback in callbacks:
+                for name, position_of_path in methods.items():
+                    patches.wrap(callback, name, partial(change, callback, position_of_path))
+
+    def follow_huggingface(self, trainer: Any, outer: Patches) -> None:
+        """Record what Hugging Face's ``Trainer`` does until ``outer`` is closed."""
+
+        def save(call: _Call, *arguments: Any, **named: Any) -> Any:
+            folder = Path(trainer.args.output_dir)
+            target = folder / f"checkpoint-{trainer.state.global_step}"
+            rotates = self._open is not None and trainer.args.save_total_limit
+            paths = {*map(str, folder.glob("checkpoint-*") if rotates else ()), str(target)}
+            # Other ranks may have created it already.  This file is written last.
+            new = set() if (target / "trainer_state.json").exists() else {str(target)}
+            with self._changing(sorted(paths - new), new=new):
+                return call(*arguments, **named)
+
+        self._folders = lambda: [trainer.args.output_dir]
+        outer.enter_context(Patches(TRAINER_FILES)).wrap(trainer, "_save_checkpoint", save)
+
+    def rewind(self, lifecycle: StepLifecycle, count: int | None) -> None:
+        """Bring the files back to the restored ``count``.  None: no state was restored."""
+        self.count, environment = count or 0, self._environment
+        if environment.rank != 0 or self._folders is None or not is_on(TRAINER_FILES):
+            return
+        with contained(TRAINER_FILES):
+            journal = Journal(Path(self._directory, _FOLDER), launch_of(environment))
+            self._open = journal, lifecycle
+            # A run that doesn't start at step 0 has loaded one of the trainer's checkpoints.
+            if count is None and (
+                lifecycle.run.step or is_later_launch(environment, journal.written_by)
+            ):
+                journal.clear(0)
+            elif missing := journal.undo(self.count, self._folders()):
+                lifecycle.warn(
+                    f"the trainer deleted {', '.join(missing)} after step {lifecycle.run.step}, "
+                    "and there is no copy. If the repeated steps have other results, the "
+                    "trainer's best checkpoint may be missing at the end"
+                )
+
+    def finish(self) -> None:
+        """Training has ended, and its last step is saved."""
+        if self._open is not None:
+            with contained(TRAINER_FILES):
+                self._open[0].drop_backups()
+
+    @contextmanager
+    def _changing(self, paths: list[str], **options: Any) -> Iterator[None]:
+        self.count += 1
+        if self._open is None:
+            yield
+            return
+        journal, lifecycle = self._open
+        page, newest = lifecycle.generation.page, DurableStore(self._directory).versions()[:1]
+        steps = {page[Word.KEPT_STEP], page[Word.CAPTURED_STEP] - 1} - {-1}
+        steps.add(newest[0].version.step if newest else 0)
+        with journal.changing(self.count, lifecycle.run.step, steps, paths, **options):
+            yield
+
+
+def _absolute(path: str) -> str:
+    return path if "://" in path else os.path.abspath(path)
+
+
+def _remote(url: str) -> Any:
+    """Only Lightning takes URLs, and it has imported fsspec."""
+    files = sys.modules["fsspec"].core.url_to_fs(url)[0]
+    files.invalidate_cache()
+    return files
+
+
+def _stamp(path: str) -> _Stamp:
+    if "://" in path:  # the checksum is that of the metadata
+        remote = _remote(path)
+        return frozenset(remote.checksum(one) % 2**63 for one in remote.find(path)) or None
+    if os.path.isdir(path) and not os.path.islink(path):
+        files = [os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names]
+    elif os.path.lexists(path):
+        files = [path]
+    else:
+        return None
+    times = set()
+    for file in files:
+        with suppress(FileNotFoundError):  # another rank's temporary file
+            times.add(os.lstat(file).st_mtime_ns)
+    return frozenset(times)
+
+
+def _remove(path: str) -> None:
+    if "://" in path:
+        with suppress(FileNotFoundError):
+            _remote(path).rm(path, recursive=True)
+    elif os.path.isdir(path) and not os.path.islink(path):
+        shutil.rmtree(path)
+    elif os.path.lexists(path):
+        os.unlink(path)
+
+
+def _drop_backup(change: _Change) -> None:
+    backup, change.backup = change.backup, ""
+    if backup:
+        _remove(backup)
+        if Path(backup).parent.name == _NEARBY:
+            with suppress(OSError):  # it is not empty
+                Path(backup).parent.rmdir()

@@ -1,0 +1,163 @@
+"""Trains with and without ftrain, in one process, and compares the trainer's own checkpoints.
+
+ftrain saves every 7 steps and the trainer every 2.  The attempt that fails gets better scores
+after step 7, so it replaces files that the repeated steps do not write again.
+"""
+
+import itertools
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import fsspec
+import lightning
+import pytest
+import torch
+import transformers
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+import ftrain
+
+SCORES = {2: 5.0, 4: 1.0, 6: 2.0, 8: 4.0, 10: 1.5, 12: 6.0, 14: 7.0, 16: 8.0}
+numbers = itertools.count()
+fails = stops = False
+
+
+class Failure(Exception):
+    pass
+
+
+def score(step):
+    return 1 / step if fails and step > 7 else SCORES.get(step, 9.0)
+
+
+def at(step):
+    if fails and step == 12:
+        raise Failure
+    if stops and step == 9:
+        signal.raise_signal(signal.SIGTERM)
+
+
+class Scale:
+    """State that only ``recovery.keep`` saves."""
+
+    def __init__(self):
+        self.value = 1.0
+
+    def __call__(self, loss):
+        self.value *= 0.9
+        return loss * self.value
+
+
+class Net(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer, self.scale = torch.nn.Linear(4, 1), Scale()
+
+    def forward(self, x):
+        return {"loss": self.scale(self.layer(x).square().mean())}
+
+    def training_step(self, batch):
+        at(self.global_step)
+        self.log("score", score(self.global_step + 1))
+        return self(batch)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def fit(folder, attach, url=None, **saving):
+    best = ModelCheckpoint(url or folder, every_n_train_steps=2, **saving)
+    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
+    trainer = lightning.Trainer(accelerator="cpu", max_steps=16, callbacks=[best], **quiet)
+    attach(trainer).fit(Net(), torch.utils.data.DataLoader(torch.ones(40, 4), 2))
+    found = {"best": os.path.relpath(best.best_model_path or folder, folder)}
+    for path in folder.iterdir():
+        saved = torch.load(path, weights_only=True) if path.stat().st_size else None
+        content = saved and (saved["global_step"], saved["state_dict"]["layer.bias"].item())
+        found[path.name] = content, path.is_symlink() and os.readlink(path)
+    return found
+
+
+class Scored(transformers.Trainer):
+    def evaluate(self, *_, **__):
+        self.control.should_evaluate = False
+        return {"eval_loss": score(self.state.global_step)}
+
+    def _save_rng_state(self, output_dir):
+        at(self.state.global_step)  # the checkpoint is half written
+        super()._save_rng_state(output_dir)
+
+    def training_step(self, *arguments):
+        at(self.state.global_step)
+        return super().training_step(*arguments)
+
+
+def train(folder, attach, **saving):
+    quiet = {"use_cpu": True, "report_to": "none", "disable_tqdm": True}
+    steps = {"max_steps": 16, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
+    arguments = transformers.TrainingArguments(
+        folder, metric_for_best_model="loss", **quiet, **steps, **saving
+    )
+    rows = [{"x": torch.ones(4)}] * 200
+    trainer = attach(Scored(Net(), arguments, train_dataset=rows, eval_dataset=rows))
+    trainer.train()
+    best = os.path.relpath(trainer.state.best_model_checkpoint, folder)
+    found = {"best": best, "model": trainer.model.layer.bias.item()}
+    for path in filter(Path.is_dir, folder.iterdir()):
+        state = json.loads((path / "trainer_state.json").read_text())
+        found[path.name] = state["global_step"], sorted(os.listdir(path))
+    return found
+
+
+def fit_to_url(folder, attach, **saving):
+    found, files = fit(folder, attach, f"memory://{folder}", **saving), fsspec.filesystem("memory")
+    return found | {"best": None, "names": sorted(map(os.path.basename, files.find(f"/{folder}")))}
+
+
+def compare(run, *others, stop=False, **saving):
+    """``others``: empty files of another run."""
+    global fails, stops
+    plain, resumed, run_dir = (Path(f"{name}{next(numbers)}") for name in ("plain", "out", "run"))
+    for folder in (plain, resumed):
+        folder.mkdir()
+        for name in others:
+            (folder / name).touch()
+    config = [f"launch.run_dir={run_dir}", "checkpoint.every_steps=7"]
+
+    def attach(trainer):
+        return ftrain.attach(trainer, config=[*config, "recovery.keep=[Scale.value]"])
+
+    expected = run(plain, lambda trainer: trainer, **saving)
+    fails = True
+    with pytest.raises(Failure):
+        run(resumed, attach, **saving)
+    fails, stops = False, stop
+    if stop:
+        with pytest.raises(SystemExit):
+            run(resumed, attach, **saving)
+    stops = False
+    found = run(resumed, attach, **saving)
+    assert found == expected, (saving, found, expected)
+    assert os.listdir(run_dir / "checkpoints/trainer_files") == ["journal.json"]
+    return found
+
+
+if sys.argv[1] == "lightning":
+    found = compare(fit, "last.ckpt", "epoch=0-step=8.ckpt", save_last=True, save_top_k=-1)
+    assert found["last.ckpt"][0] is None
+    assert found["last-v1.ckpt"][0][0] == 16
+    assert found["epoch=0-step=8-v1.ckpt"][0][0] == 8
+    assert compare(fit, monitor="score", save_last="link")["best"] == "epoch=0-step=4.ckpt"
+    assert compare(fit, monitor="score", filename="best")["best.ckpt"][0][0] == 4
+    compare(fit, "best.ckpt", monitor="score", filename="best", save_top_k=2, save_last=True)
+    compare(fit, monitor="score", save_top_k=2, save_last="link", save_on_exception=True, stop=True)
+    assert len(compare(fit_to_url, save_last=True, save_top_k=-1)["names"]) == 9
+else:
+    found = compare(train, save_total_limit=1, load_best_model_at_end=True)
+    assert set(found) == {"best", "model", "checkpoint-4"}
+    compare(train, save_strategy="best", save_total_limit=2, load_best_model_at_end=True)
+    compare(train, save_total_limit=3, stop=True)
