@@ -38,7 +38,7 @@ def find_generators() -> list[Any]:
     The collector does not list what the fork server has imported.  Of that, only the globals of
     modules with a name like ``random`` are searched.
     """
-    objects = _tracked_objects()[-_OBJECTS_MAX:]
+    objects = _tracked_objects()
     for name, module in list(sys.modules.items()):
         if _MODULE_NAME.search(name) and issubclass(type(module), ModuleType):
             objects.append(globals_of(module))
@@ -64,7 +64,10 @@ def _tracked_objects() -> list[Any]:
     """Without tuples, and all in C: another thread that is filling a tuple fails if it gets a
     second reference."""
     every, again = tee(chain.from_iterable(map(gc.get_objects, [None])))
-    return list(compress(every, map(id(tuple).__ne__, map(id, map(type, again)))))
+    listed = list(compress(every, map(id(tuple).__ne__, map(id, map(type, again)))))
+    found = listed[-_OBJECTS_MAX:]
+    listed.clear()  # it contains itself, and would keep all else alive
+    return found
 
 
 def _is_generator(kind: type) -> bool:

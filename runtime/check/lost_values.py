@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from types import FunctionType
 from typing import Any
 
+import torch
+
 from ftrain.runtime.check.generators import describe
 from ftrain.runtime.check.inventory import (
     Entry,
@@ -197,12 +199,10 @@ class Suspects:
         elif then.digest == then.first:
             return self._set_up(entry, now, name, finding)
         elif not (script.ends_steps_itself and name in script.derived):
-            carried, may_be_set_first = self._is_carried(name)
+            carried, limits["if_written"] = self._is_carried(name)
             reseeded = now.holds & Holds.GENERATORS and digest != then.first
             severity = (Severity.UNKNOWN if reseeded else Severity.LOST) if carried else None
-            limits["if_written"] = None if may_be_set_first else Severity.LOST
-            if is_atom(entry.value) and entry.value is not None and not may_be_set_first:
-                limits["if_rebuilt"] = Severity.POSSIBLE  # the step has read the initial value
+            limits["if_rebuilt"] = _if_rebuilt(entry.value, limits["if_written"])
         if severity is None:
             return None
         note = Note(severity, subject, advice_for(finding, has_trainer=self._look.has_trainer))
@@ -259,18 +259,20 @@ class Suspects:
         parts = (*script.levels, *script.callbacks)
         return name in script.read_afterwards or any(name in one.may_read for one in parts)
 
-    def _is_carried(self, name: Name) -> tuple[bool, bool]:
-        """Whether later code may read what an earlier step has left in it, and whether a step that
-        changes it has then set it first."""
+    def _is_carried(self, name: Name) -> tuple[bool, Severity | None]:
+        """Whether later code may read what an earlier step has left in it, and what that means at
+        most if a step changes it.  None: that step has set it first."""
         script = self._script
         levels = [one for one in script.levels if name in one.touched]
         if not levels:
             writers = [one for one in script.callbacks if name in one.touched]
-            sets_first = bool(writers) and not any(name in one.may_read for one in writers)
-            return not sets_first or self._is_read(name), sets_first
+            if writers and not any(name in one.may_read for one in writers):
+                return self._is_read(name), Severity.POSSIBLE  # the order of the calls is unknown
+            return True, Severity.LOST
         if readers := [one for one in script.levels if name in one.may_read]:
-            return True, not any(name in one.reads_first or name in one.updated for one in readers)
-        return name not in levels[0].always_set and self._is_read(name), True
+            reads_first = any(name in one.reads_first or name in one.updated for one in readers)
+            return True, Severity.LOST if reads_first else None
+        return name not in levels[0].always_set and self._is_read(name), None
 
     def _name(self, key: Key) -> Name | None:
         """What the source calls it; None if there is no source."""
@@ -312,6 +314,14 @@ class Suspects:
 
 
 _SCALARS = Holds.FLOATS | Holds.TEXT
+
+
+def _if_rebuilt(initial: object, if_written: Severity | None) -> Severity | None:
+    """What it means if the first step brings the stored value back.  A counter does so by chance."""
+    if initial is None or if_written is None:  # it is built on first use
+        return None
+    fills_itself = issubclass(type(initial), bool | dict | torch.nn.Module)
+    return Severity.POSSIBLE if fills_itself else if_written
 
 
 def _is_code(owner: Owner) -> bool:
