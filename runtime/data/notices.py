@@ -25,6 +25,16 @@ def library_notice(parts: DataParts) -> str:
     return ""
 
 
+def kept_in_workers_notice(parts: DataParts) -> str:
+    """The warning about kept attributes of which a loader's workers have their own copies."""
+    return (
+        f"ftrain.keep() saves {', '.join(parts.kept.in_workers)} of this process, and DataLoader "
+        "workers use the copy from their start. A restart may draw other batches if the workers "
+        "are persistent, or the value is in shared memory or read by the sampler: then use "
+        "num_workers=0, or keep the value in the sampler"
+    )
+
+
 def mismatch_remedy(parts: DataParts, count: int) -> str:
     """Why the last of ``count`` batches may not have been reproduced, and what to do."""
     if reason := parts.reason("unrepeatable"):

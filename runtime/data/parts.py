@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
+from ftrain.runtime.data.kept_attributes import KeptAttributes
 from ftrain.runtime.data.libraries import library_state
 from ftrain.runtime.data.libraries.base import LibraryState
 from ftrain.runtime.data.sampling import from_torchdata
@@ -46,6 +47,7 @@ class DataParts:
             name: state for name, part in self.parts.items() if (state := library_state(part))
         }
         self._find_states(set() if root_state else {"data"})
+        self.kept = KeptAttributes(self.parts)
         self._generators: dict[str, tuple[Any, str]] = {}
         self.find_generators()
         self._attributes = {
@@ -101,11 +103,13 @@ class DataParts:
             states[name] = encode_tree({} if _starts_afresh(loader) else loader.state_dict())
         for name, library in self._saved_libraries.items() if loaders else ():
             states[name] = encode_tree(library.start())
-        return {"random": generators, "states": states, "attributes": self.attributes()}
+        saved = {"random": generators, "states": states, "attributes": self.attributes()}
+        return saved | {"kept": kept} if (kept := self.kept.save()) else saved
 
     def restore(self, saved: Mapping[str, Encoded]) -> None:
         """Load what :meth:`save` returned."""
         self.set_attributes(saved["attributes"])
+        self.kept.restore(saved.get("kept", {}))
         self.set_states(saved["states"])
         self.set_random(saved["random"])
 

@@ -21,7 +21,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data.notices import library_notice, mismatch_remedy
+from ftrain.runtime.data.notices import kept_in_workers_notice, library_notice, mismatch_remedy
 from ftrain.runtime.data.parts import DataParts, has_state
 from ftrain.runtime.data.replay import RELOADED_MAX, RecordedIterator, digest
 from ftrain.runtime.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
@@ -91,6 +91,7 @@ class DataPosition:
         self._old_stateful = False
         self._old_random: dict[str, Any] | None = None
         self._group = 0  # the replica group
+        self._told_of_workers = False
         if not rank and (notice := library_notice(self._parts)):
             warnings.warn(notice, stacklevel=4)  # where Session is made
 
@@ -323,11 +324,13 @@ class DataPosition:
         saved, previous, ran_out = self._saved, self._previous, self._ran_out
         if self._previous_pending and previous is not None:
             position, random = (self.epoch, self.index), random_state()
+            kept = self._parts.kept.save()
             self.load(previous)
             with self._starting_workers():
                 self._open()
                 if ran_out and self._parts.stateful:
                     deque(self._recorded or (), maxlen=0)
+            self._parts.kept.restore(kept)
             self._close()
             set_random_state(random)
             self.epoch, self.index = position
@@ -356,7 +359,7 @@ class DataPosition:
 
     def _open(self) -> None:
         """Create the iterator that stands at the position."""
-        parts, saved, random = self._parts, self._saved, random_state()
+        parts, saved = self._parts, self._saved
         self._previous, self._exhausted = None, False
         if saved is None:
             running = [name for name, workers in self._workers.items() if workers.running]
@@ -364,7 +367,17 @@ class DataPosition:
             self._announce()
             self._stretch = self._fresh()
             self._iterator = self._start({})
-            return
+        else:
+            kept = parts.kept.save()
+            self._reopen(saved)
+            if saved["at"] == self.index or self._recorded is None:  # else it has gone further
+                parts.kept.restore(kept)
+        if parts.kept.in_workers and not (self._place[0] or self._told_of_workers):
+            self._told_of_workers = True
+            warnings.warn(kept_in_workers_notice(parts), stacklevel=2)
+
+    def _reopen(self, saved: dict[str, Any]) -> None:
+        parts, random = self._parts, random_state()
         if saved.get("began"):
             parts.restore(saved["began"])
         elif saved.get("random"):

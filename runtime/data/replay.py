@@ -14,6 +14,7 @@ import numpy as np
 import torch
 import xxhash
 
+from ftrain.runtime.data.kept_attributes import KeptChanges
 from ftrain.runtime.data.parts import DataParts, Encoded
 
 _LOGGED_DRAWS = 16  # RNG states kept for draws from a generator that training uses too
@@ -51,6 +52,7 @@ class RecordedIterator:
         self._expected: Encoded = {}  # generators, as a replay would have them now
         self._log: dict[int, Encoded] = {}  # by item: generators that others had advanced
         self._draws: dict[int, dict[str, Any]] = {}  # the newest, by item
+        self._kept = KeptChanges(parts.kept)
 
     def start(self, count: int = 0) -> None:
         """Begin to iterate; the source's first item has the number ``count``."""
@@ -72,6 +74,7 @@ class RecordedIterator:
             "log": dict(self._log),
             "consumed": consumed,
             "last": self._draws.get(consumed - 1),
+            "kept": self._kept.record(self._count + self._ended),
         }
 
     def resume(self, record: Mapping[str, Any]) -> bool:
@@ -108,17 +111,20 @@ class RecordedIterator:
         """The consumer has prefetched: later draws use the live generators."""
         drawn = self._count + self._ended
         self._log = {item: states for item, states in self._log.items() if item < drawn}
+        self._kept.end_replay(drawn)
 
     def skip_to(self, count: int) -> None:
         """Discard items until ``count`` are drawn."""
         while self._count < count - 1 and not self._ended:
             if self._count in self._log:
                 self._parts.set_random(self._log[self._count])
+            self._kept.repeat(self._count)
             self._ended = next(self._iterator, _END) is _END
             self._parts.after_draw()
             self._count += not self._ended
         if self._count < count:
             self._expected = self._parts.random()
+            self._kept.look()
             next(self, None)
 
     def __iter__(self) -> Iterator[Any]:
@@ -128,10 +134,12 @@ class RecordedIterator:
         if self._ended:
             raise StopIteration
         parts, number = self._parts, self._count
+        self._kept.before_draw(number)
         parts.set_random(self._log.get(number, {}))
         random, before = parts.random(), parts.states()
         item = next(self._iterator, _END)
         parts.after_draw()
+        self._kept.look()
         used = self._log_random(random)
         if item is _END:
             self._ended = True
@@ -147,6 +155,7 @@ class RecordedIterator:
 
     def _adopt(self, record: Mapping[str, Any]) -> None:
         self._start, self._first, self._log = record["start"], record["first"], dict(record["log"])
+        self._kept = KeptChanges(self._parts.kept, record.get("kept"))
 
     def _log_random(self, before: Encoded) -> Encoded:
         """Returns the earlier state of the generators that the newest draw has used."""
@@ -164,11 +173,13 @@ class RecordedIterator:
         self._iterator = self._source()
         self._count, self._ended, self._draws = count, False, {}
         self._expected = self._parts.random()
+        self._kept.look()
 
     def _reopen(self, count: int, states: Encoded) -> None:
         self._iterator = iter(())  # a generator's cleanup must not run after the restore
         starts = {k: one for k, one in self._start["states"].items() if k in self._parts.libraries}
         self._parts.restore({**self._start, "states": starts | states})
+        self._kept.repeat_before(count)
         self._open(count)
 
     def _from_start(self, count: int, last: Mapping[str, Any] | None) -> bool:

@@ -141,7 +141,7 @@ class WrappedPosition(DataPosition):
         else:
             self._parts.set_attributes(self._at_first_draw)
         with self._intercepting(entries):
-            skipped(iterator, 0 if self._sampler else self._resharded_at())
+            skipped(iterator, self._resharded_at() if self._sampler is None else 0)
             first = list(islice(iterator, 1))
         if first:
             yield first.pop()
@@ -224,7 +224,7 @@ class _Replay(RecordedIterator):
             if self._from_cursor(record["consumed"], record["last"] | record["prefetch"]):
                 self._draws[record["consumed"] - 1] = record["last"]
                 return True
-        if self._may_skip and record["consumed"] > _RELOADED:
+        if self._may_skip and record["consumed"] > _RELOADED and not record.get("kept"):
             position._gap = record["consumed"] - _RELOADED
             reproduced = super().resume(record)
             position._gap = 0

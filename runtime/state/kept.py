@@ -63,7 +63,7 @@ class Kept:
         self._places: dict[str, _Place] = {}
         self._owners: dict[str, list[object]] = {}  # by the name of their class
         self._restored: dict[str, Any] = {}  # until the loop has started and a place has taken it
-        self._device: torch.device | None = None
+        self.device: torch.device | None = None
         self._started = False
 
     def add_attributes(self, owner: Any, names: tuple[str, ...]) -> None:
@@ -130,7 +130,7 @@ class Kept:
 
     def load(self, values: Mapping[str, Any], device: torch.device) -> None:
         """Set the values now, and again at :meth:`start`: set-up code may still assign them."""
-        self._restored, self._device = dict(values), device
+        self._restored, self.device = dict(values), device
         for key in self._places:
             self._set(key)
 
@@ -165,7 +165,7 @@ class Kept:
         if key not in self._restored:
             return
         place = self._places[key]
-        saved = decode_tree(encode_tree(self._restored[key]), self._device)  # a copy
+        saved = decode_tree(encode_tree(self._restored[key]), self.device)  # a copy
         live = _value(place)
         if type(saved) is dict and saved.keys() == {_STATE}:
             if _has_state(live):
