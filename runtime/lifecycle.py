@@ -291,6 +291,8 @@ class StepLifecycle:
         self.stage = Stage.BETWEEN_STEPS
         if notice := KEPT.start(resumed=self.run.random is not None and self.run.step > 0):
             self.warn(notice)
+        if notice := self.run.training.end_set_up():
+            self.warn(notice)
         for call in self._on.loop_started:
             call()
         self.run.hooks.start(self.warn)

@@ -197,6 +197,8 @@ class StepDriver:
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)
         lifecycle.enters_skips = True
+        if notice := lifecycle.run.training.end_set_up():  # the trainer's hooks are training
+            lifecycle.warn(notice)
         lifecycle.skips.batches_of = self._batches_of
         lifecycle.skips.batch_samples = lambda: self.position.group_batch() if self.position else 0
         if self.group is not None:
@@ -281,7 +283,6 @@ class StepDriver:
             "ended": self._ended,
             "launch": launch_of(self.environment) if may_pause else None,
             "training": bytes(module.training for module in self._modules),
-            "trainable": bytes(parameter.requires_grad for parameter in self._parameters),
             # DDP broadcasts buffers unless its previous forward pass was an evaluation.
             "buffer_sync": getattr(self._model, "require_forward_param_sync", None),
         }
@@ -365,7 +366,8 @@ class StepDriver:
         if len(saved["training"]) == len(self._modules):
             for module, training in zip(self._modules, saved["training"], strict=True):
                 module.training = bool(training)
-        for parameter, trainable in zip(self._parameters, saved["trainable"], strict=False):
+        flags = saved.get("trainable", ())  # of an older checkpoint; the Session saves them now
+        for parameter, trainable in zip(self._parameters, flags, strict=False):
             if parameter.requires_grad != trainable:
                 parameter.requires_grad_(bool(trainable))
         if saved["buffer_sync"] is not None:

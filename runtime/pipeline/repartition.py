@@ -56,6 +56,8 @@ def repartition(
         merged["initial_shapes"] = encode_tree({**shapes[0], name: of_model})
     scales = local(one["objects"].get(STAGE, {}).get("lr_scales", {}) for one in states)
     merged["objects"] = {**merged["objects"], STAGE: stage.state_dict() | {"lr_scales": scales}}
+    if merged.get("trainable"):
+        merged["trainable"] = encode_tree(_union(decode_tree(one["trainable"]) for one in states))
     merged["numbers"] = _union(one["numbers"] for one in states)
     merged["layout"], merged["groups"] = _optimizers(state, states)
     return {**own, "state": merged, "data": saved[first]["data"], "buckets": []}

@@ -29,6 +29,16 @@ def will_rebuild(module: DistributedDataParallel) -> bool:
     return bool(module.static_graph) or not module.find_unused_parameters
 
 
+def has_unreduced(module: DistributedDataParallel) -> bool:
+    """Whether more parameters are trainable than when DDP chose those whose gradients it sums."""
+    ddp: Any = module
+    if ddp.process_group.size() == 1:
+        return False
+    named = ddp.module.named_parameters()
+    trainable = sum(p.requires_grad for name, p in named if name not in ddp.parameters_to_ignore)
+    return bool(trainable > ddp._get_ddp_logging_data().get("num_parameter_tensors", trainable))
+
+
 def settle_buckets(module: DistributedDataParallel) -> list[int] | None:
     """Lay the buckets out by arrival order now, and return that order.
 

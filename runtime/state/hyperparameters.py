@@ -8,14 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
+from numbers import Real
 from typing import Any
 
+import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.comms.errors import StateError
+from ftrain.runtime.state.schedules import Schedule
 
 _PROGRESS = frozenset({"last_epoch", "_step_count", "_last_lr", "param_names"})
+# A change of these applies from the current rate on.  A scheduler's other settings shape its curve.
+_NOT_CURVE = frozenset({"base_lrs", "gamma", "step_size", "milestones"})
+_OVERRIDE = "pass Session(override_hyperparameters=True)"
 _SHOWN = 4
 _Path = tuple[Any, ...]
 
@@ -35,32 +42,114 @@ class Hyperparameters:
     """The script's settings of its optimizers and learning-rate schedulers."""
 
     def __init__(self, optimizers: Mapping[str, Optimizer], objects: Mapping[str, Any]) -> None:
-        schedulers = {
-            n: o.state_dict()
+        self._schedules = schedules = {
+            n: Schedule(o, optimizers)
             for n, o in objects.items()
             if isinstance(o, LRScheduler) or n.startswith("scheduler")
         }
-        self._script = encode_tree({"groups": groups_of(optimizers), "objects": schedulers})
+        self._script = encode_tree(
+            {
+                "groups": groups_of(optimizers),
+                "objects": {name: objects[name].state_dict() for name in schedules},
+                "classes": {name: one.classes() for name, one in schedules.items()},
+                "functions": {name: one.arguments() for name, one in schedules.items()},
+            }
+        )
         self.in_effect = self._script  # the settings that the run's present values come from
         self.message = ""  # for the user, about the newest restore
         self.overridden = False  # it has taken the script's values
 
-    def reconcile(self, small: Mapping[str, Any], *, override: bool) -> None:
-        """Compare with a saved small state; ``override``: write what was changed into it."""
-        new = decode_tree(self._script)
+    def reconcile(
+        self, small: Mapping[str, Any], *, override: bool, device: torch.device | None = None
+    ) -> None:
+        """Compare with a saved small state; ``override``: write what was changed into it.
+
+        Raises StateError, without ``override``, for a scheduler that can't take the saved state.
+        """
+        new = decode_tree(self._script, device)
         recorded = small.get("hyperparameters")
-        old = decode_tree(recorded) if recorded else _inferred(small, new, override)
-        changes = list(_differences(old, new, ()))
-        self.in_effect = self._script if override else encode_tree(old)
+        old = decode_tree(recorded, device) if recorded else _inferred(small, new, override)
+        replaced = self._replaced(small, old, new, override)
+        changes = [
+            (path, before, after)
+            for path, before, after in _differences(old, new, ())
+            if path[0] == "groups" or (path[0] != "classes" and path[1] not in replaced)
+        ]
         self.overridden = override
-        self.message = _message(changes, override) if changes else ""
         for path, before, after in changes if override else ():
-            _apply(small, path, before, after)
+            if path[0] != "functions":
+                _apply(small, path, before, after)
+        for name in self._schedules if override else ():
+            self._continue(name, small, new, replaced.get(name), changes)
+        # Code is not saved, so the script's classes and functions apply in any case.
+        code = {key: new[key] for key in ("classes", "functions")}
+        self.in_effect = self._script if override else encode_tree(old | code)
+        self.message = _message(changes, replaced, small["groups"], override)
+
+    def _replaced(
+        self, small: Mapping[str, Any], old: dict[str, Any], new: dict[str, Any], override: bool
+    ) -> dict[str, tuple[str, str]]:
+        """The saved classes and the script's, of each scheduler for which they differ."""
+        found = {}
+        for name, after in new["classes"].items():
+            if name not in small["objects"]:
+                if override:
+                    found[name] = "none", after
+                continue
+            saved, own = _settings(small["objects"][name]), _settings(new["objects"][name])
+            # Older checkpoints have no class names.  A new version of a class adds or drops keys.
+            unnamed = "another class" if saved - own and own - saved else after
+            if (before := old.get("classes", {}).get(name, unnamed)) == after:
+                continue
+            found[name] = before, after
+            if not override and (saved != own or "(" in before + after):
+                raise StateError(
+                    f"the script changed {name} from {before} to {after}, which can't take the "
+                    f"saved state: {_OVERRIDE} to train with the new schedule, or put the old "
+                    f"one back to continue at {_rates(small['groups'])}"
+                )
+        return found
+
+    def _continue(
+        self,
+        name: str,
+        small: Mapping[str, Any],
+        new: dict[str, Any],
+        classes: tuple[str, str] | None,
+        changes: list[tuple[_Path, Any, Any]],
+    ) -> None:
+        """Start a scheduler of another class anew, or move one with another curve onto that."""
+        schedule, saved = self._schedules[name], small["objects"].get(name)
+        optimizer, state = schedule.optimizer_name, new["objects"][name]
+        groups = new["groups"].get(optimizer, [])
+        saved_groups = small["groups"].get(optimizer, ())
+        own = (path for path, _, _ in changes if path[0] != "groups" and path[1] == name)
+        reshaped = any(path[-1] not in _NOT_CURVE for path in own)
+        if classes is not None:  # SequentialLR with other phases keeps its position
+            reshaped = classes[0].partition("(")[0] == classes[1].partition("(")[0]
+        alone = [one.optimizer_name for one in self._schedules.values()].count(optimizer) == 1
+        if reshaped and alone and (moved := schedule.advanced(state, groups, saved)):
+            state, groups = moved
+        elif classes is None:
+            return
+        else:
+            groups = [
+                {key: value for key, value in values.items() if key == "lr" or key not in group}
+                for group, values in zip(saved_groups, groups, strict=False)
+            ]
+        small["objects"][name] = state
+        for group, values in zip(saved_groups, groups, strict=False):
+            group.update(values)
+
+
+def _settings(state: Any) -> set[str]:
+    keys = map(str, state) if isinstance(state, Mapping) else ()
+    return {key for key in keys if key == "_schedulers" or not key.startswith("_")} - {"verbose"}
 
 
 def _inferred(small: Mapping[str, Any], new: dict[str, Any], override: bool) -> dict[str, Any]:
     """The settings of a checkpoint that does not record them, as far as no schedule moves them."""
-    old = deepcopy(new)
+    old: dict[str, Any] = deepcopy(new) | {"classes": {}}
     keys = ("initial_lr", "max_lr", "min_lr", "eps", *(("lr", "weight_decay") if override else ()))
     for name, groups in old["groups"].items():
         for group, saved in zip(groups, small["groups"].get(name, ()), strict=False):
@@ -112,18 +201,34 @@ def _scaled(rate: Any, before: Any, after: Any) -> Any:
     return rate / before * after if before and after else after
 
 
-def _message(changes: list[tuple[_Path, Any, Any]], override: bool) -> str:
+def _message(
+    changes: list[tuple[_Path, Any, Any]],
+    replaced: Mapping[str, tuple[str, str]],
+    groups: Mapping[str, Any],
+    override: bool,
+) -> str:
+    classes = [(("classes", name), *both) for name, both in replaced.items()]
     told = [
         path[1]
         + "".join(f"[{step}]" if type(step) is int else f".{step}" for step in path[2:])
         + f" from {before} to {after}"
-        for path, before, after in changes
+        for path, before, after in (*classes, *changes)
     ]
+    if not told:
+        return ""
     more = f" and {len(told) - _SHOWN} more" if len(told) > _SHOWN else ""
-    what = f"the script changed {', '.join(told[:_SHOWN])}{more}"
+    what, rates = f"the script changed {', '.join(told[:_SHOWN])}{more}", _rates(groups)
     if override:
-        return f"{what}: training continues with the new values"
+        return f"{what}: training continues with the new values, at {rates}"
+    if not replaced and all(path[0] == "functions" for path, _, _ in changes):
+        return f"{what}: the new schedule applies after one more step at {rates}"
     return (
-        f"{what}, but the saved values were restored: pass "
-        "Session(override_hyperparameters=True) to train with the new ones"
+        f"{what}, but the saved values were restored, with {rates}: {_OVERRIDE} to train with the "
+        "new ones"
     )
+
+
+def _rates(groups: Mapping[str, Any]) -> str:
+    found = (group.get("lr") for one in groups.values() for group in one)
+    rates = {f"{float(rate):.6g}": None for rate in found if isinstance(rate, Real | torch.Tensor)}
+    return f"learning rate {', '.join(list(rates)[:_SHOWN]) or 'None'}"

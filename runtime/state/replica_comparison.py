@@ -21,6 +21,7 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.diagnosis.replicas import start_digest
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import current_group
+from ftrain.runtime.state.ddp import has_unreduced, supported
 from ftrain.runtime.state.replication import Unequal
 from ftrain.runtime.state.sharding import declared_replicated, key_of
 
@@ -38,6 +39,21 @@ _MESSAGES = {
 @observer(Order.STATE + 3)
 class ReplicaObserver(StepObserver):
     """Switches the snapshots to per-rank state if the replicas differ."""
+
+    _unfrozen: object = None  # the changes of requires_grad that were looked at
+
+    def step_counted(self) -> None:
+        """Warn if the script has unfrozen a parameter that DDP leaves out."""
+        changed = self._run.training.trainable.changed
+        if changed is self._unfrozen:
+            return
+        self._unfrozen = changed
+        if any(changed.values()) and supported() and any(map(has_unreduced, self._run.ddp.modules)):
+            self._lifecycle.warn(
+                "training has unfrozen parameters that were frozen when DDP wrapped the model. DDP "
+                "does not average their gradients, so the ranks drift apart and a restart is not "
+                "exact: wrap the model before freezing, with find_unused_parameters=True"
+            )
 
     def before_snapshot(self) -> None:
         """Compare, if this is one of the run's first updates."""

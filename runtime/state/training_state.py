@@ -53,6 +53,7 @@ from ftrain.runtime.state.sharding import (
     moment_holding,
 )
 from ftrain.runtime.state.tensor_parts import is_wrapper, require_readable, shard_of, state_tensors
+from ftrain.runtime.state.trainable import Trainable
 
 _SCALER_TENSORS = {"scale": "_scale", "_growth_tracker": "_growth_tracker"}  # key: attribute
 
@@ -118,12 +119,14 @@ class TrainingState:
         self._holdings: dict[int, Holding] = {}
         self._names: dict[int, str] = {}
         self._modules = {name: Modules(model) for name, model in self.models.items()}
-        self._groups: dict[str, int] = {}  # how many the script gave an optimizer by itself
+        # How many the script gave an optimizer in its set-up.
+        self._groups = {name: len(o.param_groups) for name, o in self._with_inner().items()}
         self._parameters: list[torch.Tensor] = []  # once each; in an order that all ranks share
         self._descriptions = b""  # of the models, for exports; encoded
         self._take_parameters()
         self._initial_shapes = encode_tree({n: m.initial_shapes for n, m in self._modules.items()})
         self.hyperparameters = Hyperparameters(self._with_inner(), self.objects)
+        self.trainable = Trainable(self.named_parameters)
 
     @property
     def device(self) -> torch.device:
@@ -187,6 +190,15 @@ class TrainingState:
         """Whether the loaded snapshot had the tensors attached under ``prefix``."""
         return f"{prefix}/" not in self._unsaved
 
+    def end_set_up(self) -> str:
+        """Freeze and unfreeze what the restored run had in training; returns a notice of that."""
+        if not (applied := self.trainable.end_set_up()):
+            return ""
+        self._layout = None
+        name, value = next(iter(applied.items()))
+        more = f", and the flags of {len(applied) - 1} more parameters" if len(applied) > 1 else ""
+        return f"restored what training had changed: requires_grad={value} of {name}{more}"
+
     # ---- capture
 
     def layout(self) -> StateLayout:
@@ -239,6 +251,7 @@ class TrainingState:
     def release(self) -> None:
         """A step begins: free the copies that ``state_dict()`` has made for :meth:`describe`."""
         self._extraction.release(everything=True)
+        self.trainable.step_began()
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
         """Everything but the tensors of :meth:`describe`, as plain values and small tensors."""
@@ -267,6 +280,7 @@ class TrainingState:
             "descriptions": self._descriptions,
             "groups": groups_of(self._optimizers),
             "hyperparameters": self.hyperparameters.in_effect,
+            "trainable": self.trainable.state(self._parameters),
             "state_dict": taken("state_dict", overridden),
             "numbers": numbers,
             "objects": taken("object", objects),
@@ -462,7 +476,9 @@ class TrainingState:
                     f"the saved run has the {kind}s {sorted(theirs)}, this script registers "
                     f"{sorted(mine)}; use another run directory, or register the same objects"
                 )
-        self.hyperparameters.reconcile(small, override=self._override and not from_peer)
+        override = self._override and not from_peer
+        self.hyperparameters.reconcile(small, override=override, device=self.device)
+        self.trainable.load(small.get("trainable"))
         nested = self._insertion()
         self._load_modules(small, nested)
         for name, optimizer in optimizers.items():
@@ -542,6 +558,8 @@ class TrainingState:
             return nested is not None or not any(references_in(saved))
 
         self._load_modules(small, insertion, complete)
+        if small.get("trainable") is not None:
+            self.trainable.load(small["trainable"])
         for name, optimizer in self._optimizers.items():
             for group, values in zip(optimizer.param_groups, small["groups"][name], strict=False):
                 group.update(values)
@@ -668,8 +686,9 @@ class TrainingState:
         skeleton: Mapping[str, Any],
         groups: list[dict[str, Any]],
     ) -> None:
-        # What a version that could not be put back added is taken away again.
-        del optimizer.param_groups[self._groups.setdefault(name, len(optimizer.param_groups)) :]
+        # Later steps, or a snapshot that could not be restored, may have added groups.
+        initial = self._groups.setdefault(name, len(optimizer.param_groups))
+        del optimizer.param_groups[max(initial, len(groups)) :]
         self._add_groups(optimizer, skeleton["groups"], groups)
         mine = [
             [self._names[id(parameter)] for parameter in group["params"]]
