@@ -195,7 +195,8 @@ class Rollback:
             self.in_loop = in_loop
 
     def step_ended(self) -> None:
-        """A change that no restore undoes rules out the earlier steps."""
+        """A change that no restore undoes rules out the earlier steps.  So does unfreezing, which
+        tends to come with such changes: new hooks, a new wrapper, a longer list of schedules."""
         if self.in_loop and (flags := self._unsaved_flags()) != self._flags:
             self._flags, self._earliest_step = flags, self._run.step
 
