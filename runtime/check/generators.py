@@ -41,18 +41,18 @@ def find_generators() -> list[Any]:
     objects = _tracked_objects()
     for name, module in list(sys.modules.items()):
         if _MODULE_NAME.search(name) and issubclass(type(module), ModuleType):
-            objects.append(globals_of(module))
+            objects += list(globals_of(module).values())
     holders = [
         one
         for one in objects
         if not ((kind := type(one)) is list or kind is dict or kind is set)
         or len(one) <= _CONTAINER_MAX
     ]
-    objects += gc.get_referents(*holders)  # it does not track torch's generators
+    untracked = [one for one in gc.get_referents(*holders) if type(one) is torch.Generator]
     kinds = dict(zip(map(id, map(type, objects)), map(type, objects), strict=True))
     wanted = {key for key, kind in kinds.items() if _is_generator(kind)}
     met = compress(objects, map(wanted.__contains__, map(id, map(type, objects))))
-    found = {id(one): one for one in map(source_of, met)}
+    found = {id(one): one for one in (*map(source_of, met), *untracked)}
     numpys: Any = np.random  # whose stubs lack it
     defaults = vars(random).get("_inst"), numpys.get_bit_generator(), torch.default_generator
     for default in (*defaults, *default_gpu_generators()):

@@ -193,9 +193,11 @@ class Suspects:
                 severity = Severity.POSSIBLE if always_set else Severity.LOST
         elif then.digest == digest:
             if now.holds & Holds.ITERATORS and self._is_read(name):
-                severity = Severity.POSSIBLE
+                parts = (*script.levels[:1], *script.callbacks)
+                rarely = any(name in one.advanced - one.always_advanced for one in parts)
+                severity = Severity.UNKNOWN if rarely else Severity.POSSIBLE
             elif then.digest == then.first and written and self._is_carried(name)[0]:
-                severity = Severity.POSSIBLE  # the change may be in the part that was not read
+                severity = Severity.UNKNOWN  # the change may be in the part that was not read
         elif then.digest == then.first:
             return self._set_up(entry, now, name, finding)
         elif not (script.ends_steps_itself and name in script.derived):

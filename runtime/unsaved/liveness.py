@@ -37,6 +37,7 @@ class Accesses:
     updated: set[Name] = field(default_factory=set)  # set or changed after such a read
     touched: set[Name] = field(default_factory=set)  # set or changed, with some settings
     advanced: set[Name] = field(default_factory=set)  # by next()
+    always_advanced: set[Name] = field(default_factory=set)
 
     def then(self, later: Accesses, *, always: bool = True) -> None:
         """Append code that follows; ``always``: on every path."""
@@ -52,6 +53,7 @@ class Accesses:
         self.advanced |= later.advanced
         if always:
             self.always_set |= later.always_set
+            self.always_advanced |= later.always_advanced
 
     def write(self, names: list[Name]) -> None:
         """Append a statement that sets or changes them."""
@@ -165,6 +167,7 @@ class Liveness:
             taken.periodic, other.periodic = taken.written, other.written
         either = Accesses(**{key: one | vars(other)[key] for key, one in vars(taken).items()})
         either.always_set = other.always_set if rest else taken.always_set & other.always_set
+        either.always_advanced = taken.always_advanced & other.always_advanced
         seen.then(either)
 
     def _set(self, targets: ast.expr, scope: Scope, seen: Accesses) -> None:
@@ -227,7 +230,8 @@ class Liveness:
         if attribute := named_attribute(node):
             self._use(self._program.names(attribute, scope), seen)
         if name == "next" and node.args:
-            seen.advanced.update(self._program.names(node.args[0], scope))
+            seen.advanced.update(names := self._program.names(node.args[0], scope))
+            seen.always_advanced.update(names)
         if name in self._models or is_self(function):
             seen.then(self.of_forward())
         else:
