@@ -36,7 +36,7 @@ SECTIONS = {
         {"ftrain": ["Session", *(name for name in EXPORTS if name not in ("Session", *ERRORS))]},
     ),
     "Testing": (
-        "[Verify](verify.md) and [Adapters](adapters.md#the-conformance-test)",
+        "[Verify](restart_check.md#ftrain-verify) and [Adapters](adapters.md#the-conformance-test)",
         {
             "ftrain.testing": [
                 *("assert_resumes_exactly", "verify", "VerifyResult", "assert_adapter_conforms")

@@ -95,6 +95,8 @@ def verdicts_for(incident, formations, update_steps):
     restore = incident["restore"]
     if not (restore["checks_values"] and incident["progress_known"]):
         return {"unchecked"}
+    if restore["version"] and (restore["epoch"] or restore["version"]["epoch"]) not in formations:
+        return {"exact", "changed", "unchecked"}  # of an earlier launch, maybe with other options
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
     if before and {size for *_, size in before} != {size for *_, size in after}:
         return {"changed"} if restore["version"] else {"unchecked"}

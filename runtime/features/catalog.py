@@ -315,7 +315,7 @@ NAN_ORIGIN = _optional(
     "A gradient hook on one parameter, or on all in a replay, to see which rank had a NaN first",
 )
 RESTART_CHECK = _optional(
-    "restart_check", "restarts are unchecked", "Reads batches, losses and state, to compare them"
+    "restart_check", "restarts are unchecked", "Reads batches, losses, state, and the script's values and source, to compare them"
 )
 UNSAVED_VALUES = _optional(
     "unsaved_values",
