@@ -24,6 +24,7 @@ from ftrain.comms.handoff import launch_handoff
 from ftrain.runtime.collective_kernels import work_of
 from ftrain.runtime.in_place.groups import meet, open_store
 from ftrain.runtime.in_place.router import Collective
+from ftrain.runtime.values.samples import Sample
 
 BYTES_MAX = 64 * 1024 * 1024  # of one rank's results
 _SMALL_BYTES = 64 * 1024  # a result that is stored even if it equals the input
@@ -103,10 +104,11 @@ class Recorder:
             if earlier.problem == _OTHER_WEIGHTS:
                 record.problem = _OTHER_WEIGHTS
             return
-        before = _sample(tensors)
+        before = Sample(tensors, _SAMPLED_VALUES).of()
         broadcast()
         fits = not record.problem
-        record.weights.append([] if _sample(tensors) == before else self._keep(tensors))
+        same = Sample(tensors, _SAMPLED_VALUES).of() == before
+        record.weights.append([] if same else self._keep(tensors))
         if fits and record.problem:
             record.problem = _OTHER_WEIGHTS
 
@@ -193,12 +195,6 @@ def _digest(tensors: Sequence[torch.Tensor]) -> int:
     for tensor in tensors:
         digest.update(_content(tensor))
     return digest.intdigest() or 1
-
-
-def _sample(tensors: Sequence[torch.Tensor]) -> int:
-    with torch._C.DisableTorchFunction():  # it is no use of the initial weights
-        flattened = [tensor.detach().reshape(-1) for tensor in tensors]
-        return _digest([one[:: max(1, len(one) // _SAMPLED_VALUES)] for one in flattened])
 
 
 def _fill(tensors: Sequence[torch.Tensor], contents: Sequence[bytes]) -> None:

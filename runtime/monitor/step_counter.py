@@ -26,7 +26,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from ftrain.checkpoint.device import StreamEvents, copy_to_host, in_cuda_graph
+from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
@@ -34,9 +34,10 @@ from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.features.catalog import STEP_COUNTER
 from ftrain.runtime.features.switches import contained, guarded
 from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.values.samples import Sample
 
 _SAMPLED_TENSORS = 4
-_SAMPLED_VALUES = 64  # of each
+_SAMPLED_VALUES = 64  # the first of each; the hashes of earlier launches depend on this choice
 _HASH_BYTES = 8
 _counter: StepCounter | None = None
 
@@ -174,26 +175,21 @@ class WeightHistory:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._fd = -1
-        self._copying: deque[tuple[int, torch.Tensor, StreamEvents]] = deque()  # step, sample
+        self._copying: deque[tuple[int, Sample]] = deque()  # with their steps
 
     def find(self, optimizer: Optimizer) -> int:
         """The first step that had the present weights; 0 if there is none."""
         with contextlib.suppress(Exception):
-            wanted = np.frombuffer(_hash(_sample(optimizer).cpu()), np.uint64)
+            wanted = np.frombuffer(_hash(_sample(optimizer)), np.uint64)
             return int((np.fromfile(self._path, np.uint64) == wanted).argmax())
         return 0
 
     def add(self, step: int, optimizer: Optimizer) -> None:
         """Record the present weights as those of ``step``, without waiting for a GPU."""
         with contextlib.suppress(Exception):
-            sample = _sample(optimizer)
-            if sample.is_cuda:
-                copy = copy_to_host(sample)
-                self._copying.append((step, copy, StreamEvents([sample.device])))
-            else:
-                self._write(step, sample)
-            while self._copying and self._copying[0][2].query():
-                self._write(*self._copying.popleft()[:2])
+            self._copying.append((step, _sample(optimizer)))
+            while self._copying and self._copying[0][1].ready:
+                self._write(*self._copying.popleft())
 
     def close(self) -> None:
         """Close the file."""
@@ -201,7 +197,7 @@ class WeightHistory:
             os.close(self._fd)
             self._fd = -1
 
-    def _write(self, step: int, sample: torch.Tensor) -> None:
+    def _write(self, step: int, sample: Sample) -> None:
         if self._fd < 0:
             self._path.parent.mkdir(exist_ok=True)
             self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
@@ -214,16 +210,15 @@ def _turn(optimizer: Optimizer) -> tuple[int, int]:
     return id(optimizer), id(first)
 
 
-def _sample(optimizer: Optimizer) -> torch.Tensor:
+def _sample(optimizer: Optimizer) -> Sample:
     """Values of the last layers; most rows of an embedding don't change in a step."""
     parameters = (p for group in optimizer.param_groups[::-1] for p in reversed(group["params"]))
     chosen = islice((p for p in parameters if p.requires_grad), _SAMPLED_TENSORS)
-    parts = [local_part(p.detach()).flatten()[:_SAMPLED_VALUES] for p in chosen]
-    return torch.cat([part for part in parts if part.device == parts[0].device]).view(torch.uint8)
+    return Sample((local_part(p).flatten()[:_SAMPLED_VALUES] for p in chosen), _SAMPLED_VALUES)
 
 
-def _hash(sample: torch.Tensor) -> bytes:
-    return xxhash.xxh3_64_digest(sample.numpy().tobytes())
+def _hash(sample: Sample) -> bytes:
+    return xxhash.xxh3_64_digest(sample.of())
 
 
 def _step_in_state(optimizer: Optimizer) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
@@ -53,14 +54,15 @@ class Sample:
     def of(self, tensors: slice = slice(None)) -> bytes:
         """The sampled bytes of some of the tensors."""
         if self._bytes is None:
-            self._arrived.synchronize()
+            if not self.ready:
+                self._arrived.synchronize()
             copies = {key: one.cpu().numpy().tobytes() for key, one in self._copies.items()}
             self._bytes = {None: b"", **copies}
         return b"".join(self._bytes[key][start:stop] for key, start, stop in self._spans[tensors])
 
 
 def _elements(tensor: torch.Tensor, limit: int) -> torch.Tensor | None:
-    """A view of at most so many; None if its memory does not hold its values."""
+    """At most so many, in one dimension; None if its memory does not hold its values."""
     if type(tensor) not in _PLAIN_CLASSES and is_wrapper(tensor := shard_of(tensor)):
         return None
     if not (is_plain(tensor) and (count := tensor.numel())) or tensor.is_mkldnn:
@@ -68,8 +70,15 @@ def _elements(tensor: torch.Tensor, limit: int) -> torch.Tensor | None:
     if not tensor.data_ptr():
         return None
     if not tensor.is_contiguous():
-        return tensor[(0,) * (tensor.dim() - 1)][:limit]
-    stride = count // limit | 1  # odd: an even one may see a single column
+        if limit == ELEMENTS:
+            return tensor[(0,) * (tensor.dim() - 1)][:limit]
+        shape, strides = list(tensor.shape), list(tensor.stride())
+        while math.prod(shape) > limit:  # every third index of the longest dimension
+            axis = shape.index(max(shape))
+            shape[axis], strides[axis] = -(-shape[axis] // 3), strides[axis] * 3
+        return tensor.as_strided(shape, strides).flatten()
+    # Odd: an even one may see a single column.  Rounded up, it reaches the tensor's end.
+    stride = (count // limit if limit == ELEMENTS else -(-count // limit)) | 1
     return tensor.as_strided((min(limit, -(-count // stride)),), (stride,))
 
 

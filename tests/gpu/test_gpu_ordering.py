@@ -22,7 +22,6 @@ NOT_CAPTURE = (
     "checkpoint/capture/spot_checks.py",
     "runtime/check/",
     "runtime/diagnosis/",
-    "runtime/monitor/step_counter.py",
     "runtime/numerics/buffers.py",
     "runtime/numerics/spikes.py",
     "runtime/numerics/suspects.py",
