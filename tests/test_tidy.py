@@ -84,6 +84,10 @@ LET_OFF: dict[tuple[str, str], str] = {
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
     ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
     ("device_calls", "launch/worker/import_checks.py"): "must work without importing torch",
+    (
+        "unpickling",
+        "runtime/values/walker.py",
+    ): "hashes what marshal writes, and loads nothing",
     ("unpickling", "tests/warm_start/process_image.py"): "reads a table that it wrote itself",
     (
         "unpickling",

@@ -20,8 +20,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ftrain.comms.environment import rank_environment
 from ftrain.launch.worker.shutdown import exit_process
-from ftrain.runtime.monitor.step_trace import digest
 from ftrain.runtime.session import linger
+from ftrain.runtime.values.digests import full_digest
 
 
 @cache
@@ -36,7 +36,7 @@ def _place() -> tuple[Path, int]:
 
 def _record(optimizer: torch.optim.Optimizer, *_: Any) -> None:
     directory, rank = _place()
-    weights = digest([group["params"] for group in optimizer.param_groups])
+    weights = full_digest([group["params"] for group in optimizer.param_groups])
     with (directory / f"updates{rank}").open("a") as file:
         file.write(f"{weights}\n")
     _kill_if_due(weights)

@@ -10,12 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-import numpy as np
-import torch
-import xxhash
-
 from ftrain.runtime.data.kept_attributes import KeptChanges
 from ftrain.runtime.data.parts import DataParts, Encoded
+from ftrain.runtime.values.digests import replay_digests
 
 _LOGGED_DRAWS = 16  # RNG states kept for draws from a generator that training uses too
 RELOADED_MAX = 1000  # batches loaded again when a stream's cursor does not reproduce its batch
@@ -147,8 +144,9 @@ class RecordedIterator:
         after = parts.states()
         if after == before:
             before, after, used = {}, {}, {}
-        draw = {"digest": digest(item), "before": before, "after": after, "random": used}
-        self._draws[number] = draw
+        draw = {"before": before, "after": after, "random": used}
+        values, objects = replay_digests(item)
+        self._draws[number] = {"digest": values, "objects": objects, **draw}
         self._draws.pop(number - self._ahead - 2, None)
         self._count += 1
         return item
@@ -209,6 +207,7 @@ class RecordedIterator:
         return (
             draw is not None
             and draw["digest"] == last["digest"]
+            and last.get("objects") in (None, draw["objects"])  # earlier releases stored none
             and all(
                 states.get(name, state) == state
                 for name, state in last["after"].items()
@@ -220,20 +219,5 @@ class RecordedIterator:
 
 def digest(item: Any) -> int:
     """A hash of the numbers and text in a batch.  Tensors on a GPU count by their shape only."""
-    hasher, pending = xxhash.xxh3_64(), [item]
-    while pending:
-        one = pending.pop()
-        if isinstance(one, int | float | str | bytes | np.generic):
-            hasher.update(f"{one!r},".encode())
-        elif isinstance(one, list | tuple):
-            pending.extend(one)
-        elif isinstance(one, Mapping):
-            pending.extend(one[key] for key in sorted(one, key=str))
-        elif isinstance(one, np.ndarray) and not one.dtype.hasobject:
-            hasher.update(one.tobytes())
-        elif type(one) is torch.Tensor and not one.is_nested:
-            hasher.update(repr(one.shape).encode())
-            if one.is_cpu and one.layout is torch.strided and one.numel() and not one.is_quantized:
-                dense = one.detach().resolve_conj().resolve_neg().contiguous()
-                hasher.update(dense.as_strided([one.numel()], [1]).view(torch.uint8).numpy().data)
-    return hasher.intdigest()
+    values, objects = replay_digests(item)
+    return values ^ objects

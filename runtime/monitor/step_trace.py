@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
-import torch
-import xxhash
 
-from ftrain.checkpoint.formats.codec import Item
 from ftrain.comms.environment import VerifyPlan, verify_plan
 from ftrain.recovery.protocol.divergence import Component, TraceRecord
 from ftrain.runtime.observers.base import Order, StepObserver, observer
@@ -22,9 +17,9 @@ from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.values.digests import full_digest
 
-_DEPTH_MAX = 12  # objects may refer to each other
+digest = full_digest  # its released name
 
 
 class StepTrace:
@@ -51,7 +46,7 @@ class StepTrace:
         step = self._run.step
         whole = not self._plan.kills or (0 < step == self._resumed_at and not self._point)
         self._random = random_state()
-        self._write(step, False, [(Component.BATCH, "", digest(batch))], with_state=whole)
+        self._write(step, False, [(Component.BATCH, "", full_digest(batch))], with_state=whole)
 
     def kill_if_due(self, finish_snapshot: Callable[[], None]) -> None:
         """SIGKILL this rank if it is its turn, once the step has had its chance to spoil the
@@ -79,7 +74,7 @@ class StepTrace:
     ) -> None:
         run, rank, captures = self._run, self._run.training.rank, self._plan.captures
         state = _state(run, passive=not captures) if with_state else ()
-        digests = (*first, *((kind, name, digest(value)) for kind, name, value in state))
+        digests = (*first, *((kind, name, full_digest(value)) for kind, name, value in state))
         partial = not (with_state and captures)
         record = TraceRecord(
             step, self._point, rank, after, run.data.epoch, self._resumed_at, digests, partial
@@ -96,7 +91,7 @@ def computed_digests(run: RunState) -> dict[str, str]:
     objects' other values are left out, because timers and loggers change them.
     """
     computed = (Component.HYPERPARAMETER, Component.TENSOR, Component.BUFFER)
-    return {name: digest(value) for kind, name, value in _state(run) if kind in computed}
+    return {name: full_digest(value) for kind, name, value in _state(run) if kind in computed}
 
 
 def _state(run: RunState, *, passive: bool = False) -> Iterator[tuple[Component, str, Any]]:
@@ -124,41 +119,7 @@ def _state(run: RunState, *, passive: bool = False) -> Iterator[tuple[Component,
 
 
 def _digests(values: Mapping[str, Any]) -> dict[str, str]:
-    return {name: digest(value) for name, value in values.items()}
-
-
-def digest(value: Any, depth: int = 0) -> str:
-    """A hash of any value's contents that does not depend on the process."""
-    if isinstance(value, Item):
-        return digest(value.tensor.item(), depth)
-    if isinstance(value, torch.Tensor):
-        return _tensor_digest(value)
-    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
-        return xxhash.xxh3_64_hexdigest(f"{value.dtype}{value.shape}".encode() + value.tobytes())
-    if depth > _DEPTH_MAX or callable(value):
-        parts = [type(value).__name__]
-    elif isinstance(value, Mapping | Set):
-        entries = value.items() if isinstance(value, Mapping) else value
-        parts = sorted(digest(entry, depth + 1) for entry in entries)
-    elif isinstance(value, list | tuple | deque | np.ndarray):
-        parts = [digest(entry, depth + 1) for entry in value]
-    elif getattr(value, "__dict__", None):
-        parts = [digest(vars(value), depth + 1)]
-    else:
-        parts = [repr(value).partition(" at 0x")[0]]
-    return xxhash.xxh3_64_hexdigest(" ".join(parts).encode())
-
-
-def _tensor_digest(tensor: torch.Tensor) -> str:
-    if tensor.is_nested:
-        return digest(tensor.unbind())
-    local = local_part(tensor).detach()
-    local = local.dequantize() if local.is_quantized else local.to_dense()
-    flat = torch.empty(local.numel(), dtype=local.dtype, device="cpu")
-    flat.view(local.shape).copy_(local)
-    hasher = xxhash.xxh3_64(f"{local.dtype}{local.shape}".encode())
-    hasher.update(flat.view(torch.uint8).numpy().data)
-    return hasher.hexdigest()
+    return {name: full_digest(value) for name, value in values.items()}
 
 
 class _VerifyObserver(StepObserver):

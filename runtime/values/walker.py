@@ -52,6 +52,8 @@ MODULE_ATTRIBUTES = frozenset(vars(Module()))
 _NUMBERS = ATOMS - {str, bytes}
 _ATOMS_PER_ITEM = 16  # they are read in C
 _DEPTH_MAX = 32
+_CLASSES_MAX = 1024
+_readers: dict[int, tuple[type, Callable[[Walker, Any, int], None]]] = {}  # by the class's id
 _ARRAY_SAMPLE = 1024  # elements of an array that is over the budget
 _File = io.IOBase.__mro__[1]  # a check against the abstract class would call a metaclass
 _COUNTED: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))  # iterators
@@ -89,6 +91,7 @@ class Holds(Flag):
     SAMPLED = auto()  # an array or a tensor of which it has only some elements
     UNREAD = auto()  # more than the budget allows
     ITERATORS = auto()  # whose position can't be read
+    INTEGERS = auto()  # or booleans
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +167,6 @@ class Walker:
         self._skipped, self._budget, self._ignored = skipped, budget, ignored
         self._by_identity, self._follows_code, self._kept = by_identity, follows_code, kept
         self.generators: set[int] = set()  # the ids of those that it has read; see source_of()
-        self._readers: dict[int, tuple[type, Callable[[Walker, Any, int], None]]] = {}
 
     def of(self, value: Any) -> Reading:
         """Read one value."""
@@ -194,11 +196,11 @@ class Walker:
     def _add(self, value: Any, depth: int) -> None:
         kind = type(value)
         self._items -= 1
-        if kind is int or kind is bool or value is None:
+        if value is None:
             self._parts.append(value)
-        elif kind is float:
+        elif kind is int or kind is bool or kind is float:
             self._parts.append(value)
-            self._reading.holds |= Holds.FLOATS
+            self._reading.holds |= Holds.FLOATS if kind is float else Holds.INTEGERS
         elif kind is str or kind is bytes:
             self._text(value)
         elif id(value) in self._skipped or id(value) in self._seen:
@@ -206,9 +208,11 @@ class Walker:
         elif depth > _DEPTH_MAX:
             self._reading.holds |= Holds.UNREAD
         else:
-            if id(kind) not in self._readers:
-                self._readers[id(kind)] = kind, _reader(kind)
-            self._readers[id(kind)][1](self, value, depth + 1)
+            if (known := _readers.get(id(kind))) is None:
+                if len(_readers) > _CLASSES_MAX:  # a script may create a class in each step
+                    _readers.clear()
+                known = _readers[id(kind)] = kind, _reader(kind)
+            known[1](self, value, depth + 1)
 
     def _open(self, value: Any, parts: Any, depth: int) -> None:
         """Add the parts of ``value``, which may refer to it."""
@@ -221,8 +225,8 @@ class Walker:
         if is_text or kinds <= _NUMBER_IDS:
             self._items -= len(values) // _ATOMS_PER_ITEM
             self._bytes -= sum(map(len, values)) if is_text else 0
-            self._reading.holds |= Holds.FLOATS if id(float) in kinds else Holds.NOTHING
-            self._reading.holds |= Holds.TEXT if is_text else Holds.NOTHING
+            for kind in kinds:
+                self._reading.holds |= _HOLDS[kind]
             self._parts.append(values)
             return
         for value in values:
@@ -245,7 +249,7 @@ class Walker:
         if issubclass(type(value), dict):
             holds = self._reading.holds
             self._all(list(itertools.islice(dict.keys(value), len(shown))), depth)
-            self._reading.holds = holds | (self._reading.holds & ~Holds.TEXT)
+            self._reading.holds = holds | (self._reading.holds & _OF_KEYS)
         self._all(shown, depth)
         del self._seen[id(value)]  # a restored copy may not share what the original did
 
@@ -263,6 +267,8 @@ class Walker:
         self._parts.append(_SCALARS[base](value))
         if issubclass(type(value), float | np.floating):
             self._reading.holds |= Holds.FLOATS
+        elif issubclass(type(value), int | np.integer):
+            self._reading.holds |= Holds.INTEGERS
 
     def _member(self, value: Any, depth: int) -> None:
         self._parts.append(str(attributes(value).get("_name_")))
@@ -293,7 +299,7 @@ class Walker:
         array = np.asarray(value)
         self._reading.holds |= Holds.ARRAYS
         self._parts.append(array.shape)
-        if array.dtype.hasobject:
+        if array.dtype.hasobject or array.dtype.isalignedstruct:  # whose padding is arbitrary
             self._add(array.flat[: max(1, self._items) + 1].tolist(), depth)
         elif not array.flags.writeable and issubclass(type(value), np.memmap):
             self._reading.marks.append(Identity(value))  # reading it would wait for a disk
@@ -378,6 +384,9 @@ class Walker:
 
 
 _NUMBER_IDS, _ATOM_IDS = set(map(id, _NUMBERS)), set(map(id, ATOMS))
+_HOLDS = {id(type(None)): Holds.NOTHING, id(float): Holds.FLOATS, id(str): Holds.TEXT}
+_HOLDS |= {id(int): Holds.INTEGERS, id(bool): Holds.INTEGERS}
+_OF_KEYS = ~(Holds.TEXT | Holds.INTEGERS)
 
 
 @dataclass(frozen=True, slots=True)

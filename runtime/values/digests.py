@@ -1,0 +1,102 @@
+"""Digests that are equal for equal values in any process: of a sample, for replay, and in full."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Set
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+
+from ftrain.checkpoint.formats.codec import Item, is_plain
+from ftrain.checkpoint.tensors import tensor_view
+from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.values.objects import attributes
+from ftrain.runtime.values.walker import Budget, Holds, Walker, holds_state
+
+_BATCH = Budget(items=64, nbytes=1 << 12, elements=1024)
+_READABLE = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT | Holds.ARRAYS
+_DEPTH_MAX = 12  # objects may refer to each other
+
+
+def batch_digest(batch: Any) -> int:
+    """A digest of a sample of the batch's values in host memory; 0 if it has none.
+
+    Its cost is bounded.  It calls no method of the script's classes, and reads nothing from a GPU.
+    """
+    reading = Walker((), _BATCH, ignored=_is_unreadable, by_identity=False).of(batch)
+    return (reading.digest or 1) if reading.holds & _READABLE else 0
+
+
+def _is_unreadable(tensor: torch.Tensor) -> bool:
+    return not (type(tensor) is torch.Tensor and tensor.is_cpu and is_plain(tensor))
+
+
+def replay_digests(batch: Any) -> tuple[int, int]:
+    """Of all numbers and text in a batch's containers, and the :func:`batch_digest` of its objects.
+
+    Checkpoints hold both, so neither may change.  Tensors on a GPU count by their shape only.
+    """
+    hasher, pending, others = xxhash.xxh3_64(), [batch], []
+    while pending:
+        one = pending.pop()
+        if isinstance(one, int | float | str | bytes | np.generic):
+            hasher.update(f"{one!r},".encode())
+        elif isinstance(one, list | tuple):
+            pending.extend(one)
+        elif isinstance(one, Mapping):
+            pending.extend(one[key] for key in sorted(one, key=str))
+        elif isinstance(one, np.ndarray) and not one.dtype.hasobject:
+            hasher.update(one.tobytes())
+        elif type(one) is torch.Tensor and not one.is_nested:
+            hasher.update(repr(one.shape).encode())
+            hasher.update(b"" if _is_unreadable(one) else tensor_view(one))
+        elif one is not None:
+            others.append(one)
+    objects = [one for one in others[: _BATCH.items] if holds_state(type(one))]
+    return hasher.intdigest(), batch_digest(objects) if objects else 0
+
+
+def full_digest(value: Any, depth: int = 0) -> str:
+    """Of all of a value's contents, also those on a GPU and in libraries' objects.
+
+    Unlike a walker it calls the value's methods, and ignores the order of keys and what is shared.
+    """
+    if isinstance(value, Item):
+        return full_digest(value.tensor.item(), depth)
+    if isinstance(value, torch.Tensor) and not value.is_nested:
+        local = local_part(value)
+        local = local.dequantize() if local.is_quantized else local.to_dense()
+        hasher = xxhash.xxh3_64(f"{local.dtype}{local.shape}".encode())
+        hasher.update(_bytes_of(local))
+        return hasher.hexdigest()
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        return xxhash.xxh3_64_hexdigest(f"{value.dtype}{value.shape}".encode() + value.tobytes())
+    if depth > _DEPTH_MAX or callable(value):
+        parts = [type(value).__name__]
+    elif isinstance(value, Mapping | Set):
+        entries = value.items() if isinstance(value, Mapping) else value
+        parts = sorted(full_digest(entry, depth + 1) for entry in entries)
+    elif isinstance(value, list | tuple | deque | np.ndarray | torch.Tensor):
+        rows = value.unbind() if isinstance(value, torch.Tensor) else value
+        parts = [full_digest(row, depth + 1) for row in rows]
+    elif held := _attributes(value):
+        parts = [full_digest(held, depth + 1)]
+    else:
+        parts = [repr(value).partition(" at 0x")[0]]
+    return xxhash.xxh3_64_hexdigest(" ".join(parts).encode())
+
+
+def _attributes(value: Any) -> Any:
+    """A library's slots may be caches, as those of a path are."""
+    kind = type(value)
+    slots = hasattr(kind, "__slots__") and holds_state(kind)
+    return attributes(value) if slots else getattr(value, "__dict__", None)
+
+
+def _bytes_of(tensor: torch.Tensor) -> memoryview:
+    if type(tensor) is not torch.Tensor:  # a subclass may have no memory of its own
+        tensor = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+    return tensor_view(tensor)
