@@ -75,6 +75,13 @@ def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
     return torch.cat([part for piece in pieces for part in piece.launch()])
 
 
+def checksum(tensor: torch.Tensor) -> torch.Tensor:
+    """Enqueue that of a whole dense tensor, at most 16 KB.  It is equal for equal values."""
+    if tensor.storage_offset() * tensor.element_size() % 8:  # its rows would begin elsewhere
+        tensor = tensor.clone()
+    return checksums([SummedPiece(tensor, 0, tensor.nbytes)])
+
+
 class BoundaryChecksums:
     """The pieces of a snapshot that are checked, each given with its chunk and tensor."""
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import torch
 import xxhash
 
+from ftrain.checkpoint.capture.checksums import checksum
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.checkpoint.weak_tensor import TensorGoneError
@@ -59,7 +60,7 @@ def start_replica_digest(
     shared = [
         (held[key].key, local)
         for key, parameter in parameters.items()
-        if held[key].key != str(rank) and _is_dense(local := local_part(parameter))
+        if held[key].key != str(rank) and is_dense(local := local_part(parameter))
     ]
     sizes: Counter[str] = Counter()
     for ranks, local in shared:
@@ -80,34 +81,23 @@ def start_digest(tensors: Iterable[torch.Tensor]) -> tuple[StreamEvents, Callabl
     """The events to wait for, and the function that then returns 63 bits of a digest."""
     digest = xxhash.xxh3_64()
     on_gpu = []
-    for data in map(_bytes_of, filter(_is_dense, tensors)):
-        if data.device.type == "cpu":
-            digest.update(tensor_view(data))
-        else:  # an exact integer sum changes with any single bit, and copies no parameter
-            words = data.view(torch.int32) if _aligned(data) else data
-            on_gpu.append(words.sum(dtype=words.dtype))
-    totals = None
-    if on_gpu:
-        stacked = torch.stack([total.to(on_gpu[0].device, torch.int64) for total in on_gpu])
-        totals = copy_to_host(stacked)
+    for tensor in filter(is_dense, tensors):
+        if tensor.is_cpu:
+            digest.update(tensor_view(tensor))
+        else:
+            on_gpu.append(checksum(tensor))
+    sums = copy_to_host(torch.cat([one.to(on_gpu[0].device) for one in on_gpu])) if on_gpu else None
 
     def result() -> int:
-        digest.update(repr([] if totals is None else totals.tolist()).encode())
+        digest.update(b"" if sums is None else tensor_view(sums))
         return digest.intdigest() >> 1
 
     return StreamEvents(gpus_of(on_gpu[:1])), result
 
 
-def _is_dense(tensor: torch.Tensor) -> bool:
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Whether it is a plain tensor with elements in memory."""
     plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
     if not plain or tensor.is_meta or tensor.is_quantized:
         return False
     return tensor.numel() > 0 and tensor.data_ptr() != 0
-
-
-def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.contiguous().view(-1).view(torch.uint8)
-
-
-def _aligned(data: torch.Tensor) -> bool:
-    return data.numel() % 4 == 0 and data.storage_offset() % 4 == 0

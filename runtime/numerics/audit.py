@@ -10,22 +10,24 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
+from ftrain.checkpoint.capture.checksums import checksum
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.protocol.audit import Auditor, Outcome, Run, Verdict
 from ftrain.runtime import rank_process
 from ftrain.runtime.backends.snapshots import SnapshotBackend
+from ftrain.runtime.diagnosis.replicas import is_dense
 from ftrain.runtime.monitor.step_trace import computed_digests
 from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import Agreement, peer_failed
 from ftrain.runtime.rollback import RollbackControl
 from ftrain.runtime.state.sharding import local_part
-
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+from ftrain.runtime.values.digests import full_digest
 
 
 class AuditObserver(StepObserver):
@@ -147,10 +149,10 @@ def _observe(lifecycle: RollbackControl) -> StepObserver | None:
 
 
 class _OwnValues:
-    """Sums the bits of a rank's losses, and of its gradients before they are averaged."""
+    """Checksums of a rank's losses, and of its gradients before they are averaged."""
 
     def __init__(self) -> None:
-        self._sums: list[torch.Tensor] = []
+        self._sums: dict[object, torch.Tensor] = {}  # each adds up a value's backward passes
         self._hooks: dict[torch.Tensor, RemovableHandle] = {}
 
     def start(self) -> None:
@@ -158,7 +160,7 @@ class _OwnValues:
         add_listener(self._on_backward)
 
     def stop(self) -> int:
-        total = sum(int(one) for one in self._sums)
+        total = sum(int(full_digest(one), 16) for one in self._sums.values())
         self.remove()
         return total
 
@@ -166,20 +168,21 @@ class _OwnValues:
         remove_listener(self._on_backward)
         for hook in self._hooks.values():
             hook.remove()
-        self._sums, self._hooks = [], {}
+        self._sums, self._hooks = {}, {}
 
     def _on_backward(self, roots: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
         for root in roots:
-            self._add(root)
-        hook = unserializable_hook(lambda gradient: self._add(gradient))  # type: ignore[no-untyped-call]
+            self._add(None, root)
         for parameter in parameters_behind(roots):
             if parameter not in self._hooks:
+                hook = unserializable_hook(partial(self._add, id(parameter)))  # type: ignore[no-untyped-call]
                 self._hooks[parameter] = parameter.register_hook(hook)  # type: ignore[no-untyped-call]
         return roots
 
-    def _add(self, value: torch.Tensor | None) -> None:
+    def _add(self, owner: int | None, value: torch.Tensor | None) -> None:
         if value is None or torch.compiler.is_compiling():
             return
-        local = local_part(value.detach())
-        if type(local) is torch.Tensor and local.layout is torch.strided and not local.is_complex():
-            self._sums.append(local.view(_INTEGERS[local.element_size()]).sum())
+        if is_dense(local := local_part(value)):
+            sums = checksum(local)
+            key = owner, sums.device, len(sums)
+            self._sums[key] = sums + self._sums.get(key, 0)

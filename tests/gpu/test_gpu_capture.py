@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 import torch
 from capture_samples import Finish, Memory, capturing, contents, identity, share_of, unfinished
-from gpu_controls import busy, slow_side_streams
+from gpu_controls import busy, slow_side_streams, synchronizations
 
 from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.capture.engine import CaptureEngine
@@ -20,6 +20,8 @@ from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import Share, VersionId
+from ftrain.runtime.diagnosis.replicas import start_digest
+from ftrain.runtime.numerics.audit import _OwnValues
 
 CHUNK_BYTES = 1024 * 1024
 
@@ -352,3 +354,24 @@ def test_slots_may_grow_and_memory_may_be_made_again(engine: CaptureEngine, memo
             change(tensors, Changes.IN_STEP)
             assert engine.drain(10)
             expect(memory, expected)
+
+
+@pytest.mark.emulated_only
+def test_replica_digests_and_audits_see_signs_and_order_without_waiting() -> None:
+    weight = torch.randn(1024, 1024, generator=torch.Generator().manual_seed(0)).cuda()
+    shifted = torch.cat([weight[0, :1], weight.flatten()])[1:]  # the same, at another alignment
+    tensors = weight, shifted, -weight, weight.flip(0)
+    audits = [_OwnValues() for _ in tensors]
+    start_digest([weight])[0].synchronize()  # allocates pinned memory
+    torch.cuda.reset_peak_memory_stats()
+    waits, allocated = synchronizations(), torch.cuda.memory_allocated()
+    start_digest([weight])
+    assert torch.cuda.max_memory_allocated() - allocated < weight.nbytes // 50
+    started = [start_digest([one]) for one in tensors]
+    for audit, one in zip(audits, tensors, strict=True):
+        audit._add(None, one)
+    assert synchronizations() == waits
+    started[-1][0].synchronize()
+    for found in ([result() for _, result in started], [audit.stop() for audit in audits]):
+        assert found[0] == found[1]
+        assert len(set(found)) == 3
