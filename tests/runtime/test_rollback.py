@@ -89,6 +89,7 @@ for step, batch in session.steps():
         ("v = random.Random(0)", "v.random()"),
         ("v = numpy.random.default_rng(0)", "v.random()"),
         ("v = numpy.random.RandomState(0)", "v.rand()"),
+        ("v = {'data': {'noise': {'level': session.step}}}", "v['data']['noise']['level'] += 1"),
         ("v = torch.Generator()", "torch.rand(1, generator=v)"),
         ("v = float('nan'), [1], Meter(), torch.ones(1), random.Random()", "pass"),
     ],
@@ -102,6 +103,17 @@ def test_a_variable_that_the_loop_changes_is_an_obstacle(launched, before, insid
         exec(source, script | {"obstacles": session.state.setdefault("obstacles", obstacles)})
     changed = "its loop changes the variable `v`, which is not saved"
     assert obstacles == ["" if inside == "pass" else changed] * 4
+
+
+@pytest.mark.parametrize("before", ["v = [[0]] * 40_000", "v = (n for n in range(9))"])
+def test_a_variable_that_cannot_be_compared_is_an_obstacle(launched, before):
+    session, optimizer = launched(torch.nn.Linear(1, 1), range(4))
+    obstacles = session.state.setdefault("obstacles", [])
+    script = {"__name__": "__main__", "session": session, "optimizer": optimizer}
+    with session:
+        exec(SCRIPT.format(before=before, inside="pass"), script | {"obstacles": obstacles})
+    why = "its loop may change `v`, which is an iterator or too large to compare"
+    assert obstacles == [why] * 4
 
 
 @pytest.mark.parametrize(
