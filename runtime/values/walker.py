@@ -6,6 +6,7 @@ iterator, keeps no tensor alive, and waits for no GPU.
 
 from __future__ import annotations
 
+import array
 import functools
 import io
 import itertools
@@ -49,6 +50,7 @@ from ftrain.runtime.values.samples import ELEMENTS, Sample
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 MODULE_ATTRIBUTES = frozenset(vars(Module()))
+_RESTORED = ("TrainerState", "TrainerControl")  # of Trainer and Lightning, by their adapters
 _NUMBERS = ATOMS - {str, bytes}
 _ATOMS_PER_ITEM = 16  # they are read in C
 _DEPTH_MAX = 32
@@ -63,7 +65,6 @@ _SCALARS: dict[type, Callable[[Any], Any]] = {
     complex: complex.__repr__,
     str: str.__str__,
     bytes: bytes.__bytes__,
-    bytearray: bytearray.hex,
     range: repr,
     torch.dtype: str,
     itertools.count: itertools.count.__repr__,
@@ -251,6 +252,8 @@ class Walker:
             self._all(list(itertools.islice(dict.keys(value), len(shown))), depth)
             self._reading.holds = holds | (self._reading.holds & _OF_KEYS)
         self._all(shown, depth)
+        if is_scripts(module_of(type(value))) and (held := attributes(value)):
+            self._add(self._unkept(id(value), held), depth)
         del self._seen[id(value)]  # a restored copy may not share what the original did
 
     def _text(self, value: str | bytes) -> None:
@@ -312,6 +315,9 @@ class Walker:
             if not issubclass(type(value), np.memmap):
                 self._parts.append(array.flat[:: array.size // _ARRAY_SAMPLE | 1].tobytes())
 
+    def _buffer(self, value: Any, depth: int) -> None:
+        self._array(np.frombuffer(value, np.uint8), depth)
+
     def _generator(self, value: Any, depth: int) -> None:
         self._reading.holds |= Holds.GENERATORS
         self.generators.add(id(source_of(value)))
@@ -330,7 +336,8 @@ class Walker:
         self._seen[id(module)] = module
         self._items += 1
         for key in ("_parameters", "_buffers", "_modules"):
-            for part in dict.values(held.get(key, {})):
+            parts = held.get(key, {})  # TorchScript has wrappers of its own
+            for _, part in dict.items(parts) if issubclass(type(parts), dict) else parts.items():
                 self._items += 1
                 self._add(part, depth)
         if self._follows_code and (
@@ -379,8 +386,9 @@ class Walker:
         self._parts.append(class_name(type(value)))
         try:
             self._reading.marks.append(Identity(value))
-        except TypeError:  # it has no weak references
-            self._reading.marks.append(id(value))
+        except TypeError:  # it has no weak references; keep a number, or another may get its id
+            is_number = module_of(type(value)) in ("datetime", "decimal", "fractions")
+            self._reading.marks.append((id(value), is_number and value))
 
 
 _NUMBER_IDS, _ATOM_IDS = set(map(id, _NUMBERS)), set(map(id, ATOMS))
@@ -403,6 +411,7 @@ def _reader(kind: type) -> Callable[[Walker, Any, int], None]:
         (CONTAINERS, Walker._container),
         (torch.Tensor, Walker._tensor),
         (np.ndarray, Walker._array),
+        ((bytearray, array.array), Walker._buffer),
         (GENERATORS, Walker._generator),
         (Module, Walker._module),
         (torch.optim.Optimizer, Walker._optimizer),
@@ -432,8 +441,8 @@ def holds_state(kind: type) -> bool:
         return False
     if not bases.isdisjoint(map(id, (SimpleNamespace, Namespace, UserDict, UserList))):
         return True
-    known = defines(kind, "state_dict") or defines(kind, "__dataclass_fields__")
-    return known or is_scripts(module_of(kind))
+    is_record = defines(kind, "__dataclass_fields__") and class_name(kind) not in _RESTORED
+    return is_record or defines(kind, "state_dict") or is_scripts(module_of(kind))
 
 
 CODE = (type, FunctionType, MethodType, functools.partial)
@@ -469,6 +478,7 @@ def parts_of_code(value: Any) -> dict[str, Any]:
         code, defaults = value.__code__, value.__defaults__ or ()
         found = {"__globals__": Globals(value.__globals__), **vars(value)}
         found |= zip(code.co_varnames[: code.co_argcount][::-1], defaults[::-1], strict=False)
+        found |= value.__kwdefaults__ or {}
         for name, cell in zip(code.co_freevars, value.__closure__ or (), strict=True):
             with suppress(ValueError):  # not assigned yet
                 found[name] = cell.cell_contents

@@ -1,5 +1,6 @@
 """The walker, the three change detectors that use it, and the digests and checksums."""
 
+import array
 import itertools
 import os
 import random
@@ -7,6 +8,7 @@ import subprocess
 import sys
 from collections import UserDict, deque
 from dataclasses import dataclass
+from datetime import timedelta
 from types import ModuleType, SimpleNamespace
 
 import numpy as np
@@ -97,6 +99,31 @@ def test_an_iterator_over_a_list_shows_its_position():
     assert compared(iter([1, 2]), next) is Change.CHANGED
 
 
+class Settings(dict):
+    pass
+
+
+def add_a_day_twice(value):
+    for _ in range(2):  # the second sum may get the address of the original
+        value[0] += timedelta(1)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize(
+    ("make", "change"),
+    [
+        (lambda: torch.jit.script(torch.nn.Linear(2, 2)), lambda v: v.weight.data.add_(1)),
+        (Settings, lambda v: setattr(v, "level", 1)),
+        (lambda: array.array("i"), lambda v: v.append(1)),
+        (lambda: bytearray(2), lambda v: v.__setitem__(1, 1)),
+        (lambda: [timedelta(1)], add_a_day_twice),
+    ],
+)
+def test_unusual_values_are_read(make, change):
+    assert compared(make(), lambda _: None) is Change.SAME
+    assert compared(make(), change) is Change.CHANGED
+
+
 CLOSURE = """
 def make():
     count = 0
@@ -114,6 +141,7 @@ v = make()
         (CLOSURE, lambda v: v()),
         ("class v: count = 0", lambda v: setattr(v, "count", 1)),
         ("class C: seen = []\nv = C()", lambda v: v.seen.append(1)),
+        ("def v(*, seen=[]): seen.append(1)", lambda v: v()),
         ("def v(seen=[]): seen.append(1)", lambda v: v()),
         ("count = 0\ndef v():\n    global count\n    count += 1", lambda v: v()),
         ("import sys\ncount = 0\nv = sys.modules[__name__]", lambda v: setattr(v, "count", 1)),
@@ -137,10 +165,10 @@ def random_value(rng, depth, changes):
     """A nested value.  Each way to change it in place is appended to ``changes``."""
     if not depth or rng.random() < 0.2:
         size = rng.choice([1, 5, 17, 300])
-        array = rng.choice([np.zeros(size), torch.zeros(size)])
+        zeros = rng.choice([np.zeros(size), torch.zeros(size)])
         generator, members = random.Random(0), {"a", 2}
         leaves = [
-            (array, lambda: (array.data if torch.is_tensor(array) else array).__setitem__(at, 1)),
+            (zeros, lambda: (zeros.data if torch.is_tensor(zeros) else zeros).__setitem__(at, 1)),
             (generator, generator.random),
             (members, members.pop),
             (rng.choice([None, True, 7, 0.5, float("nan"), "text", b"text", np.int8(1)]), None),
