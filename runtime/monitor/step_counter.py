@@ -180,7 +180,7 @@ class WeightHistory:
     def find(self, optimizer: Optimizer) -> int:
         """The first step that had the present weights; 0 if there is none."""
         with contextlib.suppress(Exception):
-            wanted = np.frombuffer(_hash(_sample(optimizer)), np.uint64)
+            wanted = np.frombuffer(xxhash.xxh3_64_digest(_sample(optimizer).of()), np.uint64)
             return int((np.fromfile(self._path, np.uint64) == wanted).argmax())
         return 0
 
@@ -201,7 +201,7 @@ class WeightHistory:
         if self._fd < 0:
             self._path.parent.mkdir(exist_ok=True)
             self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
-        os.pwrite(self._fd, _hash(sample), step * _HASH_BYTES)
+        os.pwrite(self._fd, xxhash.xxh3_64_digest(sample.of()), step * _HASH_BYTES)
 
 
 def _turn(optimizer: Optimizer) -> tuple[int, int]:
@@ -215,10 +215,6 @@ def _sample(optimizer: Optimizer) -> Sample:
     parameters = (p for group in optimizer.param_groups[::-1] for p in reversed(group["params"]))
     chosen = islice((p for p in parameters if p.requires_grad), _SAMPLED_TENSORS)
     return Sample((local_part(p).flatten()[:_SAMPLED_VALUES] for p in chosen), _SAMPLED_VALUES)
-
-
-def _hash(sample: Sample) -> bytes:
-    return xxhash.xxh3_64_digest(sample.of())
 
 
 def _step_in_state(optimizer: Optimizer) -> int:

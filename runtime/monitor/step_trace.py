@@ -17,9 +17,7 @@ from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.values.digests import full_digest
-
-digest = full_digest  # its released name
+from ftrain.runtime.values.digests import full_digest as digest
 
 
 class StepTrace:
@@ -46,7 +44,7 @@ class StepTrace:
         step = self._run.step
         whole = not self._plan.kills or (0 < step == self._resumed_at and not self._point)
         self._random = random_state()
-        self._write(step, False, [(Component.BATCH, "", full_digest(batch))], with_state=whole)
+        self._write(step, False, [(Component.BATCH, "", digest(batch))], with_state=whole)
 
     def kill_if_due(self, finish_snapshot: Callable[[], None]) -> None:
         """SIGKILL this rank if it is its turn, once the step has had its chance to spoil the
@@ -74,7 +72,7 @@ class StepTrace:
     ) -> None:
         run, rank, captures = self._run, self._run.training.rank, self._plan.captures
         state = _state(run, passive=not captures) if with_state else ()
-        digests = (*first, *((kind, name, full_digest(value)) for kind, name, value in state))
+        digests = (*first, *((kind, name, digest(value)) for kind, name, value in state))
         partial = not (with_state and captures)
         record = TraceRecord(
             step, self._point, rank, after, run.data.epoch, self._resumed_at, digests, partial
@@ -91,7 +89,7 @@ def computed_digests(run: RunState) -> dict[str, str]:
     objects' other values are left out, because timers and loggers change them.
     """
     computed = (Component.HYPERPARAMETER, Component.TENSOR, Component.BUFFER)
-    return {name: full_digest(value) for kind, name, value in _state(run) if kind in computed}
+    return {name: digest(value) for kind, name, value in _state(run) if kind in computed}
 
 
 def _state(run: RunState, *, passive: bool = False) -> Iterator[tuple[Component, str, Any]]:
@@ -119,7 +117,7 @@ def _state(run: RunState, *, passive: bool = False) -> Iterator[tuple[Component,
 
 
 def _digests(values: Mapping[str, Any]) -> dict[str, str]:
-    return {name: full_digest(value) for name, value in values.items()}
+    return {name: digest(value) for name, value in values.items()}
 
 
 class _VerifyObserver(StepObserver):

@@ -69,9 +69,10 @@ def full_digest(value: Any, depth: int = 0) -> str:
     if isinstance(value, torch.Tensor) and not value.is_nested:
         local = local_part(value)
         local = local.dequantize() if local.is_quantized else local.to_dense()
-        hasher = xxhash.xxh3_64(f"{local.dtype}{local.shape}".encode())
-        hasher.update(_bytes_of(local))
-        return hasher.hexdigest()
+        if type(local) is not torch.Tensor:  # a subclass may have no memory of its own
+            local = torch.empty(local.shape, dtype=local.dtype, device="cpu").copy_(local)
+        seed = xxhash.xxh3_64_intdigest(f"{local.dtype}{local.shape}".encode())
+        return xxhash.xxh3_64_hexdigest(tensor_view(local), seed)
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         return xxhash.xxh3_64_hexdigest(f"{value.dtype}{value.shape}".encode() + value.tobytes())
     if depth > _DEPTH_MAX or callable(value):
@@ -82,21 +83,10 @@ def full_digest(value: Any, depth: int = 0) -> str:
     elif isinstance(value, list | tuple | deque | np.ndarray | torch.Tensor):
         rows = value.unbind() if isinstance(value, torch.Tensor) else value
         parts = [full_digest(row, depth + 1) for row in rows]
-    elif held := _attributes(value):
-        parts = [full_digest(held, depth + 1)]
+    elif getattr(value, "__dict__", None):
+        parts = [full_digest(vars(value), depth + 1)]
+    elif hasattr(value, "__slots__") and holds_state(type(value)):  # a library's may be caches
+        parts = [full_digest(attributes(value), depth + 1)]
     else:
         parts = [repr(value).partition(" at 0x")[0]]
     return xxhash.xxh3_64_hexdigest(" ".join(parts).encode())
-
-
-def _attributes(value: Any) -> Any:
-    """A library's slots may be caches, as those of a path are."""
-    kind = type(value)
-    slots = hasattr(kind, "__slots__") and holds_state(kind)
-    return attributes(value) if slots else getattr(value, "__dict__", None)
-
-
-def _bytes_of(tensor: torch.Tensor) -> memoryview:
-    if type(tensor) is not torch.Tensor:  # a subclass may have no memory of its own
-        tensor = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
-    return tensor_view(tensor)
