@@ -32,11 +32,12 @@ from ftrain.runtime.unsaved.findings import Finding
 from ftrain.runtime.unsaved.program import Name, words
 from ftrain.runtime.unsaved.values import Key, Owner, is_plain, own_classes
 from ftrain.runtime.values.objects import class_name, is_scripts, module_of
-from ftrain.runtime.values.walker import Holds, Reading, closure_scope, is_atom
+from ftrain.runtime.values.walker import Holds, Reading, closure_scope
 
 _TIMES = {"time", "times", "timer", "clock", "elapsed", "duration", "seconds", "secs", "sec", "ms"}
 _TIMES |= {"ns", "dt", "latency", "speed", "throughput", "deadline", "timestamp"}
 _CLOCK_DISTANCE_S = 30 * 24 * 3600
+_SCALARS = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT
 _PARTLY_READ = Holds.SAMPLED | Holds.UNREAD
 _GENERATOR_REMEDY = (
     "register an object whose state_dict() and load_state_dict() save and set that generator"
@@ -313,9 +314,6 @@ class Suspects:
         if type(function := owner.value) is FunctionType and name in function.__code__.co_freevars:
             return Finding(name, value, closure_scope(function), elsewhere=True)
         return Finding(name, value, "", owner)
-
-
-_SCALARS = Holds.FLOATS | Holds.TEXT
 
 
 def _if_rebuilt(initial: object, if_written: Severity | None) -> Severity | None:

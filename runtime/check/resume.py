@@ -125,7 +125,7 @@ class ResumeObserver(StepObserver):
         before, self._restored = self._restored, {}
         now = _registered_state(self._run) if before else {}
         for key in (key for key in before if key in now and before[key].digest != now[key].digest):
-            yield Suspect(Note(key[0], f"{key[1]}, which the set-up overwrites", _OVERWRITTEN))
+            yield Suspect(Note(key[0], f"{key[1]} as the set-up leaves it", _OVERWRITTEN))
 
     def _look_again(self) -> None:
         if self.notes is not None or self._suspects is None:

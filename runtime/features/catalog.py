@@ -62,10 +62,12 @@ SESSION = Feature(
     (
         *_each("torch:", "Tensor._version UntypedStorage._cdata nn.Module._save_to_state_dict"),
         *_each("torch.nn:Module#", "_modules _parameters _buffers _non_persistent_buffers_set"),
-        "torch.nn:Module#_state_dict_hooks",
+        *_each("torch.nn:Module#", "_state_dict_hooks _forward_hooks _forward_pre_hooks"),
+        *_each("torch.nn:Module#", "_backward_hooks _backward_pre_hooks"),
         *_each("torch.optim:Optimizer#", "hooked _optimizer_step_pre_hooks"),
         "torch.optim:Optimizer#_optimizer_state_dict_post_hooks",
         *_each("torch.optim.lr_scheduler:LRScheduler#", "_step_count _last_lr"),
+        "torch.optim.lr_scheduler:SequentialLR#_schedulers",
         *_each("torch.amp:GradScaler#", "_scale _growth_tracker"),
         f"{_JOIN}:Join._get_num_nonjoined_procs",
         *_each(f"{_JOIN}:Join#", "_enable _device _process_group _throw_on_early_termination"),
@@ -315,7 +317,9 @@ NAN_ORIGIN = _optional(
     "A gradient hook on one parameter, or on all in a replay, to see which rank had a NaN first",
 )
 RESTART_CHECK = _optional(
-    "restart_check", "restarts are unchecked", "Reads batches, losses, state, and the script's values and source, to compare them"
+    "restart_check",
+    "restarts are unchecked",
+    "Reads batches, losses, state, and the script's values and source, to compare them",
 )
 UNSAVED_VALUES = _optional(
     "unsaved_values",

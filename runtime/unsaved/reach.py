@@ -37,6 +37,7 @@ from ftrain.runtime.values.walker import (
     Globals,
     closure_scope,
     code_name,
+    holds_state,
     is_atom,
     parts_of_code,
 )
@@ -212,6 +213,6 @@ def _way_of(kind: type) -> _Way:
     is_record = issubclass(kind, SimpleNamespace | Namespace) or defines(
         kind, "__dataclass_fields__"
     )
-    if is_record or _is_scripts_class(kind):
+    if (is_record and holds_state(kind)) or _is_scripts_class(kind):
         return _Way.ATTRIBUTES
     return _Way.THROUGH if defines(kind, "state_dict") else _Way.NOWHERE

@@ -1,8 +1,9 @@
-"""Training scripts that hide one piece of state: its kind, its place, and when it changes and matters.
+"""Training scripts that hide one piece of state: of some kind, in some place, and changed at times.
 
 They take ``STEPS`` and ``RUN_DIR`` from the environment, and leave their weights in ``result``.
 """
 
+# ruff: noqa: E501
 import random
 import textwrap
 from dataclasses import dataclass
@@ -75,7 +76,7 @@ PLACES = {
     "function attribute": ("tool.hidden", "def tool():\n    pass\ntool.hidden = {first}", None),
     "layer": (
         "self.hidden",
-        _THING.replace("Thing:", "Thing(torch.nn.Module):").replace("self.hidden = {first}", "super().__init__()\n        vars(self)['hidden'] = self.hidden = {first}")
+        _THING.replace("Thing:", "Thing(torch.nn.Module):").replace("self.hidden = {first}", "super().__init__()\n        self.hidden = {first}")
         + "    def forward(self, x):\n        return x\nmodel.append(Thing())",
         ("model[1].change(step, value)", "model[1].amount()"),
     ),
@@ -84,7 +85,9 @@ PLACES = {
     "imported functions": ("hidden", "from MODULE import amount, change", _CALLS),
 }  # fmt: skip
 
-_IMPORTS = "import argparse, collections, copy, itertools, math, os, random, time\nimport numpy, torch\n"
+_IMPORTS = (
+    "import argparse, collections, copy, itertools, math, os, random, time\nimport numpy, torch\n"
+)
 _BODY = """
 torch.manual_seed(0)
 model, objects, interval, STEPS_WHOLE = torch.nn.Sequential(torch.nn.Linear(4, 1)), {{}}, 5, 14
@@ -138,7 +141,11 @@ class Case:
         (folder / f"{module}.py").write_text(_IMPORTS + functions)
         change, read = calls or (parts["change"], parts["read"])
         body = _BODY.format(
-            set_up=set_up.format(**parts), change=change, read=read, when=WHEN[self.when], used=USED[self.used]
+            set_up=set_up.format(**parts),
+            change=change,
+            read=read,
+            when=WHEN[self.when],
+            used=USED[self.used],
         ).replace("MODULE", module)
         if self.place == "local":
             body = f"def main():{textwrap.indent(body, '    ')}main()\n"
