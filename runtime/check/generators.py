@@ -6,8 +6,9 @@ import gc
 import random
 import re
 import sys
-from collections.abc import Iterable
-from itertools import chain, compress, tee
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, compress, repeat, tee
+from operator import is_, is_not
 from types import ModuleType
 from typing import Any
 
@@ -42,16 +43,19 @@ def find_generators() -> list[Any]:
     for name, module in list(sys.modules.items()):
         if _MODULE_NAME.search(name) and issubclass(type(module), ModuleType):
             objects += list(globals_of(module).values())
-    holders = [
-        one
-        for one in objects
-        if not ((kind := type(one)) is list or kind is dict or kind is set)
-        or len(one) <= _CONTAINER_MAX
-    ]
-    untracked = [one for one in gc.get_referents(*holders) if type(one) is torch.Generator]
-    kinds = dict(zip(map(id, map(type, objects)), map(type, objects), strict=True))
-    wanted = {key for key, kind in kinds.items() if _is_generator(kind)}
-    met = compress(objects, map(wanted.__contains__, map(id, map(type, objects))))
+    keys = list(map(id, map(type, objects)))
+    kinds = {key: type(one) for key, one in dict(zip(keys, objects, strict=True)).items()}
+
+    def instances(test: Callable[[type], bool]) -> Iterator[Any]:
+        wanted = {key for key, kind in kinds.items() if test(kind)}
+        return compress(objects, map(wanted.__contains__, keys))
+
+    containers = instances(lambda kind: kind is dict or kind is list)
+    holders = [one for one in containers if len(one) <= _CONTAINER_MAX]
+    holders += instances(lambda kind: module_of(kind) != "builtins" and not issubclass(kind, type))
+    held = gc.get_referents(*holders)
+    untracked = compress(held, map(is_, map(type, held), repeat(torch.Generator)))
+    met = instances(_is_generator)
     found = {id(one): one for one in (*map(source_of, met), *untracked)}
     numpys: Any = np.random  # whose stubs lack it
     defaults = vars(random).get("_inst"), numpys.get_bit_generator(), torch.default_generator
@@ -64,7 +68,7 @@ def _tracked_objects() -> list[Any]:
     """Without tuples, and all in C: another thread that is filling a tuple fails if it gets a
     second reference."""
     every, again = tee(chain.from_iterable(map(gc.get_objects, [None])))
-    listed = list(compress(every, map(id(tuple).__ne__, map(id, map(type, again)))))
+    listed = list(compress(every, map(is_not, map(type, again), repeat(tuple))))
     found = listed[-_OBJECTS_MAX:]
     listed.clear()  # it contains itself, and would keep all else alive
     return found

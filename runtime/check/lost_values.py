@@ -317,7 +317,7 @@ class Suspects:
 
 
 def _if_rebuilt(initial: object, if_written: Severity | None) -> Severity | None:
-    """What it means if the first step brings the stored value back.  A counter does so by chance."""
+    """What it means if the first step brings the stored value back.  A counter may, by chance."""
     if initial is None or if_written is None:  # it is built on first use
         return None
     fills_itself = issubclass(type(initial), bool | dict | torch.nn.Module)

@@ -174,6 +174,9 @@ class Influence:
             return set() if is_self(node) else read
         if isinstance(node, ast.Call):
             return self._call(node, control)
+        if isinstance(node, ast.Lambda) and mutates(last_name(getattr(node.body, "func", None))):
+            self._discarded(node.body, control)  # a hook that records something
+            return set()
         for child in ast.iter_child_nodes(node):
             read |= self._reads(child, control)
         if isinstance(node, ast.Attribute):

@@ -3,13 +3,14 @@
 Scripts run in this process.  The reference is the same script without an interruption.
 """
 
+import gc
 import re
 import runpy
 import sys
 
 import pytest
 from generated_scripts import Case
-from test_unsaved_values import HARMLESS, HEAD, run
+from test_unsaved_values import HARMLESS, HEAD, HOSTILE, loop, run
 
 from ftrain.runtime import session as session_module
 
@@ -24,6 +25,7 @@ def named(shown):
 def resumed(run, source, then=None):
     """The output of the second of two launches."""
     run(HEAD + source, steps=9)
+    gc.collect()  # a new process would not have its generators
     return run(HEAD + (then or source))[2]
 
 
@@ -77,7 +79,7 @@ HARMLESS_TOO = {
         "reference = copy.deepcopy(model)", "scale = reference(batch).item()"
     ),
     "a hook that only records": loop(
-        "seen = []\nmodel.layer.register_forward_hook(lambda _, x, y: seen.append(y.mean().item()))",
+        "seen = []\nmodel.layer.register_forward_hook(lambda _, x, y: seen.append(y.sum().item()))",
         end="print(seen)",
     ),
 }
