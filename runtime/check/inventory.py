@@ -29,6 +29,7 @@ from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, Budget, Reading, Wal
 
 VERSION = 1  # of the labels and digests; an inventory of another version is not compared
 _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)
+_DATA_BUDGET = Budget(items=32, nbytes=1 << 16, elements=64)  # most of it is samples
 _INSTANCES_MAX = 256  # of one class
 _SPLIT_KEYS_MAX, _SPLIT_DEPTH_MAX = 64, 4  # such a dict has an entry for each key
 _ENTRY = struct.Struct("<QII")  # digests of the label, the value, and its first value
@@ -141,8 +142,11 @@ class Inventory:
             reach = Reach(look)
             reach.search({**run.training.objects, **run.training.optimizers})
             found = [*_structure(look, run), *_settings(look), *_values(look)]
-            entries, walker = found[: 2 * VALUES_MAX], Walker(_skipped(look), _BUDGET)
-            readings = walker.of_each(one.value for one in entries)
+            entries, walker = found[: 2 * VALUES_MAX], Walker(skipped := _skipped(look), _BUDGET)
+            entries.sort(key=lambda one: one.role is Role.DATA)
+            data = [one.value for one in entries if one.role is Role.DATA]
+            readings = walker.of_each(one.value for one in entries if one.role is not Role.DATA)
+            readings += Walker(skipped, _DATA_BUDGET).of_each(data)
             complete = reach.complete and len(found) == len(entries)
             if first:
                 self._variables = on_stack

@@ -177,7 +177,9 @@ class Walker:
         """Read several, each with its own budget.  They share one sample of their tensors."""
         self._tensors: list[torch.Tensor] = []
         with torch._C.DisableTorchFunction():
-            readings = [self._read(value) for value in values]
+            listed = list(values)
+            distinct = {key: self._read(one) for key, one in {id(v): v for v in listed}.items()}
+            readings = [distinct[id(value)] for value in listed]
         tensors, self._tensors, self._seen = self._tensors, [], dict[int, object]()
         sample = Sample(tensors, self._budget.elements) if tensors else None
         for reading in readings:

@@ -1,0 +1,49 @@
+"""New launches and new nodes have no fingerprints, and are checked against the inventory."""
+
+import lossy_job
+import pytest
+from launching import Launch, wait_for
+
+from ftrain.launch.cli import main
+
+
+def run(folder, *tokens, loses="", stop_at, weight="0.04", code=75, **expected):
+    env = {"LOSES": loses, "STOP_AT": str(stop_at)}
+    options = {"script": lossy_job.__file__, "arguments": ["cpu", weight], "env": env}
+    with Launch(folder, *tokens, **options, **expected) as launch:
+        if stop_at == 0:
+            wait_for(lambda: launch.events("resume"))
+        if code == 75:
+            wait_for((folder / "stop").exists)
+            launch.popen.terminate()
+        assert launch.wait() == code
+    (folder / "stop").unlink(missing_ok=True)
+    return launch
+
+
+def results(launch, kind):
+    return [(one["check"], one["check_reason"]) for one in launch.events(kind)]
+
+
+def test_a_new_launch_is_exact_or_changed_or_names_what_it_lost(tmp_path, capsys):
+    assert results(run(tmp_path, stop_at=4), "resume") == []
+    second = run(tmp_path, stop_at=0)
+    assert [check for check, _ in results(second, "resume")] == ["exact"]
+    assert "resumed. Check: exact." in second.shown
+    edited = run(tmp_path, stop_at=0, weight="0.05")
+    assert results(edited, "resume") == [("changed", "weight, the command")]
+    assert "NOT EXACT" not in edited.shown
+    options = {"loses": "reference", "stop_at": 9_999, "weight": "0.05", "resume_differs": True}
+    lost = run(tmp_path, "recovery.check=stop", code=2, **options)
+    assert results(lost, "resume") == [("differs", "reference on rank 0")]
+    assert lost.events("published") == []
+    assert main(["report", str(lost.run_dir)]) == 0
+    assert "Check: differs (reference on rank 0)" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_new_node_names_what_only_its_rank_had(tmp_path):
+    tokens = "--local-nodes=2", "faults=kill_node", "faults.node=1", "faults.at_step=8"
+    launch = run(tmp_path, *tokens, loses="best", stop_at=12, checks=["differs"])
+    assert results(launch, "incident") == [("differs", "best on rank 1")]
+    assert "in main(), add ftrain.keep(lambda: best)" in launch.shown
