@@ -38,6 +38,7 @@ from ftrain.runtime.state.loop_variables import LoopVariables
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.values.objects import module_of
 from ftrain.runtime.values.walker import Change
 
 _PLAIN = frozenset({bool, int, float, str, type(None)})
@@ -175,7 +176,7 @@ class Rollback:
             self._parameters = list(run.training.named_parameters().values())
             self._settings = _settings_of(self._modules, modes=framework is None)
             self._flags, self._held = self._unsaved_flags(), HeldValue(run.user)
-            self._variables.remember(self._saved_objects())
+            self._variables.remember(self._saved_objects(), _values_of(self._modules))
             self.in_loop, self._in_epoch = True, in_epoch
         try:
             yield
@@ -392,6 +393,18 @@ def _settings_of(
         for name, value in vars(module).items()
         if type(value) in _PLAIN and name[0] != "_" and (modes or name != "training")
         if not _is_saved(module, name)
+    ]
+
+
+def _values_of(modules: Iterable[torch.nn.Module]) -> list[tuple[object, str]]:
+    """Their other attributes, such as a counter in a tensor that is not a buffer."""
+    return [
+        (module, name)
+        for module in modules
+        if module_of(type(module)).partition(".")[0] not in ("ftrain", "deepspeed")
+        and not isinstance(module, DistributedDataParallel)
+        for name, value in vars(module).items()
+        if type(value) not in _PLAIN and name[0] != "_" and not _is_saved(module, name)
     ]
 
 

@@ -99,7 +99,9 @@ def verdicts_for(incident, formations, update_steps):
         return {"exact", "changed", "unchecked"}  # of an earlier launch, maybe with other options
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
     if before and {size for *_, size in before} != {size for *_, size in after}:
-        return {"changed"} if restore["version"] else {"unchecked"}
+        took_a_step = restore["version"] and "no step was left" not in incident["check_reason"]
+        interrupted = {"unchecked"} if incident["check_reason"] in _INTERRUPTED else set()
+        return {"changed", *interrupted} if took_a_step else {"unchecked"}
     # The newest update's fingerprint may have been lost with the ranks.
     comparable = before & after and _comparable_steps(incident, formations) > update_steps
     if comparable:  # the ranks may have no fingerprints from before their own first step

@@ -11,13 +11,14 @@ from ftrain.comms.addresses import parse_address
 from ftrain.launch.reporting.schedule import duration_text
 
 PLACE = {"node": 0, "incarnation": 1, "first_rank": 0}
+RESTORE = {"unchecked": "", "checks_values": True, "version": None}
 FORMATIONS = [{"kind": "formation", "formation": {"epoch": n, "places": [PLACE]}} for n in (1, 2)]
 
 
 def incident(check, steps_recomputed):
     known = {"kind": "incident", "text": check, "epoch": 1, "new_epoch": 2, "progress_known": True}
     found = {"check": check, "check_reason": "", "steps_recomputed": steps_recomputed}
-    return known | found | {"restore": {"unchecked": ""}}
+    return known | found | {"restore": RESTORE}
 
 
 def lapse(tier):
@@ -46,7 +47,7 @@ def test_verdicts(tmp_path):
 
 def test_skipped_steps_cannot_be_compared(tmp_path):
     def skipping(step):
-        restore = {"unchecked": "", "skips": [{"step": step, "count": 1}]}
+        restore = RESTORE | {"skips": [{"step": step, "count": 1}]}
         return incident("unchecked", 3) | {"restore": restore}
 
     assert passes(tmp_path, [skipping(1)])

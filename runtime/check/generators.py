@@ -1,4 +1,8 @@
-"""Finds the random number generators of the process, also those that only a library refers to."""
+"""Finds the random number generators that libraries hold, in their objects and in their globals.
+
+It follows references from known objects.  ``gc.get_objects()`` would also return tuples that other
+threads are still filling, which then fail.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +10,9 @@ import gc
 import random
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, compress, repeat, tee
-from operator import is_, is_not
-from types import ModuleType
+from collections.abc import Iterable, Iterator
+from enum import Enum, auto
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -20,90 +23,106 @@ from ftrain.runtime.values.objects import (
     GENERATORS,
     attributes,
     class_name,
-    defines,
     globals_of,
+    is_loader,
     module_of,
     source_of,
 )
 
-_OBJECTS_MAX = 1 << 20
-_CONTAINER_MAX = 1024  # items; a larger container holds data
+_OBJECTS_MAX, _OBJECTS_PER_ROOT_MAX, _DEPTH_MAX = 50_000, 2000, 10
+_CONTAINER_MAX = 256  # items; a larger container holds data
 _GENERATORS_MAX = 256
-_MODULE_NAME = re.compile("random|rng|seed")
 _TRACKER_NAME = re.compile(r"(RNG|Rng)\w*(State|Tracker)")  # such as Megatron's, which holds states
+# They are large, and training draws from no generator in their globals but the default ones.
+_NOT_SEARCHED = {"ftrain", "torch", "numpy", "scipy", "sympy", "mpmath", "networkx", "pandas"}
+_NOT_SEARCHED |= {"pyarrow", "transformers", "hydra", "omegaconf", *sys.stdlib_module_names}
+_STANDARD_HOLDERS = {"cell", "method", "partial", "OrderedDict", "defaultdict", "SimpleNamespace"}
 
 
-def find_generators() -> list[Any]:
-    """All but the default ones, which every snapshot holds.
+class _Kind(Enum):
+    OTHER = auto()
+    GENERATOR = auto()
+    CONTAINER = auto()
+    FUNCTION = auto()
+    LOADER = auto()
+    HOLDER = auto()
 
-    The collector does not list what the fork server has imported.  Of that, only the globals of
-    modules with a name like ``random`` are searched.
+
+def find_generators(
+    roots: Iterable[tuple[str, Any]], skipped: Iterable[int]
+) -> dict[int, tuple[str, Any]]:
+    """By id, each with the name of the root or the global that leads to it.
+
+    The default generators are left out, since every snapshot holds them.
     """
-    objects = _tracked_objects()
-    for name, module in list(sys.modules.items()):
-        if _MODULE_NAME.search(name) and issubclass(type(module), ModuleType):
-            objects += list(globals_of(module).values())
-    keys = list(map(id, map(type, objects)))
-    kinds = {key: type(one) for key, one in dict(zip(keys, objects, strict=True)).items()}
-
-    def instances(test: Callable[[type], bool]) -> Iterator[Any]:
-        wanted = {key for key, kind in kinds.items() if test(kind)}
-        return compress(objects, map(wanted.__contains__, keys))
-
-    containers = instances(lambda kind: kind is dict or kind is list)
-    holders = [one for one in containers if len(one) <= _CONTAINER_MAX]
-    holders += instances(lambda kind: module_of(kind) != "builtins" and not issubclass(kind, type))
-    held = gc.get_referents(*holders)
-    untracked = compress(held, map(is_, map(type, held), repeat(torch.Generator)))
-    met = instances(_is_generator)
-    found = {id(one): one for one in (*map(source_of, met), *untracked)}
     numpys: Any = np.random  # whose stubs lack it
     defaults = vars(random).get("_inst"), numpys.get_bit_generator(), torch.default_generator
-    for default in (*defaults, *default_gpu_generators()):
-        found.pop(id(default), None)
-    return list(found.values())[:_GENERATORS_MAX]
+    search = _Search({*skipped, *map(id, (*defaults, *default_gpu_generators()))})
+    for some in (roots, _library_globals()):
+        limit = len(search.seen) + _OBJECTS_MAX
+        for name, root in some:
+            if len(search.seen) > limit or len(search.found) >= _GENERATORS_MAX:
+                break
+            search.follow(name, root)
+    return search.found
 
 
-def _tracked_objects() -> list[Any]:
-    """Without tuples, and all in C: another thread that is filling a tuple fails if it gets a
-    second reference."""
-    every, again = tee(chain.from_iterable(map(gc.get_objects, [None])))
-    listed = list(compress(every, map(is_not, map(type, again), repeat(tuple))))
-    found = listed[-_OBJECTS_MAX:]
-    listed.clear()  # it contains itself, and would keep all else alive
-    return found
+def _library_globals() -> Iterator[tuple[str, Any]]:
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] not in _NOT_SEARCHED and issubclass(type(module), ModuleType):
+            for key, value in list(globals_of(module).items()):
+                if type(value) is not FunctionType and not str(key).startswith("__"):
+                    yield f"{name}.{key}", value
 
 
-def _is_generator(kind: type) -> bool:
-    if _TRACKER_NAME.search(class_name(kind)):
-        return not (issubclass(kind, type | tuple) or module_of(kind).startswith("torch."))
-    return issubclass(kind, GENERATORS) and not issubclass(kind, random.SystemRandom)
+class _Search:
+    def __init__(self, seen: set[int]) -> None:
+        self.seen, self.found = seen, dict[int, tuple[str, Any]]()
+        self._kinds: dict[int, tuple[type, _Kind]] = {}
+
+    def follow(self, name: str, root: Any) -> None:
+        level, limit = [root], len(self.seen) + _OBJECTS_PER_ROOT_MAX
+        for _ in range(_DEPTH_MAX):
+            holders: list[Any] = []
+            for one in level:
+                if (kind := self._kind(type(one))) is _Kind.OTHER or id(one) in self.seen:
+                    continue
+                self.seen.add(id(one))
+                if kind is _Kind.GENERATOR:
+                    if (source := source_of(one)) is one or id(source) not in self.seen:
+                        self.seen.add(id(source))
+                        self.found[id(source)] = name, source
+                elif kind is _Kind.FUNCTION:
+                    holders += one.__closure__ or ()
+                elif kind is _Kind.LOADER:  # its own generator only seeds its workers
+                    holders.append([v for k, v in attributes(one).items() if "generator" not in k])
+                elif kind is _Kind.HOLDER or len(one) <= _CONTAINER_MAX:
+                    holders.append(one)
+            if not holders or len(self.seen) > limit:
+                return
+            level = gc.get_referents(*holders)
+
+    def _kind(self, kind: type) -> _Kind:
+        if id(kind) not in self._kinds:
+            self._kinds[id(kind)] = kind, _kind_of(kind)
+        return self._kinds[id(kind)][1]
+
+
+def _kind_of(kind: type) -> _Kind:
+    package, name = module_of(kind).partition(".")[0], class_name(kind)
+    if issubclass(kind, GENERATORS):
+        return _Kind.OTHER if issubclass(kind, random.SystemRandom) else _Kind.GENERATOR
+    if kind is FunctionType or kind is dict or kind is list or kind is tuple:
+        return _Kind.FUNCTION if kind is FunctionType else _Kind.CONTAINER
+    if issubclass(kind, type | ModuleType | torch.Tensor) or package in ("ftrain", "logging"):
+        return _Kind.OTHER
+    if is_loader(kind):
+        return _Kind.LOADER
+    if package in sys.stdlib_module_names:  # no frames, threads or iterators, which may be running
+        return _Kind.HOLDER if name in _STANDARD_HOLDERS else _Kind.OTHER
+    return _Kind.GENERATOR if _TRACKER_NAME.search(name) and package != "torch" else _Kind.HOLDER
 
 
 def state_holder(generator: Any) -> Any:
     """What to read for the state of one of :func:`find_generators`."""
     return generator if issubclass(type(generator), GENERATORS) else attributes(generator)
-
-
-def describe(generator: Any) -> str:
-    """Its class, and that of an object that refers to it.  This searches all objects."""
-    text = f"a {_full_name(generator)}"
-    if not issubclass(type(generator), GENERATORS):
-        return text
-    level: Iterable[Any] = [generator]
-    for _ in range(3):
-        level = [one for one in gc.get_referrers(*level) if one is not level]
-        for one in level:
-            if type(one) is dict and type(name := one.get("__name__")) is str and "__spec__" in one:
-                return f"{text} in {name}"
-            package = module_of(type(one)).partition(".")[0]
-            if package not in ("builtins", "ftrain", "numpy") and not defines(
-                type(one), "__next__"
-            ):
-                return f"{text} in a {_full_name(one)}"
-    return text
-
-
-def _full_name(value: object) -> str:
-    public = [part for part in module_of(type(value)).split(".") if not part.startswith("_")]
-    return ".".join([*public, class_name(type(value))])

@@ -150,7 +150,8 @@ class Inventory:
             complete = reach.complete and len(found) == len(entries)
             if first:
                 self._variables = on_stack
-                self._begin({**look.modules, **reach.modules}, walker.generators | look.data)
+                self._read_program({**look.modules, **reach.modules})
+                self._find_generators(look, run, walker.generators)
             state = list(_split(Entry("session.state", Role.STATE, run.user), 0))
             states = (state_holder(one.value) for one in self._generators)
             readings += Walker((), _BUDGET).of_each([*(one.value for one in state), *states])
@@ -167,8 +168,7 @@ class Inventory:
         rows = [(entry.label, now, self._first.get(entry.label)) for entry, now in pairs]
         return Pending(rows, taken.complete)
 
-    def _begin(self, modules: Mapping[str, Mapping[str, Any]], known: set[int]) -> None:
-        """A generator that has no name is known by its first state."""
+    def _read_program(self, modules: Mapping[str, Mapping[str, Any]]) -> None:
         walker = Walker((), Budget(items=1 << 16, nbytes=1 << 24))
         program: dict[str, object] = {"the command": sys.argv[1:], "torch": str(torch.__version__)}
         for name, variables in modules.items():
@@ -177,12 +177,22 @@ class Inventory:
                 title = "the script" if name == "__main__" else f"the module {name}"
                 program[title] = "".join(linecache.getlines(path, dict(variables)))
         self._constants = [(Entry(k, Role.PROGRAM, None), walker.of(v)) for k, v in program.items()]
+
+    def _find_generators(self, look: Look, run: RunState, known: set[int]) -> None:
+        """Each is identified by its first state, so one without a fixed seed is never compared."""
+        roots = [(name, value) for (_, name), value in look.values.items()]
+        roots += (*run.training.objects.items(), *run.training.optimizers.items())
+        roots += ((class_name(type(one.value)), one.value) for one in look.owners.values())
+        for layer in look.layers:
+            held = vars(layer)
+            roots += (
+                (f"{class_name(type(layer))}.{k}", held[k]) for k in held.keys() - MODULE_ATTRIBUTES
+            )
         walker = Walker((), _BUDGET)
-        self._generators = [
-            Entry(f"generator {walker.of(state_holder(one)).host_digest}", Role.GENERATOR, one)
-            for one in find_generators()
-            if id(one) not in known
-        ]
+        for key, (name, one) in find_generators(roots, {*known, *map(id, look.layers)}).items():
+            if key not in look.data:
+                label = f"generator {walker.of(state_holder(one)).host_digest}"
+                self._generators.append(Entry(label, Role.GENERATOR, one, (None, name)))
 
 
 def _skipped(look: Look) -> set[int]:

@@ -10,13 +10,12 @@ import ast
 import re
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import FunctionType
 from typing import Any
 
 import torch
 
-from ftrain.runtime.check.generators import describe
 from ftrain.runtime.check.inventory import (
     Entry,
     Role,
@@ -90,10 +89,8 @@ class Suspects:
         self._taken, self._stored, self._look = taken, stored, taken.look
         self._later_launch, self._same_process = later_launch or resized, same_process
         self._differing: list[tuple[Entry, Reading, Stored]] = []
-        self._generators = set[int]()  # their states
+        self._digests = set(map(short_digest, taken.readings))
         for entry, now in zip(taken.entries, taken.readings, strict=True):
-            if entry.role is Role.GENERATOR:
-                self._generators.add(short_digest(now))
             then = stored.get(label_digest(entry.label))
             unread = now.holds & (_PARTLY_READ | Holds.ITERATORS)
             if then is not None and (then.digest != short_digest(now) or unread):
@@ -113,8 +110,20 @@ class Suspects:
             counter = Finding(name, None, scope, counts_loop=True)
             yield Suspect(Note(Severity.LOST, name, advice_for(counter, has_trainer=False)))
         for entry, now, then in (*self._differing, *self._missing_attributes()):
-            if (suspect := self._judge(entry, now, then)) is not None:
+            if (suspect := self._judge(entry, now, then)) is None:
+                continue
+            if not self._is_declared_harmless(entry.key):
                 yield suspect
+            elif not self._same_process:
+                yield replace(suspect, note=replace(suspect.note, severity=Severity.POSSIBLE))
+
+    def _is_declared_harmless(self, key: Key) -> bool:
+        """By a leading underscore in one of the loop's variables, as for a rollback in place."""
+        scope, name = key
+        on_stack = any(
+            scope in (one.scope, one.scope.partition(":")[0]) for one in self._look.loops
+        )
+        return on_stack and name.startswith("_")
 
     def _missing_attributes(self) -> Iterator[tuple[Entry, Reading, Stored]]:
         """Those that training had added to an object.  Only the source has their names."""
@@ -147,8 +156,8 @@ class Suspects:
             note = Note(Severity.LOST, entry.label, _STATE_REMEDY) if entry.item else None
         elif entry.role is Role.SETTING:
             note = self._setting(entry, trained)
-        elif entry.role is Role.GENERATOR and trained and then.digest not in self._generators:
-            note = Note(Severity.LOST, describe(entry.value), _GENERATOR_REMEDY)
+        elif entry.role is Role.GENERATOR and trained and then.digest not in self._digests:
+            note = Note(Severity.LOST, f"the random generator in {entry.key[1]}", _GENERATOR_REMEDY)
             limits = {
                 "if_unused": Severity.UNKNOWN
             }  # it may serve only a library's logs or retries
@@ -201,6 +210,8 @@ class Suspects:
                 severity = Severity.UNKNOWN  # the change may be in the part that was not read
         elif then.digest == then.first:
             return self._set_up(entry, now, name, finding)
+        elif self._has_moved(entry.key, now, then):
+            return None
         elif not (script.ends_steps_itself and name in script.derived):
             carried, limits["if_written"] = self._is_carried(name)
             reseeded = now.holds & Holds.GENERATORS and digest != then.first
@@ -213,7 +224,8 @@ class Suspects:
 
     def _set_up(self, entry: Entry, now: Reading, name: Name, finding: Finding) -> Suspect | None:
         """Training does not change it, but the set-up has given it another value this time."""
-        if not self._is_read(name):
+        of_process = name in self._script.influence.of_process and not now.holds & ~_SCALARS
+        if of_process or not self._is_read(name):
             return None
         if now.holds & Holds.ARRAYS and not self._edited:
             severity = Severity.LOST
@@ -221,9 +233,7 @@ class Suspects:
             severity = Severity.POSSIBLE
         elif self._later_launch:
             severity = Severity.CHANGED
-        elif now.holds & Holds.GENERATORS:
-            severity = Severity.UNKNOWN
-        else:  # integers and strings describe the process: its pid, its port, its first step
+        else:  # integers and strings usually describe the process, as a port does
             computed = now.holds & Holds.FLOATS and not now.holds & Holds.TEXT
             severity = Severity.LOST if computed else Severity.POSSIBLE
         advice = advice_for(finding, has_trainer=self._look.has_trainer)
@@ -249,13 +259,22 @@ class Suspects:
         variable = key if owner is None else owner.variable
         if variable is None or key[0] in self._look.saved:
             return False
-        if variable[0] in script.inside_step or (self._same_process and variable[1][:1] == "_"):
+        if variable[0] in script.inside_step:
             return True
         name = self._name(variable)
         if owner is None or name is None or variable[1] == "self" or _is_code(owner):
             return False
         replaced = any(name in level.may_set for level in script.levels[:1])
         return name not in script.influence.relevant or (replaced and not self._is_read(name))
+
+    def _has_moved(self, key: Key, now: Reading, then: Stored) -> bool:
+        """Whether the script now has the value under another name, and no longer uses this one.
+        That is so for the default in ``session.state.setdefault(key, default)``."""
+        owner = self._look.owners.get(key[0])
+        variable = key if owner is None else owner.variable
+        name = self._name(variable) if variable is not None else None
+        found = bool(now.holds & (Holds.ARRAYS | Holds.GENERATORS)) and then.digest in self._digests
+        return found and name is not None and not self._is_read(name)
 
     def _is_read(self, name: Name) -> bool:
         script = self._script

@@ -27,6 +27,7 @@ from ftrain.runtime.check.digests import (
     tensors_digest,
 )
 from ftrain.runtime.check.live_sample import LiveSampler, PendingSample
+from ftrain.runtime.check.results import ValuesResult
 from ftrain.runtime.check.resume import ResumeObserver
 from ftrain.runtime.features.catalog import RESTART_CHECK
 from ftrain.runtime.features.switches import guarded, is_on
@@ -257,16 +258,16 @@ class RestartCheckObserver(ResumeObserver):
         seen = check.conclusive or self._comparison.suspicious
         self._of_steps = check, seen or check.outcome is not CheckOutcome.UNCHECKED
         self._comparison = None
-        if self.notes is not None:
+        if self.values is not None:
             self._publish()
         for now in self._steps.values():
             self._log.put_step(now)
         if self._sample is not None:
             self._log.put_state(self._sample)
 
-    def _values_compared(self) -> None:
+    def _values_compared(self, values: ValuesResult) -> None:
         if not self._reports:
-            super()._values_compared()
+            super()._values_compared(values)
         with self._lock:
             self._publish()
 
@@ -275,7 +276,8 @@ class RestartCheckObserver(ResumeObserver):
         if self._of_steps is None or self._log is None:
             return
         (steps, compared), self._of_steps = self._of_steps, None
-        self._log.put_result(check := self.with_values(steps, compared=compared))
+        check = self.values.with_steps(steps, compared=compared) if self.values else steps
+        self._log.put_result(check)
         self._result_due = False
         if check.outcome == CheckOutcome.DIFFERS and self._context.config.recovery.check == "stop":
             self._error = RestartDiffersError(

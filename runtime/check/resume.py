@@ -13,9 +13,15 @@ from ftrain.checkpoint.capture.late_tree import SmallState, with_entry
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.recovery.protocol.restart_check import alarm
-from ftrain.runtime.check.comparison import shown
-from ftrain.runtime.check.inventory import VERSION, Inventory, short_digest, stored_entries
+from ftrain.runtime.check.inventory import (
+    VERSION,
+    Inventory,
+    label_digest,
+    short_digest,
+    stored_entries,
+)
 from ftrain.runtime.check.lost_values import Suspect, Suspects
+from ftrain.runtime.check.results import ValuesResult
 from ftrain.runtime.features.catalog import RESTART_CHECK
 from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.generation import note
@@ -27,7 +33,8 @@ from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.values.walker import Budget, Reading, Walker
 
-_NAMES_MAX, _REMEDIES_MAX = 5, 3
+_NO_INVENTORY = "the restored state has no inventory of the script's values"
+_TOO_MANY = "the script has more values than an inventory holds"
 _ENTRY_BYTES = 128  # around the entries of an inventory, at most
 _OVERWRITTEN = "do that before the Session is made, or only `if session.step == 0:`"
 
@@ -42,9 +49,9 @@ class ResumeObserver(StepObserver):
 
     def __init__(self, lifecycle: StepView) -> None:
         super().__init__(lifecycle)
-        self.notes: list[Note] | None = None  # what differs, once that is known
-        self._unchecked = ""  # why the values were not all compared
-        self._count = 0  # of those that were
+        self.values: ValuesResult | None = None  # once it is known
+        self._first = ValuesResult(self._run.training.rank, incomplete=_NO_INVENTORY)
+        self._same_job = False  # the snapshot is of this launch, and of as many ranks
         self._restored: dict[tuple[Severity, str], Reading] = {}
         self._suspects: list[Suspect] | None = None  # None: before the first batch
         self._boundary: tuple[int, int] | None = None  # step and epoch, until the script goes on
@@ -101,96 +108,55 @@ class ResumeObserver(StepObserver):
         run, same_process = self._run, self._run in _inventories
         saved, run.restored_inventory = run.restored_inventory, None
         taken = _inventories.setdefault(run, Inventory()).take(run)
-        self._suspects = suspects = list(self._overwritten())
-        if saved is None or saved.get("step") != run.step:
-            self._unchecked = "the restored state has no inventory of the script's values"
-        elif saved.get("version") != VERSION:
-            self._unchecked = "another release of ftrain has saved the restored state"
-        else:
-            stored = stored_entries(saved["entries"])
-            later = is_later_launch(self._generation.environment, saved["launch"])
-            resized = saved["world_size"] != run.training.world_size
-            self._count = len(stored)
-            suspects += Suspects(
-                taken,
-                stored,
-                later_launch=later and not same_process,
-                same_process=same_process,
-                resized=resized,
-            )
-            if not (taken.complete and saved["complete"]):
-                self._unchecked = "the script has more values than an inventory holds"
+        self._suspects = list(self._overwritten())
+        if saved is None or saved["step"] != run.step or saved.get("version") != VERSION:
+            return
+        stored = stored_entries(saved["entries"])
+        if saved.get("rewound"):
+            restored = {key for key, owner in taken.look.owners.items() if owner.saved}
+            for entry in (one for one in taken.entries if one.key[0] in restored):
+                stored.pop(label_digest(entry.label), None)
+        later = is_later_launch(self._generation.environment, saved["launch"]) and not same_process
+        resized = saved["world_size"] != run.training.world_size
+        self._suspects += Suspects(
+            taken, stored, later_launch=later, same_process=same_process, resized=resized
+        )
+        incomplete = "" if taken.complete and saved["complete"] else _TOO_MANY
+        self._first = ValuesResult(run.training.rank, (), len(stored), incomplete)
+        self._same_job = not (later or resized)
 
     def _overwritten(self) -> Iterable[Suspect]:
         before, self._restored = self._restored, {}
         now = _registered_state(self._run) if before else {}
-        for key in (key for key in before if key in now and before[key].digest != now[key].digest):
-            yield Suspect(Note(key[0], f"{key[1]} as the set-up leaves it", _OVERWRITTEN))
+        keys = [key for key in before if key in now and before[key].digest != now[key].digest]
+        for severity in sorted({severity for severity, _ in keys}):
+            first, *others = (name for one, name in keys if one is severity)
+            subject = f"{first}{f' with {len(others)} more' * bool(others)} as the set-up leaves it"
+            yield Suspect(Note(severity, subject, _OVERWRITTEN))
 
     def _look_again(self) -> None:
-        if self.notes is not None or self._suspects is None:
+        if self.values is not None or self._suspects is None:
             return
         digests = {}
         if labels := {one.label for one in self._suspects if one.label}:
             taken = _inventories[self._run].take(self._run)
             pairs = zip(taken.entries, taken.readings, strict=True)
             digests = {one.label: short_digest(now) for one, now in pairs if one.label in labels}
-        found = (one.after_step(digests.get(one.label)) for one in self._suspects)
-        self.notes = [*(one for one in found if one is not None), *NOTES]
-        self._values_compared()
+        notes = list(
+            filter(None, (one.after_step(digests.get(one.label)) for one in self._suspects))
+        )
+        for one in NOTES:  # nobody changes a job between two of its restarts on purpose
+            by_itself = one.severity is Severity.CHANGED and self._same_job
+            notes.append(replace(one, severity=Severity.UNKNOWN) if by_itself else one)
+        self.values = replace(self._first, notes=notes)
+        self._values_compared(self.values)
 
-    def _values_compared(self) -> None:
-        """:attr:`notes` are known."""
-        check = self.with_values(RestartCheck(0, CheckOutcome.UNCHECKED, ""), compared=False)
+    def _values_compared(self, values: ValuesResult) -> None:
+        check = values.with_steps(RestartCheck(0, CheckOutcome.UNCHECKED, ""), compared=False)
         if check.outcome is CheckOutcome.DIFFERS:
             note(f"warning: {alarm(check)}")
-        elif check.outcome is CheckOutcome.UNCHECKED and self.notes:
+        elif check.outcome is CheckOutcome.UNCHECKED and values.notes:
             self._lifecycle.warn(f"the resumed run may differ: {check.reason}")
-
-    def with_values(self, steps: RestartCheck, *, compared: bool) -> RestartCheck:
-        """The rank's result, from that of its repeated steps, if it has ``compared`` any."""
-        notes = sorted(self.notes or (), key=lambda one: -one.severity)
-        if steps.outcome in (CheckOutcome.EXACT, CheckOutcome.CLOSE):
-            notes = [one for one in notes if one.severity > Severity.POSSIBLE]
-        worst = notes[0].severity if notes else None
-        rank, named = self._run.training.rank, [one for one in notes if one.severity is worst]
-        if worst is Severity.LOST:
-            reason = f"{_names(named)} on rank {rank}"
-            reason += f", and {steps.reason}" if steps.outcome is CheckOutcome.DIFFERS else ""
-            found = CheckOutcome.DIFFERS, reason, _remedies(named)
-        elif worst is Severity.CHANGED:
-            found = CheckOutcome.CHANGED, _names(named), ""
-        elif steps.outcome is CheckOutcome.DIFFERS:
-            cause = f"; also not as before: {_names(notes)}" if notes else ""
-            return replace(steps, remedy=steps.remedy + cause)
-        elif steps.outcome is CheckOutcome.CLOSE and notes:
-            return replace(steps, remedy=f"Later steps may differ, because of {_names(named)}")
-        elif notes:
-            reason = f"{_names(notes)} on rank {rank} may not be as before"
-            reason = (
-                f"{steps.reason}; {reason}"
-                if compared and steps.outcome is CheckOutcome.UNCHECKED
-                else reason
-            )
-            conclusive = steps.conclusive or worst is Severity.UNKNOWN
-            return replace(
-                steps,
-                outcome=CheckOutcome.UNCHECKED,
-                reason=reason,
-                remedy="",
-                conclusive=conclusive,
-            )
-        elif compared:
-            return steps
-        elif self._unchecked or self.notes is None:
-            return replace(
-                steps, reason=", and ".join(filter(None, (steps.reason, self._unchecked)))
-            )
-        else:
-            reason = f"the restored state and {self._count} other values are the same"
-            return replace(steps, outcome=CheckOutcome.EXACT, reason=reason)
-        outcome, reason, remedy = found
-        return replace(steps, outcome=outcome, reason=reason, remedy=remedy, conclusive=True)
 
 
 def _registered_state(run: RunState) -> dict[tuple[Severity, str], Reading]:
@@ -207,13 +173,3 @@ def _registered_state(run: RunState) -> dict[tuple[Severity, str], Reading]:
     parts |= {(Severity.POSSIBLE, name): one for name, one in others.items()}
     walker = Walker(set(map(id, training.optimizers.values())), Budget(items=4096, nbytes=0))
     return dict(zip(parts, walker.of_each(parts.values()), strict=True))
-
-
-def _names(notes: list[Note]) -> str:
-    names = list(dict.fromkeys(one.subject for one in notes))
-    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    return shown(", ".join(names[:_NAMES_MAX])) + more
-
-
-def _remedies(notes: list[Note]) -> str:
-    return "; ".join(map(shown, list(dict.fromkeys(one.remedy for one in notes))[:_REMEDIES_MAX]))

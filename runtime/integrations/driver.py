@@ -240,6 +240,8 @@ class StepDriver:
         assert isinstance(state, PausableState)
         run = self.lifecycle.run
         parts = {k: decode_tree(one, run.training.device) for k, one in before["framework"].items()}
+        if run.restored_inventory is not None:  # it is from after the pause
+            run.restored_inventory["rewound"] = True
         saved["framework"] = state.rewound(saved["framework"], parts)
         if before["rank"] == self.environment.rank:  # an added rank has derived its own
             run.random = decode_tree(before["random"], run.training.device)

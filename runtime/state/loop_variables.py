@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
@@ -18,6 +18,7 @@ from ftrain.runtime.values.objects import is_scripts
 from ftrain.runtime.values.walker import Budget, Change, Reading, Walker
 
 _Key = tuple[object, str]  # the scope, and the name
+Attribute = tuple[object, str]
 _BUDGET = Budget(items=1 << 15, nbytes=1 << 26, elements=256)  # of each variable
 
 
@@ -27,18 +28,20 @@ class LoopVariables:
     def __init__(self) -> None:
         self._names: set[_Key] | None = None
         self._values: dict[_Key, Reading] = {}
+        self._attributes: Sequence[Attribute] = ()
 
-    def remember(self, saved: Iterable[object]) -> None:
-        """A loop begins; ``saved``: the objects that a restore writes to.
+    def remember(self, saved: Iterable[object], attributes: Sequence[Attribute] = ()) -> None:
+        """A loop begins; ``saved``: the objects that a restore writes to, but for ``attributes``.
 
         A name that first appears in a loop is set there before it is read, or a restart would fail.
         """
-        self._values = _read(saved, self._names)
+        self._attributes = attributes
+        self._values = _read(saved, self._names, attributes)
         self._names = set(self._values) if self._names is None else self._names
 
     def compare(self, saved: Iterable[object]) -> dict[str, Change]:
         """The variables that may be read again and are not known to be as they were, by name."""
-        now = _read(saved, self._values.keys())
+        now = _read(saved, self._values.keys(), self._attributes)
         changes = {key: self._values[key].compare(reading) for key, reading in now.items()}
         found = [key for key, change in changes.items() if change is not Change.SAME]
         if found and (frame := next(script_frames(inspect.currentframe()), None)) is not None:
@@ -53,9 +56,11 @@ class LoopVariables:
         return list(self.compare(saved))
 
 
-def _read(saved: Iterable[object], names: Container[_Key] | None) -> dict[_Key, Reading]:
+def _read(
+    saved: Iterable[object], names: Container[_Key] | None, attributes: Iterable[Attribute]
+) -> dict[_Key, Reading]:
     """Without the kept variables, which a restore sets."""
-    found, skipped = {}, {*map(id, saved), *KEPT.held()}
+    found, skipped = dict[_Key, object](), {*map(id, saved), *KEPT.held()}
     for frame in script_frames(inspect.currentframe()):
         skipped.add(id(frame.f_globals))
         for scope, variables in _scopes(frame).items():
@@ -63,6 +68,8 @@ def _read(saved: Iterable[object], names: Container[_Key] | None) -> dict[_Key, 
                 if name[:1] != "_" and (names is None or (scope, name) in names):
                     found[scope, name] = value
     found = {key: value for key, value in found.items() if key not in KEPT.names}
+    for owner, name in attributes:
+        found[id(owner), f"{type(owner).__name__}.{name}"] = vars(owner).get(name)
     walker = Walker(skipped, _BUDGET, follows_code=True, kept=KEPT.names)
     return dict(zip(found, walker.of_each(found.values()), strict=True))
 

@@ -27,6 +27,8 @@ from ftrain.runtime.unsaved.program import (
 
 _EFFECT: Name = ("", "effect")
 _CLOCK: Name = ("", "clock")
+_PROCESS: Name = ("", "process")
+_OF_PROCESS = {"getpid", "getppid", "gethostname", "attempt", "uuid4", "mkdtemp"}
 _CLOCKS = {"time", "perf_counter", "monotonic", "process_time", "now", "utcnow", "default_timer"}
 _LOGGING = {"print", "pprint", "log", "logs", "logger", "logging", "warn", "warning", "echo"}
 _LOGGING |= {"write", "writer", "writerow", "stdout", "stderr", "console", "report", "plt", "plot"}
@@ -77,6 +79,7 @@ class Influence:
                 self._sources[_EFFECT].add((scope.key, "<result>"))
         self.relevant = _reachable(self._sources, _EFFECT)
         self.timers = _reachable(self._assigned, _CLOCK)
+        self.of_process = _reachable(self._assigned, _PROCESS)  # such as the number of the attempt
 
     # ---- statements; ``control`` is what decides whether they run
 
@@ -168,7 +171,8 @@ class Influence:
     def _reads(self, node: ast.AST | None, control: set[Name]) -> set[Name]:
         """What the value of ``node`` is computed from."""
         if node is None or isinstance(node, ast.Constant):
-            return set()
+            counts_restarts = getattr(node, "value", None) == "TORCHELASTIC_RESTART_COUNT"
+            return {_PROCESS} if counts_restarts else set()
         read = set(self._program.names(node, self._scope))
         if isinstance(node, ast.Name):
             return set() if is_self(node) else read
@@ -208,6 +212,7 @@ class Influence:
         trains = name in ("step", "backward") or (not callees and words(name) & _TRAINING)
         if trains and not self._logs(node.func):
             self._sources[_EFFECT] |= read | control
+        read.update([_PROCESS] * (name in _OF_PROCESS))
         return read | {_CLOCK} if name.removesuffix("_ns") in _CLOCKS else read
 
     def _pass(self, given: dict[int | str | None, set[Name]], callee: Scope) -> None:

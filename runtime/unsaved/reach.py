@@ -215,4 +215,4 @@ def _way_of(kind: type) -> _Way:
     )
     if (is_record and holds_state(kind)) or _is_scripts_class(kind):
         return _Way.ATTRIBUTES
-    return _Way.THROUGH if defines(kind, "state_dict") else _Way.NOWHERE
+    return _Way.THROUGH if defines(kind, "state_dict") and holds_state(kind) else _Way.NOWHERE

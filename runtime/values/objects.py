@@ -122,6 +122,11 @@ def class_name(kind: type) -> str:
     return str(vars(type)["__qualname__"].__get__(kind))
 
 
+def is_loader(kind: type) -> bool:
+    """Whether it is torch's ``DataLoader``, or a framework's wrapper of one."""
+    return any(class_name(one).startswith("DataLoader") for one in _MRO(kind))
+
+
 def packages_of(kind: type) -> set[str]:
     """The top-level packages that define the class and its bases."""
     return {module_of(one).partition(".")[0] for one in _MRO(kind)}

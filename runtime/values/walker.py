@@ -25,7 +25,6 @@ import numpy as np
 import torch
 import xxhash
 from torch.nn import Module
-from torch.utils.data import DataLoader
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
@@ -40,6 +39,7 @@ from ftrain.runtime.values.objects import (
     defines,
     generator_state,
     globals_of,
+    is_loader,
     is_scripts,
     items,
     module_of,
@@ -439,7 +439,7 @@ def is_atom(value: object) -> bool:
 def holds_state(kind: type) -> bool:
     """Whether an instance's attributes count.  A loader's position belongs to its iterator."""
     bases = set(map(id, classes(kind)))
-    if id(DataLoader) in bases or not packages_of(kind).isdisjoint({"ftrain", "tqdm"}):
+    if is_loader(kind) or not packages_of(kind).isdisjoint({"ftrain", "tqdm"}):
         return False
     if not bases.isdisjoint(map(id, (SimpleNamespace, Namespace, UserDict, UserList))):
         return True

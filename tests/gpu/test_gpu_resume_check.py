@@ -54,7 +54,7 @@ def test_rounding_is_close_and_lost_values_are_named(tmp_path):
         rounded, copied, dropped = (one["check_reason"] for one in launch.events("incident"))
     assert "of the update" in rounded
     assert copied.startswith("reference on rank 0")
-    assert "a torch.Generator in a library.Dropout" in dropped
+    assert "the random generator in dropout" in dropped
 
 
 @pytest.mark.emulated_only  # it counts synchronizations

@@ -116,7 +116,7 @@ def as_a_user(request, *arguments, **options):
     return killed(*arguments, snapshots=(), **options)
 
 
-def with_bad_batches(folder, script, *tokens, faults=(), code=0, checks="unchecked", **options):
+def with_bad_batches(folder, script, *tokens, faults=(), code=0, checks=None, **options):
     """The decisions about failed steps in one launch, and what it showed.
 
     The restart check compares neither a replay nor steps that are skipped.

@@ -48,7 +48,7 @@ def test_a_surviving_trainer_goes_on_and_its_callbacks_see_no_discarded_step(tmp
     kills = [drain, ["accumulation", 17], ["evaluating", 20]]
     tokens = "--nproc-per-node=1", "--local-nodes=2", "--spares=1", "launch.stop_grace_s=600"
     tokens += "recovery.in_place=true", "launch.drain=true", "detection.node_failures_max=0"
-    options = {"in_place": True, "drain": drain, "checks": ["unchecked", "exact", "exact"]}
+    options = {"in_place": True, "drain": drain, "checks": ["exact"] * 3}
     assert killed(tmp_path, JOB, kills, *tokens, "snapshot.slots=8", **options) == reference[0]
     incidents = [one for one in rows(tmp_path / "run/events.jsonl") if one["kind"] == "incident"]
     assert [one["new_ranks"] for one in incidents] == [[1], [1], []]

@@ -40,16 +40,16 @@ def disturbed():
     """Returns the number of steps, once the third generation's interval has changed too."""
     generation = len(list(Path().glob("killed-*")))
     session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6)
-    page, intervals, pause_s = session._lifecycle.generation.page, [1], 0.0
+    page, _intervals, pause_s = session._lifecycle.generation.page, [1], 0.0
     for step, _ in session.steps():
-        if page[Word.SNAPSHOT_EVERY] not in (0, intervals[-1]):
-            intervals.append(page[Word.SNAPSHOT_EVERY])
-        changed = len(intervals) > (2 if generation == 0 else 1) and page[Word.PARITY_STEP] > 1
+        if page[Word.SNAPSHOT_EVERY] not in (0, _intervals[-1]):
+            _intervals.append(page[Word.SNAPSHOT_EVERY])
+        changed = len(_intervals) > (2 if generation == 0 else 1) and page[Word.PARITY_STEP] > 1
         if changed and rank == 1 and generation < 2:
-            Path(f"killed-{generation}").write_text(str(intervals))
+            Path(f"killed-{generation}").write_text(str(_intervals))
             os.kill(os.getppid() if generation else os.getpid(), signal.SIGKILL)
             time.sleep(600)  # a rank ends with its agent
-        pause_s += 0.002 * (len(intervals) == 2)  # slower steps call for a shorter interval
+        pause_s += 0.002 * (len(_intervals) == 2)  # slower steps call for a shorter interval
         time.sleep(pause_s)
         done = torch.tensor(float(changed and generation == 2), device=device)
         dist.all_reduce(done)

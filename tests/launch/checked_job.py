@@ -113,12 +113,11 @@ def run(attempts, *, noise=0.0, device="cpu", logs=True, steps=3, offset=2, eage
     state, scaler, kernels = session.state, objects["scaler"], torch.Generator()
     kernels.seed()
     state["starts"], state["pid"] = state.get("starts", 0) + 1, os.getpid()
-    weight, shown, count = 1.0, 0.0, 0
+    weight, shown = 1.0, 0.0
     for step, (x, y) in session.steps():
         weight = 0.5 * weight if "local" in attempts else 1.0
         loss = (trained(x.to(device)) - y.to(device)).square().mean() * np.random.uniform(0.5, 1)
-        count += "count" in attempts  # it matters only in a later step
-        scaler.scale(loss * (0.1 + weight + count // 100)).backward()
+        scaler.scale(loss * (0.1 + weight + 0.005 * (flaw == "scaled"))).backward()
         for parameter in model.parameters() if noise else ():
             parameter.grad *= 1 + noise * torch.randn(parameter.shape, generator=kernels).to(device)
         scaler.step(optimizer)

@@ -39,7 +39,7 @@ def test_an_error_in_each_feature_turns_it_off_with_one_warning(tmp_path, plain)
     options = {"script": JOB, "arguments": ["broken"], "failed_features": tuple(OPTIONAL)}
     tokens = "--attach", "--local-nodes=1:2"
     launch = run_launch(tmp_path, *tokens, checks="unchecked", **options)
-    assert launch.events("incident")[0]["check_reason"] == "the check failed"
+    assert launch.events("incident")[0]["check_reason"] == "the check has failed on rank 0"
     assert result(tmp_path)["digest"] == plain
     warnings = Counter(found[1] for found in FAILED_FEATURE.finditer(launch.shown))
     assert warnings == dict.fromkeys(OPTIONAL, 1) | {"restart_check": 2}  # once in each attempt

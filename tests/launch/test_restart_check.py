@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -63,11 +64,13 @@ def test_each_component_that_is_not_restored_is_noticed(tmp_path, capsys, interv
 
 @pytest.mark.slow
 def test_rounding_is_close_and_still_hides_no_lost_state(tmp_path):
-    attempts = ["mean", "count", "", "exp_avg_sq", "average"]
-    checks = ["close"] * 2 + ["differs"] * 2
+    attempts = ["", "", "scaled", "exp_avg_sq", "average"]
+    checks = ["close", "unchecked", "differs", "differs"]
     with launched(tmp_path, source(attempts, noise=1e-3), NONE_SKIPPED, checks=checks) as launch:
         assert launch.wait() == 0
-        assert "Later steps may differ, because no snapshot holds count" in launch.shown
+        rounded, scaled = (one["check_reason"] for one in launch.events("incident")[:2])
+    assert 1e-4 < float(re.search(r"differs by (\S+) of the update", rounded)[1]) < 1e-2
+    assert "its errors have a direction" in scaled
 
 
 STOPS_THE_COORDINATOR = """
@@ -104,7 +107,7 @@ def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_pat
     with launched(tmp_path, source(["local", "local"]), *options, checks="differs") as launch:
         assert launch.wait() == 2
         assert "the restart is not exact, and recovery.check is stop" in launch.shown
-        assert "use ftrain.keep() for " in launch.shown
+        assert "add ftrain.keep(lambda: weight)" in launch.shown
         assert launch.events("published")[-1]["version"]["epoch"] == 1
 
 
@@ -122,7 +125,7 @@ def test_long_intervals_are_checked_by_a_sample_of_the_state_without_a_loss(tmp_
     """The kills come in steps 12, 24, …; the one in step 60 follows its snapshot directly."""
     attempts = ["", "", "exp_avg", "random", "scheduler", "", "exp_avg_sq", ""]
     script = source(attempts, logs=False, steps=12, offset=0, eager=(1, 3, 6))
-    checks = ["exact", "differs", "differs", "differs", "unchecked", "differs", "exact"]
+    checks = ["exact", "differs", "differs", "differs", "exact", "differs", "exact"]
     with launched(
         tmp_path, script, "--nproc-per-node=2", "snapshot.every_steps=10", checks=checks
     ) as launch:
@@ -147,8 +150,11 @@ def test_a_restart_from_a_checkpoint_is_checked_too(tmp_path):
 )
 @pytest.mark.parametrize(("noise", "outcome"), [(0.0, "exact"), (1e-3, "close")])
 def test_a_correct_script_never_differs(tmp_path, restarts, noise, outcome):
-    """It has timers, a count of its starts, and logs a running mean that it does not save."""
-    script = source(["mean"] * (restarts + 1), noise=noise)
+    """It has timers, a count of its starts, and a running mean that it does not save.
+
+    Rounding shows only if it logs the loss itself.
+    """
+    script = source(["" if noise else "mean"] * (restarts + 1), noise=noise)
     with launched(
         tmp_path, script, "--local-nodes=2", NONE_SKIPPED, checks=[outcome] * restarts
     ) as launch:

@@ -40,7 +40,7 @@ def test_one_warning_for_each_launch(tmp_path):
         assert "add: ftrain.keep(lambda: (upcoming, updates))" in launch.shown
         assert [path.read_text() for path in tmp_path.glob("known?")] == ["upcoming updates"] * 2
     edited = SCRIPT.format(steps=24).replace("    upcoming = torch.randn(8, 4)\n", "")
-    with launched(tmp_path, edited, "--nproc-per-node=2") as launch:
+    with launched(tmp_path, edited, "--nproc-per-node=2", resume_differs=True) as launch:
         assert launch.wait() == 0
         assert launch.shown.count("may change the results: updates\n") == 1
     assert [one.read_text() for one in launch.run_dir.glob("state/unsaved/*")] == ["updates"]
@@ -50,14 +50,14 @@ IN_PLACE = """
 import torch, ftrain
 def main():
     model, seen = torch.nn.Linear(4, 1), []
-    model.calls = torch.zeros(())
+    _calls = torch.zeros(())
     optimizer = torch.optim.AdamW(model.parameters())
     session = ftrain.Session(model=model, optimizer=optimizer, total_steps=16)
     ftrain.keep(lambda: seen)
     for step, _ in session.steps():
         seen.append(step)
-        model.calls += 1
-        (model(torch.ones(4)).sum() / len(seen) / model.calls.item()).backward()
+        _calls += 1
+        (model(torch.ones(4)).sum() / len(seen) / _calls.item()).backward()
         optimizer.step()
     assert seen == list(range(16)), seen
 main()
@@ -69,7 +69,7 @@ def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp
     with launched(tmp_path, IN_PLACE, "faults.schedule=[{kind:nan_once,at_step:8}]") as launch:
         assert launch.wait() == 0
         assert "Rolled back in place" in launch.shown
-        assert launch.shown.count("may change the results: model.calls\n") == 1
+        assert launch.shown.count("may change the results: _calls\n") == 1
 
 
 @pytest.mark.slow

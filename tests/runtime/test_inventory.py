@@ -3,7 +3,6 @@
 Scripts run in this process.  The reference is the same script without an interruption.
 """
 
-import gc
 import re
 import runpy
 import sys
@@ -25,7 +24,6 @@ def named(shown):
 def resumed(run, source, then=None):
     """The output of the second of two launches."""
     run(HEAD + source, steps=9)
-    gc.collect()  # a new process would not have its generators
     return run(HEAD + (then or source))[2]
 
 
@@ -98,7 +96,7 @@ def test_timers_handles_logs_and_temporaries_are_not_named(run, source):
 
 LIBRARY = """
 import sys
-library = types.ModuleType("library")
+library = sys.modules["library"] = types.ModuleType("library")
 exec("""
 LIBRARY += repr("""
 import torch
@@ -109,6 +107,9 @@ class CudaRNGStatesTracker:
         generator = torch.Generator().set_state(self.states["dropout"])
         number, self.states["dropout"] = torch.rand((), generator=generator), generator.get_state()
         return number
+_TRACKER = CudaRNGStatesTracker()
+def draw():
+    return _TRACKER.draw()
 class Noise:
     def __init__(self):
         self.generator = torch.Generator().manual_seed(5)
@@ -170,12 +171,12 @@ LOST = {
     ),
     "a generator in a library": (
         LIBRARY + loop("noise = library.Noise()", "scale = noise.draw()"),
-        "a torch.Generator in a library.Noise",
+        "the random generator in noise",
         "state_dict()",
     ),
     "a library's tracker of generator states": (
-        LIBRARY + loop("noise = library.CudaRNGStatesTracker()", "scale = noise.draw()"),
-        "a library.CudaRNGStatesTracker",
+        LIBRARY + loop(inside="scale = library.draw()"),
+        "the random generator in library._TRACKER",
         "state_dict()",
     ),
 }
@@ -183,7 +184,8 @@ LOST = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", LOST)
-def test_what_is_lost_is_named_with_a_remedy(run, case):
+def test_what_is_lost_is_named_with_a_remedy(run, case, monkeypatch):
+    monkeypatch.setitem(sys.modules, "library", None)
     source, name, remedy = LOST[case]
     shown = resumed(run, source)
     assert named(shown) == {name}

@@ -92,12 +92,12 @@ def test_registered_stages_equal_plain_pytorch_through_kills_and_a_stop(tmp_path
 
 @pytest.mark.slow
 def test_a_restart_without_the_new_optimizer_is_never_called_exact(tmp_path):
-    with launched(tmp_path, HEAD + UNREGISTERED, checks=["unchecked", "differs"]) as launch:
+    with launched(tmp_path, HEAD + UNREGISTERED, checks=["differs", "differs"]) as launch:
         assert launch.wait() == 0
         assert restored_steps(launch) == [6, 12]
         assert f"step 4 trains the model with an optimizer (SGD) {WARNING}" in launch.shown
         assert "step 12 is restored without the SGD" in launch.shown
-        assert "no snapshot holds the SGD" in launch.events("incident")[0]["check_reason"]
+        assert launch.events("incident")[0]["check_reason"] == "optimizer on rank 0"
     assert saved_steps(launch.run_dir) == [20]
 
 

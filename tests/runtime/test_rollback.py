@@ -25,7 +25,7 @@ def launched(tmp_path, monkeypatch):
         optimizer = torch.optim.SGD(model.parameters())
         session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=4)
         generation = session._lifecycle.generation
-        formation = SimpleNamespace(snapshots=True)
+        formation = SimpleNamespace(snapshots=True, launch="")
         context = SimpleNamespace(smp_socket="there", step_holds=False, formation=formation)
         generation.environment = SimpleNamespace(
             context=context, config=generation.environment.config
@@ -154,6 +154,18 @@ def test_a_changed_attribute_of_a_module_rules_out_earlier_steps(launched):
             optimizer.step()
             reachable.append([rollback.can_return_to(one) for one in (2, 3)])
     assert reachable[1:] == [[True, True], [False, False], [False, True]]
+
+
+def test_a_modules_tensor_that_is_no_buffer_is_an_obstacle(launched):
+    model = torch.nn.Linear(1, 1)
+    model.calls = torch.zeros(())
+    session, optimizer = launched(model, range(4))
+    with session:
+        for _ in session.steps():
+            model.calls += 1
+            optimizer.step()
+            obstacle = session._lifecycle.rollback.obstacle()
+    assert obstacle == "its loop changes the variable `Linear.calls`, which is not saved"
 
 
 def test_held_values_are_refilled_and_later_ones_replaced():

@@ -114,8 +114,9 @@ def advance(ahead):
 
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(model)
-rngs = [numpy.random.default_rng(dist.get_rank()) for _ in range(2)]
-first, plain = (Ahead(torch.ones(130_000, 8), rng) for rng in rngs)
+first, plain = (
+    Ahead(torch.ones(130_000, 8), numpy.random.default_rng(dist.get_rank())) for _ in range(2)
+)
 session = make(16)
 ahead = session.state.setdefault("ahead", first)
 for _ in session.steps():

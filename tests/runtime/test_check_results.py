@@ -1,0 +1,43 @@
+"""How a rank's inventory and its repeated steps make one result."""
+
+import pytest
+
+from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
+from ftrain.recovery.protocol.restart_check import combined
+from ftrain.runtime.check.results import ValuesResult
+from ftrain.runtime.state.resume_notes import Note, Severity
+
+
+def result(severity, steps, incomplete=""):
+    """``steps``: None if nothing was repeated."""
+    notes = [Note(Severity[severity], "value", "keep it")] if severity else []
+    check = RestartCheck(1, CheckOutcome(steps or "unchecked"), "step", state_compared=bool(steps))
+    return ValuesResult(3, notes, 9, incomplete).with_steps(check, compared=bool(steps))
+
+
+@pytest.mark.parametrize(
+    ("severity", "outcomes"),
+    [
+        ("", "exact exact close unchecked differs"),
+        ("POSSIBLE", "unchecked exact close unchecked differs"),
+        ("UNKNOWN", "unchecked unchecked close unchecked differs"),
+        ("CHANGED", "changed exact close changed differs"),
+        ("LOST", "differs differs differs differs differs"),
+    ],
+)
+def test_each_finding_with_each_result_of_the_steps(severity, outcomes):
+    found = [result(severity, one) for one in (None, "exact", "close", "unchecked", "differs")]
+    assert [one.outcome for one in found] == outcomes.split()
+    if severity in ("UNKNOWN", "LOST"):
+        assert all("value" in one.reason + one.remedy for one in found)
+
+
+def test_an_incomplete_inventory_alone_is_not_exact():
+    assert result("", None, "too many").outcome == "unchecked"
+
+
+@pytest.mark.parametrize(
+    ("severity", "outcome"), [("POSSIBLE", "exact"), ("UNKNOWN", "unchecked"), ("LOST", "differs")]
+)
+def test_other_ranks_same_state_does_not_hide_a_new_nodes_loss(severity, outcome):
+    assert combined([result("", "exact"), result(severity, None)]).outcome == outcome
