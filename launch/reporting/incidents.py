@@ -143,9 +143,8 @@ class ResumeRecord:
     @property
     def line(self) -> str:
         """For the terminal."""
-        return f"step {self.step}: resumed." + (
-            f" Check: {_outcome(self.check)}." if self.check else ""
-        )
+        check = f" Check: {self.check.outcome} ({self.check.reason})." if self.check else ""
+        return f"step {self.step}: resumed.{check}"
 
     @property
     def warning(self) -> str:

@@ -104,7 +104,7 @@ def tensor_difference(
 class Errors:
     """Of a step's second run, beyond the rounding of each tensor's own type."""
 
-    size: float  # the median relative to the update, of the kind of tensor with the largest
+    size: float  # the median relative to the update, of the kind of changed tensor with the largest
     biased: (
         bool  # one kind has moved further than the first time, or less far, too often for chance
     )
@@ -123,7 +123,8 @@ def measure_errors(
             error, change = _error_and_change(start, old, new)
             moved = old.double() - (0.0 if start is None else start.double())
             direction = ((new.double() - old.double()) * moved).sign().nan_to_num(0.0)
-            ratios[_kind(segment.name)].append(_ratios(error * direction, change))
+            if direction.any():
+                ratios[_kind(segment.name)].append(_ratios(error * direction, change))
     kinds = [one for one in map(torch.cat, ratios.values()) if len(one)]
     excesses = (one.sign().sum().abs() / one.count_nonzero().clamp(min=1).sqrt() for one in kinds)
     return Errors(

@@ -35,6 +35,7 @@ from ftrain.runtime.values.walker import Holds, Reading, closure_scope
 
 _TIMES = {"time", "times", "timer", "clock", "elapsed", "duration", "seconds", "secs", "sec", "ms"}
 _TIMES |= {"ns", "dt", "latency", "speed", "throughput", "deadline", "timestamp"}
+_ADAPTED = {"torchtitan"}  # its adapter saves its state; the other trainers are not looked into
 _CLOCK_DISTANCE_S = 30 * 24 * 3600
 _SCALARS = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT
 _PARTLY_READ = Holds.SAMPLED | Holds.UNREAD
@@ -254,8 +255,10 @@ class Suspects:
         return of_library and name not in self._script.program.bindings
 
     def _is_private(self, key: Key) -> bool:
-        """Whether it is reached through a variable that does not last or does not matter."""
+        """Whether it is a trainer's own, or in a variable that does not last or does not matter."""
         owner, script = self._look.owners.get(key[0]), self._script
+        if self._module_of(key).partition(".")[0] in _ADAPTED:
+            return True
         variable = key if owner is None else owner.variable
         if variable is None or key[0] in self._look.saved:
             return False

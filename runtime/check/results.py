@@ -9,7 +9,7 @@ from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.runtime.check.comparison import shown
 from ftrain.runtime.state.resume_notes import Note, Severity
 
-_NAMES_MAX, _REMEDIES_MAX = 5, 3
+_NAMES_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class ValuesResult:
         if lost:
             reason = f"{_names(lost)} on rank {self.rank}"
             reason += f", and {steps.reason}" if steps.outcome is CheckOutcome.DIFFERS else ""
-            remedies = list(dict.fromkeys(one.remedy for one in lost))[:_REMEDIES_MAX]
+            remedies = list(dict.fromkeys(one.remedy for one in lost))[:_NAMES_MAX]
             return _conclusive(steps, CheckOutcome.DIFFERS, reason, "; ".join(map(shown, remedies)))
         doubts = [*unknown, *possible]
         if steps.outcome is CheckOutcome.DIFFERS:

@@ -109,6 +109,8 @@ class ResumeObserver(StepObserver):
         saved, run.restored_inventory = run.restored_inventory, None
         taken = _inventories.setdefault(run, Inventory()).take(run)
         self._suspects = list(self._overwritten())
+        if not run.step:
+            self._first = replace(self._first, incomplete="the job has started again from step 0")
         if saved is None or saved["step"] != run.step or saved.get("version") != VERSION:
             return
         stored = stored_entries(saved["entries"])

@@ -79,6 +79,7 @@ class TitanAdapter:
         )
         modules = (module for part in parts for module in part.modules())
         KEPT.names.update((id(module), name) for module in modules for name in _STEP_COUNTS)
+        KEPT.names.add((id(engine), "loss"))  # each step sets it before it reads it
         self._lifecycle = lifecycle = driven(session)
         lifecycle.enters_skips = True
         lifecycle.skips.batches_of = lambda step: self._microbatches

@@ -224,7 +224,7 @@ def _message(
         return f"{what}: the new schedule applies after one more step at {rates}"
     return (
         f"{what}, but the saved values were restored, with {rates}: {_OVERRIDE} to train with the "
-        "new ones"
+        "new ones, unless the loop sets them in each step"
     )
 
 

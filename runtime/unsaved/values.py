@@ -248,7 +248,7 @@ def _saved(run: RunState, layers: list[Module]) -> set[int]:
 
 def _inside(root: object) -> set[int]:
     """The ids of an object and of its first parts, four levels deep."""
-    found, level = {id(root)}, [root]
+    found, level = set[int]() if root is None else {id(root)}, [root]
     for _ in range(4):
         inside = ([*items(one, _DATA_ITEMS_MAX)[1], *_parts(one)] for one in level)
         objects = (value for values in inside for value in values if not is_atom(value))

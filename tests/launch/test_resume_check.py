@@ -29,7 +29,7 @@ def test_a_new_launch_is_exact_or_changed_or_names_what_it_lost(tmp_path, capsys
     assert results(run(tmp_path, stop_at=4), "resume") == []
     second = run(tmp_path, stop_at=0)
     assert [check for check, _ in results(second, "resume")] == ["exact"]
-    assert "resumed. Check: exact." in second.shown
+    assert "resumed. Check: exact (the restored state and " in second.shown
     edited = run(tmp_path, stop_at=0, weight="0.05")
     assert results(edited, "resume") == [("changed", "weight, the command")]
     assert "NOT EXACT" not in edited.shown

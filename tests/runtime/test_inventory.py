@@ -76,6 +76,13 @@ HARMLESS_TOO = {
     "a copy from before the Session": loop(
         "reference = copy.deepcopy(model)", "scale = reference(batch).item()"
     ),
+    "a checkpoint of its own": loop(
+        "checkpoint = None",
+        end="if step % 4 == 3:\n    checkpoint = {'model': model.state_dict(), 'step': step}\n"
+        "    torch.save(checkpoint, RUN_DIR + '.pt')",
+    )
+    .replace("make()", "make(data=None)")
+    .replace("model(batch)", "model(data[0])"),
     "a hook that only records": loop(
         "seen = []\nmodel.layer.register_forward_hook(lambda _, x, y: seen.append(y.sum().item()))",
         end="print(seen)",
