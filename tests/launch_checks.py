@@ -20,6 +20,7 @@ _BUGS = re.compile(
 # ftrain may go back one update for the check, unless that snapshot's checkpoint is published first.
 EXACT_IF_REPEATED = "exact if repeated"
 _INTERRUPTED = ("another failure came first", "the job ended first")
+_INTERRUPTED += ("no repeated step was compared before the ranks ended",)
 
 
 @dataclass
@@ -97,16 +98,16 @@ def verdicts_for(incident, formations, update_steps):
         return {"unchecked"}
     if restore["version"] and (restore["epoch"] or restore["version"]["epoch"]) not in formations:
         return {"exact", "changed", "unchecked"}  # of an earlier launch, maybe with other options
+    interrupted = any(why in incident["check_reason"] for why in _INTERRUPTED)
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
     if before and {size for *_, size in before} != {size for *_, size in after}:
         took_a_step = restore["version"] and "no step was left" not in incident["check_reason"]
-        interrupted = {"unchecked"} if incident["check_reason"] in _INTERRUPTED else set()
-        return {"changed", *interrupted} if took_a_step else {"unchecked"}
+        return {"changed", *["unchecked"] * interrupted} if took_a_step else {"unchecked"}
     # The newest update's fingerprint may have been lost with the ranks.
     comparable = before & after and _comparable_steps(incident, formations) > update_steps
     if comparable:  # the ranks may have no fingerprints from before their own first step
         comparable = _restored_step(formations[incident["epoch"]]) <= _restored_step(incident)
-    if comparable and not restore["unchecked"] and incident["check_reason"] not in _INTERRUPTED:
+    if comparable and not restore["unchecked"] and not interrupted:
         return {"exact"}
     return {"exact", "unchecked"}
 

@@ -106,6 +106,7 @@ class RestartCheck:
     same_data: bool | None = None  # None: unknown
     state_compared: bool = False  # and not only batches and losses
     conclusive: bool = False  # it holds even if the other ranks have computed the same state
+    provisional: bool = False  # from the inventory; it stands if no repeated step gets compared
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -501,7 +501,7 @@ class RankRunner:
             if self.group.parking and self.group.left_loop:
                 self._machine.cannot_park(self.group.epoch)
             if not self.group.checked and (check := self.group.check()) is not None:
-                self.group.checked = True
+                self.group.checked = not check.provisional
                 self._machine.checked(check)
         progress = self.group.progress() if self.group is not None else None
         if progress is None or self._killing:

@@ -88,13 +88,14 @@ class CheckedIncidents:
         if (waiting := self._waiting) is None:
             return
         results = self._results()
-        if why or not results:  # first, so that a replacement node's reason doesn't hide it
+        unreported = not waiting.nodes or len(results) < len(waiting.nodes)
+        if unreported:  # first, so that a replacement node's reason doesn't hide it
             missing = RestartCheck(waiting.epoch, CheckOutcome.UNCHECKED, why, conclusive=True)
             results.insert(0, missing)
         self._waiting = None
         if waiting.record is not None:
             self._publish(replace(waiting.record, check=combined(results)))
-        elif waiting.resume is not None and len(results) > bool(why):  # else it has taken no step
+        elif waiting.resume is not None and len(results) > unreported:  # else it has taken no step
             self._publish(replace(waiting.resume, check=combined(results)))
         self._files.submit(self._remove)
 
@@ -105,7 +106,7 @@ class CheckedIncidents:
 
     def _is_complete(self) -> bool:
         assert self._waiting is not None
-        return len(self._results()) == len(self._waiting.nodes)
+        return sum(not one.provisional for one in self._results()) == len(self._waiting.nodes)
 
     def _store(self, content: bytes) -> None:
         with suppress(OSError):  # on a full disk the record stays in memory

@@ -92,6 +92,7 @@ def combined(checks: Collection[RestartCheck]) -> RestartCheck:
     A rank without the fingerprint of its state may see only that a batch or a logged loss differs,
     or nothing at all.  That is harmless if every rank with such a fingerprint has the same bits.
     """
+    provisional = any(one.provisional for one in checks)
     of_state = [one for one in checks if one.state_compared]
     if of_state and all(one.outcome == CheckOutcome.EXACT for one in of_state):
         checks = [one for one in checks if one.state_compared or one.conclusive]
@@ -105,7 +106,10 @@ def combined(checks: Collection[RestartCheck]) -> RestartCheck:
         ),
     )
     known = {one.same_data for one in checks} - {None}
-    return replace(worst, same_data=all(known) if known else None, state_compared=bool(of_state))
+    same_data = all(known) if known else None
+    return replace(
+        worst, same_data=same_data, state_compared=bool(of_state), provisional=provisional
+    )
 
 
 def alarm(check: RestartCheck) -> str:

@@ -101,6 +101,8 @@ class RestartCheckObserver(ResumeObserver):
         self._finish_snapshot()
         now = StepFingerprint(step, lifecycle.skipping, batch_digest(lifecycle.batch))
         with self._lock:
+            if not self._steps and self._result_due:
+                self._publish_provisional()
             self._steps[step] = now
             self._steps.pop(step - _OPEN_STEPS, None)
             self._take(now, lambda comparison: comparison.step_began(now))
@@ -270,6 +272,13 @@ class RestartCheckObserver(ResumeObserver):
             super()._values_compared(values)
         with self._lock:
             self._publish()
+
+    def _publish_provisional(self) -> None:
+        """For the case that another failure comes before the first update is compared."""
+        if (values := self.provisional()) is not None and self._log is not None:
+            why = "no repeated step was compared before the ranks ended"
+            steps = RestartCheck(self._context.epoch, CheckOutcome.UNCHECKED, why, provisional=True)
+            self._log.put_result(values.with_steps(steps, compared=False))
 
     def _publish(self) -> None:
         """Once, after the steps' result is known."""

@@ -144,14 +144,19 @@ class ResumeObserver(StepObserver):
             taken = _inventories[self._run].take(self._run)
             pairs = zip(taken.entries, taken.readings, strict=True)
             digests = {one.label: short_digest(now) for one, now in pairs if one.label in labels}
-        notes = list(
-            filter(None, (one.after_step(digests.get(one.label)) for one in self._suspects))
-        )
+        found = (one.after_step(digests.get(one.label)) for one in self._suspects)
+        self.values = self._result([one for one in found if one is not None])
+        self._values_compared(self.values)
+
+    def provisional(self) -> ValuesResult | None:
+        """What is known before the first update, unless that update has to decide."""
+        return self._result([]) if self._suspects == [] else None
+
+    def _result(self, notes: list[Note]) -> ValuesResult:
         for one in NOTES:  # nobody changes a job between two of its restarts on purpose
             by_itself = one.severity is Severity.CHANGED and self._same_job
             notes.append(replace(one, severity=Severity.UNKNOWN) if by_itself else one)
-        self.values = replace(self._first, notes=notes)
-        self._values_compared(self.values)
+        return replace(self._first, notes=notes)
 
     def _values_compared(self, values: ValuesResult) -> None:
         check = values.with_steps(RestartCheck(0, CheckOutcome.UNCHECKED, ""), compared=False)

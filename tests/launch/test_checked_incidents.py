@@ -94,3 +94,16 @@ def test_an_interrupted_check_says_so_unless_a_node_has_compared(coordinator, ou
     incidents.flush("another failure came first")
     (record,) = published
     assert (record.check.outcome, record.check.reason) == (outcome, reason)
+
+
+@pytest.mark.parametrize(("reporting", "outcome"), [([0], "unchecked"), ([0, 1], "exact")])
+def test_provisional_results_count_only_after_an_interruption(coordinator, reporting, outcome):
+    start, published = coordinator
+    incidents = start()
+    incidents.add(RECORD, [0, 1])
+    for node in reporting:
+        one = report(node, "exact", of_state=False)
+        incidents.hear(replace(one, check=replace(one.check, provisional=True)))
+    assert published == []
+    incidents.flush("another failure came first")
+    assert [record.check.outcome for record in published] == [outcome]
