@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
+from itertools import islice
 from types import FunctionType
 from typing import Any
 
@@ -233,10 +234,10 @@ def _settings(look: Look) -> Iterator[Entry]:
     """Such as the rates of all dropout layers, and whether they are in training mode."""
     found: dict[tuple[type, str], list[Any]] = defaultdict(list)
     for layer in look.layers:
-        held = vars(layer)
-        for name in () if id(layer) in look.owners else held.keys() - MODULE_ATTRIBUTES:
-            if is_atom(held[name]) and (id(layer), name) not in KEPT.names:
-                found[type(layer), name].append(held[name])
+        if id(layer) not in look.owners:  # Module.__init__ has set torch's attributes first
+            for name, value in islice(vars(layer).items(), len(MODULE_ATTRIBUTES), None):
+                if is_atom(value) and (id(layer), name) not in KEPT.names:
+                    found[type(layer), name].append(value)
     for (kind, name), values in found.items():
         yield Entry(f"{class_name(kind)}.{name}", Role.SETTING, values, (None, name))
     modes = bytes(bool(vars(layer).get("training")) for layer in look.layers)

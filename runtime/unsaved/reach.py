@@ -86,7 +86,8 @@ class Reach:
         for name, one in {**registered, "the loader": look.loader}.items():
             self._through(Owner(one, saved=True, label=name), 0)
         for number, layer in enumerate(look.layers):
-            self._add_hooks(layer, f"layer {number}")
+            if any(map(vars(layer).get, _HOOKS)):
+                self._add_hooks(layer, f"layer {number}")
         while self._pending:
             if len(look.values) > VALUES_MAX or len(self._seen) > 4 * VALUES_MAX:
                 self.complete = False
