@@ -18,6 +18,7 @@ _BUGS = re.compile(
 )
 # As an expected verdict: exact if a step is repeated, else unchecked. After a kill at a snapshot,
 # ftrain may go back one update for the check, unless that snapshot's checkpoint is published first.
+ANY_CHECKS = "any"  # the test judges them itself
 EXACT_IF_REPEATED = "exact if repeated"
 _INTERRUPTED = ("another failure came first", "the job ended first")
 _INTERRUPTED += ("no repeated step was compared before the ranks ended",)
@@ -72,7 +73,7 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
                 repeated.append(event["steps_recomputed"])
                 right = verdicts_for(event, formations, expected.update_steps)
                 assert expected.checks is not None or event["check"] in right, event["text"]
-    if (checks := expected.checks) is not None:
+    if (checks := expected.checks) not in (None, ANY_CHECKS):
         right = [checks] * len(verdicts) if isinstance(checks, str) else list(checks)
         for index, steps in enumerate(repeated[: len(right)]):
             if right[index] == EXACT_IF_REPEATED:

@@ -1,7 +1,11 @@
 """New launches and new nodes have no fingerprints, and are checked against the inventory."""
 
+import re
+
 import lossy_job
 import pytest
+from generated_scripts import Case
+from launch_checks import ANY_CHECKS
 from launching import Launch, wait_for
 
 from ftrain.launch.cli import main
@@ -47,3 +51,18 @@ def test_a_new_node_names_what_only_its_rank_had(tmp_path):
     launch = run(tmp_path, *tokens, loses="best", stop_at=12, checks=["differs"])
     assert results(launch, "incident") == [("differs", "best on rank 1")]
     assert "in main(), add ftrain.keep(lambda: best)" in launch.shown
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(40))
+def test_hidden_state_is_named_after_a_kill_whenever_the_result_differs(tmp_path, seed):
+    script = Case.draw(seed).write(tmp_path, "helpers")
+    weights = []
+    for run_dir, faults in (("whole", ()), ("killed", ("faults=kill_rank", "faults.at_step=8"))):
+        options = {"script": script, "run_dir": run_dir, "env": {"STEPS": "14"}}
+        with Launch(tmp_path, *faults, checks=ANY_CHECKS, **options) as launch:
+            assert launch.wait() == 0
+        weights += re.findall(r"WEIGHTS (.*)", launch.shown)
+    (incident,) = launch.events("incident")
+    assert weights[0] == weights[1] or incident["check"] in ("differs", "unchecked")
+    assert weights[0] == weights[1] or "hidden" in launch.shown.partition("Check:")[2]
