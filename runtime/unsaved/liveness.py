@@ -21,6 +21,7 @@ from ftrain.runtime.unsaved.program import (
 
 _RESETS = {"clear", "zero_", "fill_", "fill", "copy_", "seed", "manual_seed", "reset"}
 _RESETS |= {"normal_", "uniform_", "set_state", "setstate", "load_state_dict"}
+_FILLS_FIRST_ARGUMENT = {"all_gather_into_tensor", "reduce_scatter_tensor", "all_to_all_single"}
 _NO_SETTING = {"step", "steps", "epoch", "iter", "iteration", "it", "idx", "rank", "master", "main"}
 
 
@@ -219,7 +220,13 @@ class Liveness:
 
     def _call(self, node: ast.Call, scope: Scope, seen: Accesses) -> None:
         function, name = node.func, last_name(node.func)
-        self._block([*node.args, *node.keywords], scope, seen)
+        outputs = [one.value for one in node.keywords if one.arg == "out"]
+        fills = name in _FILLS_FIRST_ARGUMENT or (name == "all_gather" and len(node.args) > 1)
+        outputs += node.args[:1] if fills else ()
+        arguments = [*node.args, *(one.value for one in node.keywords)]
+        self._block([one for one in arguments if one not in outputs], scope, seen)
+        for output in outputs:
+            self._set(output, scope, seen)
         methods = [one for one in self._program.callees(function, scope) if one.is_method]
         if isinstance(function, ast.Attribute) and name in _RESETS and not methods:
             self._set(function.value, scope, seen)

@@ -54,6 +54,7 @@ _RESTORED = ("TrainerState", "TrainerControl")  # of Trainer and Lightning, by t
 _NUMBERS = ATOMS - {str, bytes}
 _ATOMS_PER_ITEM = 16  # they are read in C
 _DEPTH_MAX = 32
+_ADDRESS_MIN = 1 << 40
 _CLASSES_MAX = 1024
 _readers: dict[int, tuple[type, Callable[[Walker, Any, int], None]]] = {}  # by the class's id
 _ARRAY_SAMPLE = 1024  # elements of an array that is over the budget
@@ -251,7 +252,11 @@ class Walker:
         self._seen[id(value)] = value
         if issubclass(type(value), dict):
             holds = self._reading.holds
-            self._all(list(itertools.islice(dict.keys(value), len(shown))), depth)
+            keys = list(itertools.islice(dict.keys(value), len(shown)))
+            if keys and all(type(key) is int and key > _ADDRESS_MIN for key in keys):
+                self._reading.marks += keys  # from id(), so another process has others
+            else:
+                self._all(keys, depth)
             self._reading.holds = holds | (self._reading.holds & _OF_KEYS)
         self._all(shown, depth)
         if is_scripts(module_of(type(value))) and (held := attributes(value)):

@@ -83,6 +83,13 @@ HARMLESS_TOO = {
     )
     .replace("make()", "make(data=None)")
     .replace("model(batch)", "model(data[0])"),
+    "a buffer that a call fills": loop(
+        "buffer = torch.zeros(3, 4)", "torch.mul(batch, 2, out=buffer)\nbatch = buffer"
+    ),
+    "a table by id": loop(
+        "rates = {id(one): torch.ones(()) for one in model.parameters()}",
+        "scale = rates[id(model.layer.bias)]",
+    ),
     "a hook that only records": loop(
         "seen = []\nmodel.layer.register_forward_hook(lambda _, x, y: seen.append(y.sum().item()))",
         end="print(seen)",
