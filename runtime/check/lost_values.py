@@ -202,6 +202,8 @@ class Suspects:
             always_set = by_loop and name in script.levels[0].always_set
             if by_loop and differs:
                 severity = Severity.POSSIBLE if always_set else Severity.LOST
+        elif then.digest == digest and id(entry.value) in self._look.user:
+            return None
         elif then.digest == digest:
             if now.holds & Holds.ITERATORS and self._is_read(name):
                 parts = (*script.levels[:1], *script.callbacks)

@@ -125,7 +125,7 @@ def test_long_intervals_are_checked_by_a_sample_of_the_state_without_a_loss(tmp_
     """The kills come in steps 12, 24, …; the one in step 60 follows its snapshot directly."""
     attempts = ["", "", "exp_avg", "random", "scheduler", "", "exp_avg_sq", ""]
     script = source(attempts, logs=False, steps=12, offset=0, eager=(1, 3, 6))
-    checks = ["exact", "differs", "differs", "differs", "exact", "differs", "exact"]
+    checks = ["exact", "differs", "differs", "differs", "unchecked", "differs", "exact"]
     with launched(
         tmp_path, script, "--nproc-per-node=2", "snapshot.every_steps=10", checks=checks
     ) as launch:

@@ -29,8 +29,11 @@ if first or rank == 0:  # as on separate hosts; the spare has the directory of t
 from torch._inductor import codecache, config, cpp_builder
 
 config.cpp.vec_isa_ok, config.compile_threads = False, 1
-_built, run = [], cpp_builder.run_compile_cmd
-cpp_builder.run_compile_cmd = lambda *a, **k: _built.append(a) or run(*a, **k)
+built, run = [], cpp_builder.run_compile_cmd
+def counted(*arguments, **named):
+    built.append(arguments)
+    return run(*arguments, **named)
+cpp_builder.run_compile_cmd = counted
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 ftrain.cached(lambda: torch.zeros(2**20))()
@@ -47,7 +50,7 @@ for step, _ in session.steps():
     optimizer.step()
     optimizer.zero_grad()
     counts = torch._dynamo.utils.counters["inductor"]
-    row = {"first": first, "built": len(_built)}
+    row = {"first": first, "built": len(built)}
     row |= {kind: counts[f"fxgraph_cache_{kind}"] for kind in ("hit", "miss")}
     with open(f"rank{rank}.jsonl", "a") as file:
         print(json.dumps(row), file=file)

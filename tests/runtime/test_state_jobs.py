@@ -114,13 +114,14 @@ def advance(ahead):
 
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(model)
-first, plain = (
-    Ahead(torch.ones(130_000, 8), numpy.random.default_rng(dist.get_rank())) for _ in range(2)
-)
+def start():
+    return Ahead(torch.ones(130_000, 8), numpy.random.default_rng(dist.get_rank()))
+first = start()
 session = make(16)
 ahead = session.state.setdefault("ahead", first)
 for _ in session.steps():
     train(ahead.batch[-4:]); advance(ahead)
+plain = start()
 for _ in range(16):
     advance(plain)
 assert torch.equal(ahead.batch, plain.batch)
