@@ -88,14 +88,15 @@ class CheckedIncidents:
         if (waiting := self._waiting) is None:
             return
         results = self._results()
-        unreported = not waiting.nodes or len(results) < len(waiting.nodes)
-        if unreported:  # first, so that a replacement node's reason doesn't hide it
+        has_stepped = bool(results)
+        if not results or len(results) < len(waiting.nodes):
+            # First, so that a replacement node's reason doesn't hide it.
             missing = RestartCheck(waiting.epoch, CheckOutcome.UNCHECKED, why, conclusive=True)
             results.insert(0, missing)
         self._waiting = None
         if waiting.record is not None:
             self._publish(replace(waiting.record, check=combined(results)))
-        elif waiting.resume is not None and len(results) > unreported:  # else it has taken no step
+        elif waiting.resume is not None and has_stepped:
             self._publish(replace(waiting.resume, check=combined(results)))
         self._files.submit(self._remove)
 

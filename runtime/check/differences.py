@@ -81,8 +81,7 @@ def tensor_difference(
 
     Optimizer state is named before the weights, which it changes.
     """
-    known = before is not None and before.layout == first.layout
-    starts = {s.name: one for s, one in sampler.tensors(before)} if before and known else {}
+    starts = _start_values(sampler, before, first)
     kinds: dict[tuple[str, ...], list[tuple[str, torch.Tensor]]] = defaultdict(list)
     found = []
     for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=False):
@@ -105,17 +104,14 @@ class Errors:
     """Of a step's second run, beyond the rounding of each tensor's own type."""
 
     size: float  # the median relative to the update, of the kind of changed tensor with the largest
-    biased: (
-        bool  # one kind has moved further than the first time, or less far, too often for chance
-    )
+    biased: bool  # one kind's errors have the same direction too often for chance
 
 
 def measure_errors(
     sampler: SnapshotSampler, before: StateSample | None, first: StateSample, second: StateSample
 ) -> Errors:
     """The arguments are those of :func:`tensor_difference`."""
-    known = before is not None and before.layout == first.layout
-    starts = {s.name: one for s, one in sampler.tensors(before)} if before and known else {}
+    starts = _start_values(sampler, before, first)
     ratios: dict[tuple[str, ...], list[torch.Tensor]] = defaultdict(list)
     for (segment, old), (_, new) in zip(*map(sampler.tensors, (first, second)), strict=False):
         with suppress(RuntimeError):  # a packed type, which can't be converted
@@ -131,6 +127,14 @@ def measure_errors(
         max((float(one.abs().median()) for one in kinds), default=0.0),
         any(excess > _BIAS_DEVIATIONS for excess in excesses),
     )
+
+
+def _start_values(
+    sampler: SnapshotSampler, before: StateSample | None, first: StateSample
+) -> dict[str, torch.Tensor]:
+    if before is None or before.layout != first.layout:
+        return {}
+    return {segment.name: values for segment, values in sampler.tensors(before)}
 
 
 def _kind(name: str) -> tuple[str, ...]:

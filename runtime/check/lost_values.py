@@ -128,6 +128,8 @@ class Suspects:
 
     def _missing_attributes(self) -> Iterator[tuple[Entry, Reading, Stored]]:
         """Those that training had added to an object.  Only the source has their names."""
+        if all(one.first for one in self._stored.values()):
+            return
         assigned: dict[str, list[str]] = {}
         for home, name in self._script.program.bindings:
             assigned.setdefault(home, []).append(name)
@@ -159,9 +161,7 @@ class Suspects:
             note = self._setting(entry, trained)
         elif entry.role is Role.GENERATOR and trained and then.digest not in self._digests:
             note = Note(Severity.LOST, f"the random generator in {entry.key[1]}", _GENERATOR_REMEDY)
-            limits = {
-                "if_unused": Severity.UNKNOWN
-            }  # it may serve only a library's logs or retries
+            limits = {"if_unused": Severity.UNKNOWN}  # it may serve only a library's retries
         return (
             Suspect(note, entry.label, then.digest, short_digest(now), **limits) if note else None
         )
@@ -212,7 +212,7 @@ class Suspects:
             elif then.digest == then.first and written and self._is_carried(name)[0]:
                 severity = Severity.UNKNOWN  # the change may be in the part that was not read
         elif then.digest == then.first:
-            return self._set_up(entry, now, name, finding)
+            return self._set_up(entry, now, then, name, finding)
         elif self._has_moved(entry.key, now, then):
             return None
         elif not (script.ends_steps_itself and name in script.derived):
@@ -225,7 +225,9 @@ class Suspects:
         note = Note(severity, subject, advice_for(finding, has_trainer=self._look.has_trainer))
         return Suspect(note, entry.label, then.digest, digest, **limits)
 
-    def _set_up(self, entry: Entry, now: Reading, name: Name, finding: Finding) -> Suspect | None:
+    def _set_up(
+        self, entry: Entry, now: Reading, then: Stored, name: Name, finding: Finding
+    ) -> Suspect | None:
         """Training does not change it, but the set-up has given it another value this time."""
         of_process = name in self._script.influence.of_process and not now.holds & ~_SCALARS
         if of_process or not self._is_read(name):
@@ -244,8 +246,7 @@ class Suspects:
             f"create it in the same way in every process, before the Session restores; or {advice}"
         )
         note = Note(severity, name_of(finding) + entry.item, remedy)
-        stored = self._stored[label_digest(entry.label)]
-        return Suspect(note, entry.label, stored.digest, short_digest(now))
+        return Suspect(note, entry.label, then.digest, short_digest(now))
 
     def _is_excused(self, entry: Entry, now: Reading, name: Name) -> bool:
         influence, owner = self._script.influence, self._look.owners.get(entry.key[0])
