@@ -266,11 +266,12 @@ class RankGroup:
         for rank in self.ranks:
             rank.page[Word.LAPSED] = int(repair is not Repair.NONE)
 
-    def check(self) -> RestartCheck | None:
-        """The ranks' restart check, once each has its result or has ended without one."""
+    def check(self, *, of_all: bool = False) -> RestartCheck | None:
+        """The ranks' restart check, once each has its result or, unless ``of_all``, has ended."""
         results = [read_result(rank.page_fd, self.epoch) for rank in self.ranks]
         if any(
-            one is None and r.status is None for one, r in zip(results, self.ranks, strict=True)
+            one is None and (of_all or r.status is None)
+            for one, r in zip(results, self.ranks, strict=True)
         ):
             return None
         return combined(found) if (found := [one for one in results if one]) else None

@@ -409,7 +409,6 @@ class Coordinator:
         hard, phase = self._machine.hard, self._machine.phase
         if hard.incident is not None and self._incident_reported_ns == 0:
             self._incident_reported_ns = time.monotonic_ns()
-            self._incidents.flush("another failure came first")
         if hard.incident is not None and hard.incident.nodes:  # known at once, or later
             self._parity_coverage.lost(self._incident_reported_ns / 1e9, hard.incident.epoch)
         text = self._failed_starts.end(hard, phase)
@@ -538,6 +537,8 @@ class Coordinator:
         self._log(FormationEvent(formation=formation))
         if self._machine.hard.incident is None:
             self._incidents.expect_resume(formation)
+        else:  # only now: the nodes have sent their last results when they stopped
+            self._incidents.flush("another failure came first")
         if effect.restarts == 0:
             where, start = self._job.run_dir, begins(restore, self._recovery.state.published)
             self._notifier.announce(Notice("info", f"ftrain: run directory {where}; {start}", {}))

@@ -254,7 +254,8 @@ class LaunchSummary:
                 )
                 if event.check:
                     self.account.checks[event.check] += 1
-                if self.phase != "stopping":  # else it waited for its check until the next one
+                # Else it has waited for its check until the next one.
+                if self.phase not in ("stopping", "gathering", "forming"):
                     self.restarting_since_s = 0.0
             case ResumeEvent():
                 self.resumes.append(event)

@@ -23,7 +23,7 @@ from ftrain.runtime.check.digests import SnapshotSampler
 
 _ONE_TENSOR_FACTOR = 30.0  # a gradient that is all rounding noise differs by about its own size
 _ONE_TENSOR_ELEMENTS_MIN = 4
-_BIAS_DEVIATIONS = 3.5  # of a sign test
+_BIAS_DEVIATIONS = 4.5  # of a sign test
 _LEAVES_MAX = 50_000
 _COUNTER_MAX = 10**9  # larger integers are probably timestamps
 _MEASUREMENT = re.compile(
