@@ -254,8 +254,7 @@ class LaunchSummary:
                 )
                 if event.check:
                     self.account.checks[event.check] += 1
-                # Else it has waited for its check until the next one.
-                if self.phase not in ("stopping", "gathering", "forming"):
+                if self.phase != "stopping":  # else it waited for its check until the next one
                     self.restarting_since_s = 0.0
             case ResumeEvent():
                 self.resumes.append(event)
