@@ -584,7 +584,7 @@ class RankRunner:
         if group.any_alive or self.fork_server.forking or self._snapshots.taking_inventory:
             return
         self.monitor.end()
-        if not group.checked and (check := group.check(of_all=True)) is not None:
+        if not group.checked and (check := group.interrupted_check()) is not None:
             self._machine.checked(check)  # the failure came before the next look at the pages
         if group.recorded_update >= 0:  # else the fingerprints of an earlier generation remain
             self._machine.recorded(group.recorded_update)

@@ -23,6 +23,7 @@ from ftrain.comms.protocol.error_classes import (
     gpu_error_line,
 )
 from ftrain.comms.protocol.messages import (
+    CheckOutcome,
     FailureKind,
     Formation,
     Park,
@@ -266,15 +267,22 @@ class RankGroup:
         for rank in self.ranks:
             rank.page[Word.LAPSED] = int(repair is not Repair.NONE)
 
-    def check(self, *, of_all: bool = False) -> RestartCheck | None:
-        """The ranks' restart check, once each has its result or, unless ``of_all``, has ended."""
+    def check(self) -> RestartCheck | None:
+        """The ranks' restart check, once each has its result or has ended without one."""
         results = [read_result(rank.page_fd, self.epoch) for rank in self.ranks]
         if any(
-            one is None and (of_all or r.status is None)
-            for one, r in zip(results, self.ranks, strict=True)
+            one is None and r.status is None for one, r in zip(results, self.ranks, strict=True)
         ):
             return None
         return combined(found) if (found := [one for one in results if one]) else None
+
+    def interrupted_check(self) -> RestartCheck | None:
+        """Once all ranks are killed.  One result can show a difference, but not exactness."""
+        results = [read_result(rank.page_fd, self.epoch) for rank in self.ranks]
+        found = [one for one in results if one]
+        if len(found) < len(results):
+            found = [one for one in found if one.outcome == CheckOutcome.DIFFERS]
+        return combined(found) if found else None
 
     @property
     def recorded_update(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import cached_property
 from itertools import pairwise
 from typing import Any
@@ -73,7 +74,14 @@ class ScriptAnalysis:
         }
         others = [one for one in self.program.scopes if one.name and one not in known]
         ignored = {*STATE_METHODS, "__init__", "__post_init__", "__repr__", "__str__"}
-        return [self._liveness.of_function(one) for one in others if one.name not in ignored]
+        return [self._of_callback(one) for one in others if one.name not in ignored]
+
+    def _of_callback(self, scope: Scope) -> Accesses:
+        """Another call sets new local variables, not those that a closure holds on to."""
+        seen = self._liveness.of_function(scope)
+        if any(isinstance(node, ast.Yield | ast.YieldFrom) for node in scope.nodes):
+            return seen  # the same call goes on
+        return replace(seen, touched={name for name in seen.touched if name[0] != scope.key})
 
     @cached_property
     def read_afterwards(self) -> set[Name]:

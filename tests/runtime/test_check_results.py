@@ -1,8 +1,11 @@
 """How a rank's inventory and its repeated steps make one result."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
+from ftrain.launch.agent import ranks
 from ftrain.recovery.protocol.restart_check import combined
 from ftrain.runtime.check.results import ValuesResult
 from ftrain.runtime.state.resume_notes import Note, Severity
@@ -41,3 +44,20 @@ def test_an_incomplete_inventory_alone_is_not_exact():
 )
 def test_other_ranks_same_state_does_not_hide_a_new_nodes_loss(severity, outcome):
     assert combined([result("", "exact"), result(severity, None)]).outcome == outcome
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "expected"),
+    [
+        ((None, "differs"), "differs"),
+        ((None, "exact"), None),
+        (("exact", "exact"), "exact"),
+        ((None, None), None),
+    ],
+)
+def test_killed_ranks_report_a_difference_that_only_one_has_seen(monkeypatch, outcomes, expected):
+    results = [one and RestartCheck(1, CheckOutcome(one), "") for one in outcomes]
+    monkeypatch.setattr(ranks, "read_result", lambda fd, epoch: results[fd])
+    killed = tuple(ranks.LocalRank(None, None, fd, pid=1, status=9) for fd in range(2))
+    check = ranks.RankGroup(SimpleNamespace(epoch=1), killed).interrupted_check()
+    assert (check and check.outcome) == expected

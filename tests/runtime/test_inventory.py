@@ -90,6 +90,13 @@ HARMLESS_TOO = {
         "rates = {id(one): torch.ones(()) for one in model.parameters()}",
         "scale = rates[id(model.layer.bias)]",
     ),
+    "a large frozen model in a closure": loop(
+        "def set_up():\n    teacher = torch.nn.Linear(4, 99999).requires_grad_(False)\n"
+        "    def distill(x):\n        return teacher(x).mean()\n    return distill\n"
+        "distill = set_up()",
+        "scale = distill(batch)",
+        after="del STEPS",  # else the result is `changed`, which names no doubt
+    ),
     "a hook that only records": loop(
         "seen = []\nmodel.layer.register_forward_hook(lambda _, x, y: seen.append(y.sum().item()))",
         end="print(seen)",
