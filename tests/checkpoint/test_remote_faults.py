@@ -175,7 +175,7 @@ def test_a_server_killed_during_an_upload_and_started_again(
 
 
 _UPLOADER = """
-import sys
+import sys, time
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.place import Place
