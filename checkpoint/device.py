@@ -29,7 +29,8 @@ _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 _cuda: Any = torch.cuda  # much of it has no type annotations
 _model_gpu: torch.device | None = None
 _told_of_refusal = False
-_dropped_copies: list[torch.UntypedStorage] = []  # see copy_to_host
+_live_copies: dict[weakref.ref[torch.Tensor], torch.UntypedStorage] = {}  # see copy_to_host
+_dropped_copies: list[torch.UntypedStorage] = []
 
 
 # ---- which devices
@@ -261,8 +262,13 @@ def copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
     copy = tensor.detach().to("cpu", non_blocking=True)
     if tensor.is_cuda and tensor.layout is torch.strided and tensor.numel():
         _dropped_copies.clear()
-        weakref.finalize(copy, _dropped_copies.append, copy.untyped_storage()).atexit = False
+        # Not weakref.finalize: it stops working at exit, when threads still drop their copies.
+        _live_copies[weakref.ref(copy, _keep_dropped)] = copy.untyped_storage()
     return copy
+
+
+def _keep_dropped(copy: weakref.ref[torch.Tensor]) -> None:
+    _dropped_copies.append(_live_copies.pop(copy))
 
 
 class PageLock:

@@ -76,6 +76,15 @@ FAULT_WITH_PINNED_COPIES = f"""
 import sys
 sys.path.insert(0, {str(JOB.parent)!r})
 import ftrain, gpu_controls, torch
+from ftrain.checkpoint.device import copy_to_host
+
+class Holder:
+    def __del__(self):  # after the atexit handlers, as a thread that ends late
+        del self.copy
+        print("dropped the copy")
+
+holder = Holder()
+holder.copy = copy_to_host(torch.ones(3, device="cuda"))
 model = torch.nn.BatchNorm1d(4).cuda()
 optimizer = torch.optim.SGD(model.parameters())
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=9)
@@ -95,6 +104,7 @@ def test_a_rank_with_logged_tensors_and_buffers_does_not_abort_after_a_cuda_erro
         assert launch.wait(TIMEOUT_S) == 1
     assert f"raised CUDA error: {FAULT}" in launch.shown
     assert "terminate called" not in launch.shown
+    assert "dropped the copy" in launch.shown
 
 
 def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
