@@ -29,8 +29,8 @@ _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 _cuda: Any = torch.cuda  # much of it has no type annotations
 _model_gpu: torch.device | None = None
 _told_of_refusal = False
-_live_copies: dict[weakref.ref[torch.Tensor], torch.UntypedStorage] = {}  # see copy_to_host
-_dropped_copies: list[torch.UntypedStorage] = []
+_live_pinned: dict[weakref.ref[torch.Tensor], torch.UntypedStorage] = {}  # see defer_free
+_dropped_pinned: list[torch.UntypedStorage] = []
 
 
 # ---- which devices
@@ -254,21 +254,26 @@ def pinned_bytes(nbytes: int) -> torch.Tensor:
 
 
 def copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Enqueue a copy to pinned memory in the current stream, and return it unfilled.
-
-    torch aborts the process if such a copy is freed after a CUDA error, before the script's own
-    error is reported.  So dropped copies are freed only here, after CUDA has accepted another call.
-    """
+    """Enqueue a copy to pinned memory in the current stream, and return it unfilled."""
     copy = tensor.detach().to("cpu", non_blocking=True)
     if tensor.is_cuda and tensor.layout is torch.strided and tensor.numel():
-        _dropped_copies.clear()
-        # Not weakref.finalize: it stops working at exit, when threads still drop their copies.
-        _live_copies[weakref.ref(copy, _keep_dropped)] = copy.untyped_storage()
+        _dropped_pinned.clear()  # CUDA has just accepted a call
+        defer_free(copy)
     return copy
 
 
-def _keep_dropped(copy: weakref.ref[torch.Tensor]) -> None:
-    _dropped_copies.append(_live_copies.pop(copy))
+def defer_free(pinned: torch.Tensor) -> None:
+    """Keep a pinned tensor's memory, once it is dropped, until the next :func:`copy_to_host`.
+
+    torch aborts the process if memory that an asynchronous copy has used is freed after a CUDA
+    error, maybe before the script's own error is reported.
+    """
+    # Not weakref.finalize: it stops working at exit, when threads still drop their tensors.
+    _live_pinned[weakref.ref(pinned, _keep_dropped)] = pinned.untyped_storage()
+
+
+def _keep_dropped(pinned: weakref.ref[torch.Tensor]) -> None:
+    _dropped_pinned.append(_live_pinned.pop(pinned))
 
 
 class PageLock:

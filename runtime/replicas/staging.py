@@ -6,13 +6,16 @@ from collections.abc import Iterable
 
 import torch
 
-from ftrain.checkpoint.device import StreamEvents
+from ftrain.checkpoint.device import StreamEvents, defer_free
 
 
 def host_buffer(count: int, dtype: torch.dtype, tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     """Zeroed host memory for staging ``tensors``; pinned if one of them is on a GPU."""
     pinned = any(tensor.is_cuda for tensor in tensors)
-    return torch.zeros(count, dtype=dtype, device="cpu", pin_memory=pinned)
+    buffer = torch.zeros(count, dtype=dtype, device="cpu", pin_memory=pinned)
+    if pinned:
+        defer_free(buffer)
+    return buffer
 
 
 def copy_all(copies: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:

@@ -77,14 +77,16 @@ import sys
 sys.path.insert(0, {str(JOB.parent)!r})
 import ftrain, gpu_controls, torch
 from ftrain.checkpoint.device import copy_to_host
+from ftrain.runtime.replicas.staging import copy_all, host_buffer
 
 class Holder:
     def __del__(self):  # after the atexit handlers, as a thread that ends late
-        del self.copy
-        print("dropped the copy")
+        del self.copy, self.buffer
+        print("dropped the pinned tensors")
 
-holder = Holder()
-holder.copy = copy_to_host(torch.ones(3, device="cuda"))
+holder, ones = Holder(), torch.ones(3, device="cuda")
+holder.copy, holder.buffer = copy_to_host(ones), host_buffer(3, ones.dtype, [ones])
+copy_all([(holder.buffer, ones)])
 model = torch.nn.BatchNorm1d(4).cuda()
 optimizer = torch.optim.SGD(model.parameters())
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=9)
@@ -104,7 +106,7 @@ def test_a_rank_with_logged_tensors_and_buffers_does_not_abort_after_a_cuda_erro
         assert launch.wait(TIMEOUT_S) == 1
     assert f"raised CUDA error: {FAULT}" in launch.shown
     assert "terminate called" not in launch.shown
-    assert "dropped the copy" in launch.shown
+    assert "dropped the pinned tensors" in launch.shown
 
 
 def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
