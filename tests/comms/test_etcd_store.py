@@ -156,6 +156,16 @@ def test_a_watch_gets_over_a_compaction(cluster: EtcdCluster, opened: Opener, mo
         watch.join()
 
 
+def test_a_closing_client_starts_no_watch(cluster: EtcdCluster, opened: Opener) -> None:
+    class Client(EtcdClient):
+        def _metadata(self):  # read after the client was found open, and before the call
+            self.close()
+            return ()
+
+    with pytest.raises(StoreUnreachableError, match="was closed here"):
+        Client(opened()._options).watch(b"key", 1, 5.0)
+
+
 @pytest.mark.slow
 def test_a_candidate_whose_word_was_not_heard_leads(cluster: EtcdCluster, opened: Opener) -> None:
     """Its transaction was done, the answer was lost, and it was sent again."""

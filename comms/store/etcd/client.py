@@ -121,9 +121,11 @@ class EtcdClient:
             ended.wait()  # the end of requests may be taken for the end of the watch
 
         at = self._at
-        call = self._callable(at, WATCH, "stream_stream")(
-            requests(), timeout=timeout_s, metadata=self._metadata()
-        )
+        start = self._callable(at, WATCH, "stream_stream")
+        try:
+            call = start(requests(), timeout=timeout_s, metadata=self._metadata())
+        except ValueError:  # another thread has just closed the channel
+            raise closed(self.options) from None
         return Watching(self.options.endpoints[at], call, ended)
 
     def turn_away_from(self, at: int) -> None:
