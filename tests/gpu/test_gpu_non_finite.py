@@ -21,6 +21,8 @@ for step, _ in session.steps():
     count = gpu_controls.synchronizations_in_step()
     with open("counts.jsonl", "a") as file:
         print(json.dumps({{"step": step, "count": count}}), file=file)
+    if step == 103:
+        gpu_controls.busy(0.5)  # else its NaN loss may arrive before step 104 starts
     model(inputs).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
