@@ -36,6 +36,7 @@ NOTIFY_FD_VARIABLE = "FTRAIN_NOTIFY_FD"
 HIDDEN = "<hidden>"  # stands for a credential
 RELAYED_VARIABLE = "FTRAIN_RELAYED"
 TERMINAL_VARIABLE = "FTRAIN_TERMINAL"
+COMMAND_VARIABLE = "FTRAIN_COMMAND"
 _COMPRESSED = "zlib:"
 _PLAIN_BYTES_MAX = 32 * 1024  # Linux starts no program with a variable of more than 128 KiB
 
@@ -191,6 +192,23 @@ def inherited_environment() -> dict[str, str]:
         for name, value in os.environ.items()
         if not is_rank_variable(name)
     }
+
+
+def current_environment() -> dict[str, str]:
+    """All variables.  :func:`watch_environment` doesn't see this."""
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in posix.environ.copy().items()}
+
+
+def command_environment() -> dict[str, str]:
+    """For a command that starts a launcher, which may take its options from MASTER_ADDR or RANK."""
+    place = {name: os.environ[name] for name in _RANK_VARIABLES if name in os.environ}
+    return inherited_environment() | place
+
+
+def adopt_environment(environment: Mapping[str, str]) -> None:
+    """Take on the variables that such a command has built, and keep ftrain's own."""
+    own = {name: value for name, value in os.environ.items() if name.startswith("FTRAIN_")}
+    replace_environment({**environment, **own})
 
 
 def is_rank_variable(name: str) -> bool:

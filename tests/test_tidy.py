@@ -38,6 +38,7 @@ LAUNCH_ROLES = {
     "exporter": {"reporting", "common"},
     "agent": {"worker", "common"},
     "worker": {"common"},
+    "command": {"common"},
     "reporting": {"common"},
     "common": set(),
 }

@@ -13,6 +13,7 @@ from ftrain.comms.environment import (
     debugger_terminal,
     encode_context,
     user_threads,
+    variable,
 )
 from ftrain.comms.job import JobSpec
 from ftrain.comms.process import usable_cores
@@ -119,7 +120,13 @@ def shared_environment(
         step_holds=uses_holds(job.config),
     )
     world_size = formation.world_size
+    deepspeed = {
+        "CROSS_RANK": str(formation.places.index(place)),
+        "CROSS_SIZE": str(len(formation.places)),
+        "LOCAL_SIZE": str(place.local_world),
+    }
     return {
+        **(deepspeed if variable("CROSS_SIZE") else {}),  # its launcher has built the environment
         "MASTER_ADDR": formation.store_host,
         "MASTER_PORT": str(formation.store_port),
         "WORLD_SIZE": str(world_size),

@@ -1,4 +1,4 @@
-"""Recognises the command lines of other launchers, whose workers ftrain could not protect."""
+"""Recognises the command lines of other launchers."""
 
 from __future__ import annotations
 
@@ -20,40 +20,32 @@ _COMMANDS = {
     "-m accelerate.commands.accelerate_cli launch": "accelerate launch",
     "-m deepspeed.launcher.runner": "deepspeed",
 }
-_PROCESSES = re.compile(r"--(?:nproc[-_]per[-_]node|num[-_]processes|num[-_]gpus)[= ](\w+)")
 _PREFIX = re.compile(r"python[\d.]*|-[uPIsEO]|env|exec|\w+=.*")
 
 
-def refuse_launcher(words: Sequence[str]) -> None:
-    """Raise :class:`UsageError` if this command starts a launcher."""
+def launcher_of(words: Sequence[str]) -> str:
+    """The launcher that this command starts; empty if it is none."""
     words = list(words)
     while words and (_PREFIX.fullmatch(words[0]) or _PREFIX.fullmatch(os.path.basename(words[0]))):
         del words[0]
     words[:1] = map(os.path.basename, words[:1])
     for command, launcher in _COMMANDS.items():
         if words[: len(start := command.split())] == start:
-            raise launcher_error(launcher, *_split(words[len(start) :]))
+            return launcher
+    return ""
+
+
+def refuse_launcher(words: Sequence[str], program: Sequence[str] = ()) -> None:
+    """Raise :class:`UsageError` if ``words``, which a rank's ``program`` runs, start a launcher."""
+    if launcher := launcher_of(words):
+        raise launcher_error(launcher, None, program)
 
 
 def launcher_error(launcher: str, processes: object, program: Sequence[str]) -> UsageError:
-    """The error for a launcher that would run ``program`` in so many processes."""
-    count = shlex.quote(str(processes or "N"))
-    command = f"ftrain launch --attach --nproc-per-node {count} {shlex.join(program) or 'SCRIPT'}"
-    settings = ""
-    if launcher == "accelerate launch":
-        settings = " Give Accelerate's settings, such as mixed precision, to the script itself."
+    """The error for a rank's ``program`` that would train in other processes."""
+    ranks = f" --nproc-per-node {processes}" if processes else ""
     return UsageError(
-        f"the program starts {launcher}, whose workers ftrain can't protect.{settings} Run this "
-        f"instead: {command}"
+        f"the program starts {launcher}, which its rank can't protect. Launch the script that "
+        "trains, or have ftrain run the program once and take its job over: ftrain launch "
+        f"--attach{ranks} python {shlex.join(program) or 'SCRIPT'}"
     )
-
-
-def _split(words: list[str]) -> tuple[str, list[str]]:
-    """The number of processes, and the script or module with its arguments."""
-    start = len(words)
-    for index, word in enumerate(words):
-        if word.endswith(".py") or word in ("-m", "--module"):
-            start = index
-            break
-    found = _PROCESSES.search(" ".join(words[:start]))
-    return found[1] if found else "", words[start:]

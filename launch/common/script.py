@@ -74,13 +74,13 @@ def check_program(name: str) -> tuple[Script, bool]:
             digest = hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
     except OSError as error:
         raise UsageError(f"the program {name} can't be read: {error.strerror}") from None
-    if shebang and _is_this_python(shebang[1]):
+    if shebang and is_this_python(shebang[1]):
         return check_script(str(path), module=False), True
     return Script(path.name.replace(".", "-"), str(path), digest), False
 
 
-def _is_this_python(command: str) -> bool:
-    """The directory counts too, because a virtual environment links to another's interpreter."""
+def is_this_python(command: str) -> bool:
+    """Whether this runs ftrain's interpreter.  Its folder counts too: environments share one."""
     found, own = shutil.which(command), Path(sys.executable)
     return found is not None and own.samefile(found) and own.parent.samefile(Path(found).parent)
 
@@ -89,12 +89,14 @@ def _script_path(name: str) -> Path:
     path = Path(name)
     if re.fullmatch(r"python[\d.]*|torchrun", path.name):
         raise UsageError(
-            f"leave out '{name}': ftrain starts the script itself, as in `ftrain launch train.py`"
+            f"leave out '{name}': ftrain starts the script itself, as in `ftrain launch train.py`."
+            " To keep the whole command, put `ftrain launch --attach` in front of it"
         )
     if path.is_dir():
         raise UsageError(f"{name} is a directory: name the Python script in it")
     if not path.exists():
         hint = " (a module is run with -m)" if "/" not in name and not path.suffix else ""
+        hint = " (an installed command is run with --attach)" if shutil.which(name) else hint
         raise UsageError(f"there is no script {name} in {Path.cwd()}{hint}")
     return path.resolve()
 

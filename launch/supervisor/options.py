@@ -41,7 +41,8 @@ The command line has three parts:
      follows is passed to the script
 
   ftrain launch --nproc-per-node 2 train.py --steps 200
-  ftrain launch --attach --nproc-per-node 2 trl sft --config sft.yaml   (an unchanged program)
+  ftrain launch --attach --nproc-per-node 2 train.py     (an unchanged Trainer script)
+  ftrain launch --attach accelerate launch --config_file fsdp.yaml train.py    (a whole command)
   ftrain launch --nproc-per-node 2 faults=kill_rank faults.at_step=50 train.py
   ftrain launch checkpoint.every_steps=500 checkpoint.keep_last=3 train.py
   ftrain launch checkpoint.remote=s3://bucket/prefix train.py
@@ -86,6 +87,7 @@ class LaunchRequest:
     assign_node_rank: bool = False  # launch.node_rank is only a preference
     shown_ranks: frozenset[int] | None = None  # the local ranks that print to the terminal
     stop_signals: tuple[signal.Signals, ...] = ()  # besides those that always stop a job
+    words: tuple[str, ...] = ()  # the options and overrides as they were typed
 
 
 class Parser(argparse.ArgumentParser):
@@ -192,8 +194,8 @@ class _LaunchParser:
         option(
             "--attach",
             action="store_true",
-            help="protect an unchanged script, module or command: attach its Hugging Face,"
-            " Lightning or other supported trainer when that starts to train",
+            help="protect an unchanged script, module or command, such as `accelerate launch ...`:"
+            " attach its Hugging Face, Lightning or other supported trainer when that trains",
         )
         option(
             "--run-dir",
@@ -337,6 +339,7 @@ def parse_launch(tokens: Sequence[str]) -> LaunchRequest:
         assign_node_rank=torchrun.assign_node_rank,
         shown_ranks=torchrun.shown_ranks,
         stop_signals=torchrun.stop_signals,
+        words=tuple(tokens[: len(tokens) - len(argv)]),
     )
 
 

@@ -1,58 +1,92 @@
-"""What ``--attach`` makes of the program on the command line."""
+"""What ``--attach`` makes of the words on the command line: the ranks' program, or a command.
+
+A command runs once, and starts the job (``command.py``).  A wrong guess does no harm: a command
+that trains by itself becomes the ranks' program, and a program that starts a job is refused.
+"""
 
 from __future__ import annotations
 
+import ast
 import os
+import re
 import shutil
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-
-import yaml
+from pathlib import Path
 
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.launchers import refuse_launcher
+from ftrain.launch.common.launchers import launcher_of
 from ftrain.launch.common.script import check_program, check_script
+from ftrain.launch.supervisor.found_job import gives_ranks
 from ftrain.launch.supervisor.options import LaunchRequest
 
-# What `trl COMMAND` passes to torchrun or Accelerate.  Its scripts would ignore them silently.
-_TRL_LAUNCHER_OPTIONS = frozenset(
-    (
-        *("nproc_per_node", "nnodes", "node_rank", "rdzv_endpoint", "master_addr"),
-        *("accelerate_config", "config_file", "num_processes", "num_machines", "machine_rank"),
-        *("main_process_ip", "mixed_precision", "multi_gpu", "use_deepspeed", "use_fsdp"),
-    )
+# These start a job even if ftrain's options give the number of ranks.
+_TOOLS = ("llamafactory-cli", "lmf", "swift", "axolotl", "trl")
+_NO_TRAINER = sys.stdlib_module_names | {"torch", "accelerate", "yaml", "click", "dotenv"}
+_NO_PYTHON = re.compile(rb"\x7fELF|#![^\n]*[/ ](ba|da|z)?sh\b")
+_STARTS_PROCESSES = re.compile(
+    rb"\bsubprocess\b|\bos\.(system|exec|spawn)|torch\.distributed\.run|accelerate\.commands"
 )
+
+
+def command_of(request: LaunchRequest, config: FtrainConfig) -> list[str]:
+    """Under ``--attach``, the command that starts the job; empty if the ranks run the words."""
+    if not (config.launch.attach and request.argv) or config.fleet.directory:
+        return []
+    name, *arguments = request.argv
+    if request.module:
+        words = [sys.executable, "-m", *request.argv]
+        return words if launcher_of(words) else []
+    is_path = not request.no_python and (os.path.isfile(name) or "/" in name)
+    path = os.path.abspath(name) if is_path else _installed(name)
+    if not (os.path.isfile(path) and os.access(path, os.R_OK)):
+        return []  # and the usual error
+    if os.path.basename(path) in _TOOLS or launcher_of([path, *arguments]):
+        return [path, *arguments]
+    if _is_wrapper(path):
+        return [sys.executable, name if is_path else path, *arguments]
+    if is_path and path.endswith(".sh") and not os.access(path, os.X_OK):
+        return ["bash", *request.argv]
+    if is_path:
+        with open(path, "rb") as file:
+            is_command = bool(_NO_PYTHON.match(file.read(4096))) and not _is_wrapped_script(path)
+    else:
+        is_command = not (_is_script(path) and (gives_ranks(request, config) or request.no_python))
+    return [path, *arguments] if is_command else []
 
 
 def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
     """Under ``--attach``, the request with a console script in place of its name.
 
-    Raises :class:`UsageError` for a program that can't be attached.
+    Raises :class:`UsageError` for a program that ranks can't run.
     """
-    if not (config.launch.attach and request.argv):
+    if not (config.launch.attach and request.argv) or request.module:
         return request
     name, *arguments = request.argv
-    if request.module:
-        refuse_launcher(["-m", *request.argv])
-        return request
     if request.no_python or not (os.path.isfile(name) or "/" in name):
-        # Beside this Python first: its environment need not be activated.
-        name = shutil.which(name, path=os.path.dirname(sys.executable)) or shutil.which(name) or ""
-        if not name:
+        if not (name := _installed(name)):
             return request  # and the usual error
-        refuse_launcher([name, *arguments])
-        if not (check_program(name)[1] or _is_wrapped_script(name)):
+        if not _is_script(name):
             raise UsageError(
                 f"--attach needs a script for {sys.executable}, and {name} is none: launch the "
                 "Python script or module (-m) that it starts, with the ftrain of its environment"
             )
-    refuse_launcher([name, *arguments])
     if os.path.basename(name) == "trl" and arguments:
-        return _trl_script(request, *arguments)
+        module = f"trl.scripts.{arguments[0]}"
+        check_script(module, module=True)
+        return replace(request, argv=(module, *arguments[1:]), module=True, no_python=False)
     return replace(request, argv=(name, *arguments), no_python=False)
+
+
+def _installed(name: str) -> str:
+    """Beside this Python first: its environment need not be activated."""
+    return shutil.which(name, path=os.path.dirname(sys.executable)) or shutil.which(name) or ""
+
+
+def _is_script(path: str) -> bool:
+    return check_program(path)[1] or _is_wrapped_script(path)
 
 
 def _is_wrapped_script(path: str) -> bool:
@@ -62,31 +96,17 @@ def _is_wrapped_script(path: str) -> bool:
     return is_wrapped and os.path.dirname(path) == os.path.dirname(sys.executable)
 
 
-def _trl_script(request: LaunchRequest, command: str, *arguments: str) -> LaunchRequest:
-    """``trl sft`` only starts its script with torchrun."""
-    module = f"trl.scripts.{command}"
-    try:
-        check_script(module, module=True)
-    except UsageError:
-        raise UsageError(
-            f"`trl {command}` is not one of TRL's training scripts: name one, such as `trl sft`"
-        ) from None
-    if found := _TRL_LAUNCHER_OPTIONS & _trl_options(arguments):
-        raise UsageError(
-            f"`trl {command}` would pass {min(found)} to its own launcher, which ftrain replaces: "
-            "give the number of ranks as `ftrain launch --nproc-per-node N`, and other settings as "
-            "training arguments, such as --bf16, --fsdp or --deepspeed"
-        )
-    notes = (*request.notes, f"`trl {command}` runs as -m {module}")
-    return replace(request, argv=(module, *arguments), module=True, no_python=False, notes=notes)
-
-
-def _trl_options(arguments: Sequence[str]) -> set[str]:
-    """The names of the options, with those in the file of ``--config``."""
-    names = [word[2:].partition("=")[0] for word in arguments if word.startswith("--")]
-    if "--config" in arguments[:-1]:
-        path = arguments[arguments.index("--config") + 1]
-        # The script reports a file that is not a mapping in YAML.
-        with suppress(OSError, ValueError, TypeError, yaml.YAMLError), open(path, "rb") as file:
-            names += map(str, yaml.safe_load(file))
-    return {name.replace("-", "_") for name in names}
+def _is_wrapper(path: str) -> bool:
+    """A Python script that starts processes, reads no rank, and imports nothing with a trainer."""
+    with suppress(OSError, SyntaxError, ValueError, RecursionError):
+        source = Path(path).read_bytes()
+        if not _STARTS_PROCESSES.search(source) or re.search(rb"\b(LOCAL_)?RANK\b", source):
+            return False
+        nodes = list(ast.walk(ast.parse(source)))
+        modules = [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+        modules += [
+            one.name for node in nodes if isinstance(node, ast.Import) for one in node.names
+        ]
+        trains = re.search(rb"\boptim\b|\bimportlib\b|\brunpy\b", source)
+        return not trains and {name.partition(".")[0] for name in modules} <= _NO_TRAINER
+    return False

@@ -9,7 +9,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import FtrainConfig, StoreConfig
 from ftrain.launch.common.script import check_program
 from ftrain.launch.supervisor.options import LaunchRequest
-from ftrain.launch.supervisor.programs import with_command
+from ftrain.launch.supervisor.programs import command_of, with_command
 from ftrain.runtime.config.resolve import to_overrides
 
 
@@ -19,11 +19,8 @@ def check_scratch_launch(command: str, request: LaunchRequest, config: FtrainCon
         raise UsageError(
             f"ftrain {command} needs a script: ftrain {command} [launch options] train.py"
         )
-    request = with_command(request, config)
-    if not (request.module or request.no_python or Path(request.argv[0]).exists()):
-        raise UsageError(f"there is no script {request.argv[0]}")
-    if request.no_python and not check_program(request.argv[0])[1]:
-        raise UsageError(f"{request.argv[0]} gets no snapshots: {command} the Python script itself")
+    if not command_of(request, config):
+        _check_program(command, with_command(request, config))
     if config.launch.nnodes > 1 and not config.launch.local_nodes:
         raise UsageError(
             f"ftrain {command} runs on one host: use --local-nodes instead of --nnodes"
@@ -32,6 +29,13 @@ def check_scratch_launch(command: str, request: LaunchRequest, config: FtrainCon
         raise UsageError(
             f"ftrain {command} injects its own faults: leave yours out, or add faults=none"
         )
+
+
+def _check_program(command: str, request: LaunchRequest) -> None:
+    if not (request.module or request.no_python or Path(request.argv[0]).exists()):
+        raise UsageError(f"there is no script {request.argv[0]}")
+    if request.no_python and not check_program(request.argv[0])[1]:
+        raise UsageError(f"{request.argv[0]} gets no snapshots: {command} the Python script itself")
 
 
 def scratch_arguments(request: LaunchRequest, config: FtrainConfig, run_dir: Path) -> list[str]:

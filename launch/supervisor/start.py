@@ -36,7 +36,7 @@ from ftrain.comms.environment import (
     rack_from_environment,
     secret_from_environment,
 )
-from ftrain.comms.errors import AuthenticationError, ConfigError, UsageError
+from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, UsageError
 from ftrain.comms.events import EventLog
 from ftrain.comms.handoff import launch_handoff, run_handoff
 from ftrain.comms.job import JobSpec, job_file_name, write_job
@@ -69,11 +69,13 @@ from ftrain.launch.common.run_directory import (
 from ftrain.launch.common.script import Script, check_program, check_script
 from ftrain.launch.common.size_limits import require_supported_size
 from ftrain.launch.common.waits import recorded
+from ftrain.launch.supervisor.command import Command
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
+from ftrain.launch.supervisor.found_job import check_job, enter_job
 from ftrain.launch.supervisor.metrics import metrics_listener
-from ftrain.launch.supervisor.notifying import notifications
+from ftrain.launch.supervisor.notifying import configured_receivers, notifications
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
-from ftrain.launch.supervisor.programs import with_command
+from ftrain.launch.supervisor.programs import command_of, with_command
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
 from ftrain.launch.supervisor.subreaper import in_own_process
@@ -106,8 +108,30 @@ def launch(tokens: Sequence[str]) -> int:
             "no script: ftrain launch [options] [group=choice key=value ...] train.py; see"
             " ftrain launch --help"
         )
+    if words := command_of(request, config):
+        return _launch_command(words, request, config)
     with notifications(config, request.argv[0]) as config:
         return _launch_script(request, config)
+
+
+def _launch_command(words: list[str], request: LaunchRequest, config: FtrainConfig) -> int:
+    """Run a command, and in place of its launcher the job that this would start."""
+    configured_receivers(config.notify)  # hides their secrets from the command
+    with Command(words) as command:
+        try:
+            if (job := command.find_job()) is None:
+                return 0
+            check_job(job, request, config, command.name)
+            request = enter_job(job, request, config)
+            config = _with_options(resolve(request.overrides, request.user_config), request)
+        except FtrainError:
+            with notifications(config, request.argv[0]):
+                raise
+        with notifications(config, request.argv[0]) as config:
+            code = _launch_script(request, config)
+        if code == 0:
+            command.finish()
+        return code
 
 
 def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:

@@ -18,6 +18,8 @@ NO_EFFECT = {
     "start_method": "ranks are forked from the fork server",
     "event_log_handler": "events are written to events.jsonl in the run directory",
     "logs_specs": "logs have torchrun's default layout",
+    "log_line_prefix_template": "the terminal shows each line with its rank",
+    "exit_barrier_timeout": "the job ends on all nodes together",
     "run_path": "scripts always run as __main__ in the rank's interpreter",
 }
 FLAGS = ("standalone", "module", "no_python", "run_path", "virtual_local_rank")

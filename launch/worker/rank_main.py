@@ -18,7 +18,7 @@ import sys
 import time
 import traceback
 import types
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import NoReturn
@@ -27,7 +27,7 @@ import msgspec
 
 import ftrain
 from ftrain.comms.disk_faults import obey_disk_faults
-from ftrain.comms.environment import launch_context
+from ftrain.comms.environment import launch_context, variable
 from ftrain.comms.errors import (
     MemoryShortError,
     NoSnapshotsError,
@@ -40,6 +40,7 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.comms.protocol.messages import FailedUpdate
+from ftrain.launch.common.command_channel import LOCAL_RANK
 from ftrain.launch.common.devices import bind_to_numa_node
 from ftrain.launch.common.shared_segments import mark_segments
 from ftrain.launch.worker.agent_link import AgentLink
@@ -76,6 +77,9 @@ class Program:
 
 def run(program: Program, error_file: str) -> NoReturn:
     """Run the program as ``__main__`` and end the process with its exit code."""
+    local_rank = variable("LOCAL_RANK")
+    argv = tuple(word.replace(LOCAL_RANK, local_rank) for word in program.argv)
+    program = replace(program, argv=argv)
     record_errors()
     mark_segments(os.getppid())
     context = launch_context()
@@ -99,7 +103,7 @@ def run(program: Program, error_file: str) -> NoReturn:
 
 
 def _run_attached(program: Program, link: AgentLink) -> int:
-    from ftrain.launch.worker.launcher_guard import guard_launchers  # not in the agent
+    from ftrain.launch.worker.launcher_guard import guard_launchers, refused_child  # imports torch
     from ftrain.runtime.integrations.automatic import report_end, watch_trainers
 
     name, path = program.argv[0], Path(program.argv[0]).resolve()
@@ -107,8 +111,11 @@ def _run_attached(program: Program, link: AgentLink) -> int:
     sys.path.insert(0, directory)  # ftrain.attach() would find an adapter there too
     watch_trainers(name if program.module else Path(name).stem)
     sys.path.remove(directory)
-    guard_launchers()
+    guard_launchers(words := ["-m"] * program.module + list(program.argv))
     code = _run_guarded(program, link)
+    if (error := refused_child(words)) is not None:
+        describe(error, link.error_file)
+        return 1
     report_end(failed=code != 0)
     return code
 

@@ -384,7 +384,7 @@ LAUNCHER_GUARD = _optional(
     "launcher_guard",
     "a program that starts another launcher trains unprotected",
     "Under `--attach`: `Popen.__init__`, `os.system`, `execv`, `execve`, torchrun's `run` and "
-    "Accelerate's launchers, to refuse them until a trainer is attached",
+    "Accelerate's launchers, to refuse other launchers and a child's trainer until one is attached",
 )
 
 FEATURES = tuple(value for value in tuple(globals().values()) if isinstance(value, Feature))

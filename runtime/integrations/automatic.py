@@ -11,7 +11,7 @@ import functools
 import inspect
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any
 
@@ -55,7 +55,7 @@ def report_unprotected_steps() -> None:
             f"looks for {_looked_for()}. Use ftrain.Session in a loop of your own, or write an "
             "adapter for the trainer"
         )
-    elif trainer := _running_trainer():
+    elif trainer := running_trainer(BUILT_IN):
         notice(
             f"{trainer} trains without snapshots, so a failure loses its progress: launch with "
             "--attach to protect it"
@@ -70,7 +70,7 @@ def report_end(*, failed: bool) -> None:
     if not failed:
         notice(
             "--attach has found no trainer in this process, so nothing was protected. If the "
-            "program starts another one that trains, launch that one"
+            "program starts another one that trains, put `python` in front of it"
         )
     elif context.formation.restore.version is not None:
         notice(
@@ -84,9 +84,9 @@ def _looked_for() -> str:
     return ", ".join(f"{one.trainer}.{one.method}()" for one in all_adapters())
 
 
-def _running_trainer() -> str:
-    """A built-in adapter's class that has a method on the stack.  Imports nothing."""
-    known = {adapter.trainer for adapter in BUILT_IN}
+def running_trainer(adapters: Iterable[TrainerAdapter]) -> str:
+    """The class of one of them that has a method on the stack.  Imports nothing."""
+    known = {adapter.trainer for adapter in adapters}
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__")
         module = main_module() if module == "__main__" else module

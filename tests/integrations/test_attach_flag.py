@@ -151,29 +151,41 @@ from torch.distributed.run import main
 optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
 for _ in range(4):
     optimizer.step()
-subprocess.run(["true"], check=True)
+assert subprocess.check_output("echo $A", shell=True, env={b"A": b"b"}) == b"b\\n"
+assert os.system("exit 3") == 3 << 8
 for start in (
     lambda: subprocess.run(["torchrun", "--nproc_per_node", "2", "a.py", "--size", "1"]),
     lambda: os.system("X=1 deepspeed --num_gpus=4 b.py"),
     lambda: os.execv("accelerate", ["accelerate", "launch", "-m", "c", "c.yaml"]),
     lambda: launch_command(launch_command_parser().parse_args(["--num_processes=1", "e.py"])),
+    lambda: main(["--nproc-per-node=3", "d.py"]),
+    lambda: os.execv(sys.executable, [sys.executable, "f.py"]),
 ):
     try:
         start()
     except ftrain.UsageError as error:
         print(error)
-main(["--nproc-per-node=3", "d.py", "a b"])
+subprocess.run([sys.executable, "acme_trainer.py"])
 """
 
 
 @pytest.mark.slow
-def test_a_program_without_a_trainer_that_starts_launchers(tmp_path, warm_imports):
+def test_a_rank_that_starts_launchers_and_a_trainer_in_a_child(tmp_path, warm_imports):
+    install_acme(tmp_path)
     options = "--attach", "launch.threads_per_rank=1"
-    with warm_imports(*FRAMEWORKS), launched(tmp_path, NO_TRAINER, *options) as launch:
+    with (
+        warm_imports(*FRAMEWORKS),
+        launched(tmp_path, NO_TRAINER, *options, arguments=["a b"]) as launch,
+    ):
         assert launch.wait() == 2
         assert launch.shown.count("--attach has found no trainer, and the program's") == 1
-        for command in ("2 a.py --size 1", "4 b.py", "N -m c c.yaml", "1 e.py", "3 d.py 'a b'"):
-            assert f"instead: ftrain launch --attach --nproc-per-node {command}" in launch.shown
+        refused = re.findall(r"starts (.*), which .* --attach python train.py 'a b'", launch.shown)
+        assert list(dict.fromkeys(refused)) == [
+            *("torchrun", "deepspeed", "accelerate launch", f"{sys.executable} in its own place"),
+            "acme_trainer's Trainer in a child process",
+        ]
+        assert [refused.count(name) for name in ("torchrun", "accelerate launch")] == [2, 2]
+        assert "mean loss" not in launch.shown
 
 
 @pytest.mark.slow
@@ -222,7 +234,6 @@ def _with_trl(tmp_path, monkeypatch):
     for name, interpreter in (("trl", sys.executable), ("train-sh", "/bin/sh")):
         (tmp_path / "bin" / name).write_text(f"#!{interpreter}\n")
         (tmp_path / "bin" / name).chmod(0o755)
-    (tmp_path / "sft.yaml").write_text("accelerate_config: fsdp2\n")
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     monkeypatch.chdir(tmp_path)
 
@@ -233,20 +244,9 @@ def test_a_command_of_trl_runs_its_script():
 
 
 @pytest.mark.usefixtures("_with_trl")
-@pytest.mark.parametrize(
-    ("command", "text"),
-    [
-        ("trl stf", "`trl stf` is not one of TRL's training scripts"),
-        ("trl sft --num_processes 2", "would pass num_processes to its own launcher"),
-        ("trl sft --config sft.yaml", "would pass accelerate_config to its own launcher"),
-        ("train-sh", "train-sh is none"),
-        ("torchrun --nproc-per-node=2 a.py -x", "--attach --nproc-per-node 2 a.py -x"),
-        ("-m torch.distributed.run -m a", "--attach --nproc-per-node N -m a"),
-    ],
-)
-def test_a_program_that_cannot_be_attached_is_refused(command, text):
-    with pytest.raises(ftrain.UsageError, match=re.escape(text)):
-        program(*command.split())
+def test_ranks_cannot_run_a_shell_script():
+    with pytest.raises(ftrain.UsageError, match="train-sh is none"):
+        program("train-sh")
 
 
 def test_a_command_that_pip_has_wrapped_in_sh_is_a_script(tmp_path, monkeypatch):

@@ -1,0 +1,1 @@
+"""Code in the processes of a command behind ``ftrain launch --attach``: it finds the job."""

@@ -1,0 +1,100 @@
+"""Turns the job that a command was about to start into a request of ``ftrain launch``."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from dataclasses import replace
+
+from ftrain.comms.environment import adopt_environment, variable
+from ftrain.comms.errors import UsageError
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.arguments import command_text
+from ftrain.launch.common.command_channel import FoundJob, without_hooks
+from ftrain.launch.common.script import is_this_python
+from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
+from ftrain.runtime.config.compose import override_text
+from ftrain.runtime.config.resolve import changed_keys
+from ftrain.runtime.config.values import escaped
+
+_RANKS = ("launch.nproc_per_node", "launch.local_nodes", "launch.nnodes", "fleet.groups")
+_FOREIGN_RANK = ("LOCAL_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID")
+
+
+def gives_ranks(request: LaunchRequest, config: FtrainConfig) -> bool:
+    """Whether ftrain's own options or files say how many ranks there are."""
+    return not {*_keys(request), *changed_keys(config)}.isdisjoint(_RANKS)
+
+
+def check_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig, name: str) -> None:
+    """Raise :class:`UsageError` unless ftrain's ranks would run this very job."""
+    if job.problem:
+        lines = [
+            f"\n  {host}: {shlex.join(['ftrain', 'launch', *request.words, *command])}"
+            for host, command in job.hosts.items()
+        ]
+        raise UsageError(f"{job.problem}{':' * bool(lines)}{''.join(lines)}")
+    if not is_this_python(job.python):
+        raise UsageError(
+            f"`{name}` trains with {job.python}, and this ftrain belongs to {sys.executable}: "
+            "install ftrain in that environment, and launch with it"
+        )
+    if job.launcher:
+        return
+    for one in _FOREIGN_RANK:
+        if job.environment.get(one, "") != variable(one):
+            raise UsageError(
+                f"`{name}` starts its workers itself, with {one} set, so ftrain can't restart "
+                f"them: run `ftrain launch --attach --nproc-per-node N {_program_text(job)}`"
+            )
+    if job.gpus > 1 and not gives_ranks(request, config):
+        raise UsageError(
+            f"`{name}` would train in one process that sees {job.gpus} GPUs, through DataParallel "
+            "or a device map, but a rank trains on one: give `ftrain launch --nproc-per-node N`, "
+            "or one GPU in CUDA_VISIBLE_DEVICES"
+        )
+
+
+def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
+    """Take on the job's environment and directory, and return its request.
+
+    ftrain's own options win over the launcher's.
+    """
+    ours = _keys(request)
+    if job.directory != os.getcwd():
+        launch = config.launch
+        paths = {"launch.run_dir": launch.run_dir, "launch.log_dir": launch.log_dir}
+        for key, path in (paths | {"checkpoint.dir": config.checkpoint.dir}).items():
+            if path:
+                ours[key] = override_text(escaped(os.path.abspath(path)))
+        os.chdir(job.directory)
+    environment = without_hooks(job.environment)
+    adopt_environment(environment)
+    sys.path += environment.get("PYTHONPATH", "").split(os.pathsep)  # to find a module
+    theirs = parse_launch([*job.options, "--", *job.argv])
+    added = {key: value for key, value in ours.items() if _keys(request).get(key) != value}
+    notes = [f"the job is `{_program_text(job)}`"]
+    notes += [
+        f"{key}={ours[key]} applies, and not the command's {value}"
+        for key, value in _keys(theirs).items()
+        if ours.get(key, value) != value
+    ]
+    overrides = [f"{key}={value}" for key, value in _keys(theirs).items() if key not in ours]
+    return replace(
+        theirs,
+        overrides=(*overrides, *request.overrides, *map("=".join, added.items())),
+        notes=tuple(dict.fromkeys((*notes, *request.notes, *theirs.notes))),
+        user_config=request.user_config,
+        assign_node_rank=request.assign_node_rank or theirs.assign_node_rank,
+        shown_ranks=request.shown_ranks or theirs.shown_ranks,
+        stop_signals=(*request.stop_signals, *theirs.stop_signals),
+    )
+
+
+def _keys(request: LaunchRequest) -> dict[str, str]:
+    return dict(one.lstrip("+").partition("=")[::2] for one in request.overrides)
+
+
+def _program_text(job: FoundJob) -> str:
+    return command_text(job.argv, module=not {"-m", "--module"}.isdisjoint(job.options))

@@ -1,0 +1,226 @@
+"""``ftrain launch --attach`` in front of a whole command.  Accelerate's files are in tests/gpu/."""
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+from acme_package import install_acme
+from launching import Launch, run_launch, wait_for
+from s3_server import free_port
+
+import ftrain
+from ftrain.launch.common.command_channel import FoundJob, with_hooks, without_hooks
+from ftrain.launch.supervisor.found_job import check_job, enter_job
+from ftrain.launch.supervisor.options import parse_launch
+from ftrain.launch.supervisor.programs import command_of
+from ftrain.runtime.config.resolve import resolve
+
+KILL = "faults=kill_rank", "faults.at_step=8"
+TRAIN = """
+import torch
+import os, sys, acme_trainer
+
+trainer = acme_trainer.build()
+trainer.fit()
+weights = [one.tolist() for one in trainer.model.parameters()]
+with open(f"result{os.environ['RANK']}", "w") as file:
+    file.write(repr([weights, sys.argv[1:], os.environ["SETTING"]]))
+torch.distributed.barrier()
+"""
+WRAPPER = """
+import os, subprocess, sys
+
+with open("wrapper.log", "a") as log:
+    print("before", file=log, flush=True)
+    subprocess.run([sys.executable, "-c", "print('prepared')"], check=True)
+    variables = {**os.environ, "SETTING": "a b"}
+    subprocess.run([sys.executable, "-u", "train.py", "x"], env=variables, cwd="job", check=True)
+    print("after", os.path.exists("job/result1"), file=log)
+"""
+
+
+@pytest.mark.slow
+def test_a_trainer_in_a_child_process_ends_as_under_torchrun(tmp_path):
+    for folder in (tmp_path / "job", tmp_path / "plain"):
+        folder.mkdir()
+        install_acme(folder)
+        (folder / "train.py").write_text(TRAIN)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    variables = {**os.environ, "SETTING": "a b"}
+    subprocess.run([*torchrun, "train.py", "x"], cwd=tmp_path / "plain", env=variables, check=True)
+    (tmp_path / "wrapper.py").write_text(WRAPPER)
+    options = "--attach", "--nproc-per-node=2", *KILL
+    launch = run_launch(tmp_path, *options, script="wrapper.py", checks=["exact"])
+    for name in ("result0", "result1"):
+        assert (tmp_path / "job" / name).read_text() == (tmp_path / "plain" / name).read_text()
+    assert (tmp_path / "wrapper.log").read_text() == "before\nafter True\n"
+    assert launch.shown.count("prepared") == 1
+
+
+SHELL_SCRIPT = """
+export SETTING=$MASTER_PORT
+python -m torch.distributed.launch --nproc_per_node 2 --role mine --max_restarts 7 show.py 'a b'
+touch continued
+python -c 'import os; os.environ["RANK"]'
+"""
+SHOW = """
+import json, os, sys, time
+
+with open(f"shown{os.environ['RANK']}", "w") as file:
+    json.dump([sys.argv[1:], dict(os.environ)], file)
+while os.path.exists("wait"):
+    time.sleep(0.05)
+"""
+
+
+def shown(folder, *names):
+    """By rank, the arguments and these variables."""
+    found = [json.loads((folder / f"shown{rank}").read_text()) for rank in range(2)]
+    return [(arguments, [variables.get(n) for n in names]) for arguments, variables in found]
+
+
+@pytest.mark.slow
+def test_a_shell_script_continues_after_its_job_but_not_after_a_stop(tmp_path):
+    (tmp_path / "train.sh").write_text(SHELL_SCRIPT)
+    (tmp_path / "show.py").write_text(SHOW)
+    (tmp_path / "wait").touch()
+    options = {"script": "train.sh", "env": {"MASTER_PORT": "1234"}}
+    with Launch(tmp_path, "--attach", **options, popen={"start_new_session": True}) as launch:
+        wait_for(lambda: (tmp_path / "shown1").exists() or launch.popen.poll() is not None)
+        os.killpg(launch.popen.pid, signal.SIGINT)  # as a terminal does
+        assert launch.wait() == 75
+    assert not (tmp_path / "continued").exists()
+    (tmp_path / "wait").unlink()
+    launch = run_launch(tmp_path, "--attach", **options, code=1)
+    names = "SETTING", "ROLE_NAME", "TORCHELASTIC_MAX_RESTARTS", "OMP_NUM_THREADS", "PYTHONPATH"
+    variables = ["1234", "mine", "7", "1", os.environ.get("PYTHONPATH")]
+    assert shown(tmp_path, *names) == [([f"--local-rank={n}", "a b"], variables) for n in range(2)]
+    assert (tmp_path / "continued").exists()
+    assert "runs unprotected, because --attach protects only a command's first" in launch.shown
+    assert "ended with exit code 1 after its job had finished" in launch.shown
+
+
+@pytest.mark.slow
+def test_deepspeed_with_a_hostfile_gives_each_hosts_command(tmp_path):
+    (tmp_path / "show.py").write_text(SHOW)
+    (tmp_path / "hosts").write_text("127.0.0.1 slots=4\nlocalhost slots=4\n127.0.0.3 slots=4\n")
+    port = free_port()
+    command = ["deepspeed", "-H", "hosts", "-i", "127.0.0.1:2@localhost:3", f"--master_port={port}"]
+    options = {"script": None, "env": {"DS_ACCELERATOR": "cuda", "FTRAIN_SECRET": "0123456789"}}
+    launch = run_launch(tmp_path, "--attach", *command, "show.py", "a b", **options, code=2)
+    lines = dict(line.strip().split(": ") for line in launch.shown.splitlines()[-2:])
+    assert list(lines) == ["127.0.0.1", "localhost"]
+    first, second = (shlex.split(line)[2:] for line in lines.values())
+    options |= {"run_dir": None, "settings": ()}
+    with Launch(tmp_path, *first, **options) as one, Launch(tmp_path, *second, **options) as other:
+        assert [one.wait(), other.wait()] == [0, 0]
+    names = "CUDA_VISIBLE_DEVICES", "CROSS_RANK", "CROSS_SIZE", "LOCAL_SIZE", "WORLD_SIZE"
+    assert shown(tmp_path, *names) == [
+        (["--local_rank=0", "a b"], ["2", "0", "2", "1", "2"]),
+        (["--local_rank=0", "a b"], ["3", "1", "2", "1", "2"]),
+    ]
+
+
+LOADS_TORCH = "import ctypes, importlib.util as u, time; " + (
+    "ctypes.CDLL(u.find_spec('torch').origin[:-11] + 'lib/libtorch_global_deps.so'); time.sleep(60)"
+)
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("true", 0, "`bash train.sh` has started no launcher or trainer, so nothing was protected"),
+        ("exit 3", 1, "`bash train.sh` ended with exit code 3 before it started to train"),
+        (f'PYTHONPATH=. python -c "{LOADS_TORCH}"', 2, "write PYTHONPATH=$PYTHONPATH:DIR"),
+        ("exec -a srun sleep 60", 2, "starts srun, whose workers ftrain can't protect"),
+        ("python -O rank.py", 2, "training would start with `python -O`"),
+        ("LOCAL_RANK=0 python rank.py", 2, "starts its workers itself, with LOCAL_RANK set"),
+    ],
+    ids=["no job", "failure", "PYTHONPATH", "srun", "option of Python", "own launcher"],
+)
+def test_a_command_without_a_job_that_ftrain_can_run(tmp_path, line, code, text):
+    (tmp_path / "train.sh").write_text(line)
+    (tmp_path / "rank.py").write_text("import os; os.environ['WORLD_SIZE']")
+    launch = run_launch(tmp_path, "--attach", script="train.sh", code=code)
+    assert text in launch.shown
+    assert not launch.run_dir.exists()
+
+
+def parsed(*words):
+    request = parse_launch(["--attach", *words])
+    return request, resolve(request.overrides, None)
+
+
+@pytest.mark.parametrize(
+    ("words", "is_command"),
+    [
+        ("train.py", False),
+        ("starts.py", True),
+        ("trains_and_starts.py", False),
+        ("starts_for_each_rank.py", False),
+        ("missing.py", False),
+        ("-m train", False),
+        ("-m torch.distributed.run train.py", True),
+        ("python train.py", True),
+        ("train.sh", True),
+        ("bin/train-sh", True),
+        ("acme-train", True),
+        ("bin/acme-train", False),
+        ("--nproc-per-node=2 acme-train", False),
+        ("launch.nproc_per_node=1 acme-train", False),
+        ("--nproc-per-node=2 swift sft", True),
+        ("--nproc-per-node=2 torchrun train.py", True),
+    ],
+)
+def test_what_runs_once_and_what_runs_in_every_rank(tmp_path, monkeypatch, words, is_command):
+    (tmp_path / "bin").mkdir()
+    for name, text in {
+        "train.py": "import torch",
+        "starts.py": "import subprocess, torch",
+        "trains_and_starts.py": "import subprocess\nfrom transformers import Trainer",
+        "starts_for_each_rank.py": "import os, subprocess; os.environ['RANK']",
+        "train.sh": "",
+        "bin/train-sh": "#!/usr/bin/env bash\n",
+        **{f"bin/{name}": f"#!{sys.executable}\n" for name in ("acme-train", "swift")},
+    }.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755 if "/" in name else 0o644)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.chdir(tmp_path)
+    assert bool(command_of(*parsed(*words.split()))) == is_command
+
+
+def test_the_options_of_ftrain_win_with_a_note(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    options = ["--nproc-per-node=8", "--max-restarts=5", "--module"]
+    job = FoundJob(options=options, argv=["a"], directory="/", environment={"A": "b"})
+    with mock.patch.dict(os.environ, FTRAIN_RACK="r1"):
+        request = enter_job(job, *parsed("--nproc-per-node=2", "--run-dir=my run", "tool"))
+        assert dict(os.environ) == {"A": "b", "FTRAIN_RACK": "r1"}
+    launch = resolve(request.overrides, None).launch
+    assert (launch.nproc_per_node, launch.max_restarts) == (2, 5)
+    assert launch.run_dir == str(tmp_path / "my run")
+    assert request.notes == (
+        "the job is `-m a`",
+        "launch.nproc_per_node=2 applies, and not the command's 8",
+    )
+
+
+def test_a_job_that_ranks_would_run_differently_is_refused():
+    job = FoundJob(argv=["a.py"], python=sys.executable, environment=dict(os.environ), gpus=2)
+    check_job(job, *parsed("--nproc-per-node=1", "tool"), "tool")
+    with pytest.raises(ftrain.UsageError, match="one process that sees 2 GPUs"):
+        check_job(job, *parsed("tool"), "tool")
+    with pytest.raises(ftrain.UsageError, match="trains with /bin/sh, and this ftrain belongs to"):
+        check_job(FoundJob(python="/bin/sh"), *parsed("tool"), "tool")
+
+
+@pytest.mark.parametrize("variables", [{}, {"PYTHONPATH": "a::b", "A": ""}])
+def test_the_job_gets_none_of_the_hooks(variables):
+    assert without_hooks(with_hooks(variables, "socket")) == variables
