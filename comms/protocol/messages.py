@@ -271,6 +271,19 @@ class StandbyState:
 
 
 @dataclass(frozen=True, slots=True)
+class HardwareFinding:
+    """Something wrong with one of a node's GPUs or network ports."""
+
+    kind: str  # one of recovery.protocol.hardware.KINDS
+    device: str  # "GPU 3"
+    text: str  # continues the sentence: "has fallen off the bus"
+    needs_reset: bool = False  # according to NVIDIA's documentation
+
+    def __str__(self) -> str:
+        return f"{self.device} {self.text}"
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """The whole of what an agent knows about its node."""
 
@@ -322,6 +335,12 @@ class NodeReport:
     obstacle: str = ""  # why a rank of `epoch` can't take part in a recovery in place
     standby: StandbyState | None = None
     updates: Updates = Updates()  # in `epoch`
+    hardware: tuple[HardwareFinding, ...] = ()  # as of the newest reading
+
+    @property
+    def needs_reset(self) -> str:
+        """Which of the job's GPUs must be reset, and why; "" if none."""
+        return "; ".join(str(one) for one in self.hardware if one.needs_reset)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,14 @@ from msgspec import Struct, field
 from ftrain.checkpoint.interval import Interval
 from ftrain.comms.events import EventLog, read_events
 from ftrain.comms.membership.protocol.replay import Decision
-from ftrain.comms.protocol.messages import Formation, Notice, RankFailure, RestorePlan, VersionId
+from ftrain.comms.protocol.messages import (
+    Formation,
+    HardwareFinding,
+    Notice,
+    RankFailure,
+    RestorePlan,
+    VersionId,
+)
 from ftrain.recovery.protocol.audit import Verdict
 from ftrain.recovery.protocol.lapses import Lapse
 
@@ -189,6 +196,7 @@ class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
     check: str = ""  # a CheckOutcome; "" in the logs of earlier releases
     check_reason: str = ""
     same_data: bool | None = None
+    hardware: tuple[str, ...] = ()
 
 
 class ResumeEvent(TextEvent, frozen=True, kw_only=True, tag="resume"):
@@ -259,6 +267,19 @@ class QuarantineEvent(TextEvent, frozen=True, kw_only=True, tag="quarantine"):
     """A node was taken out of the job, or may be used again."""
 
     data: QuarantineData
+
+
+class HardwareData(Struct, frozen=True):
+    """Payload of :class:`HardwareEvent`."""
+
+    node: int
+    findings: tuple[HardwareFinding, ...] = ()  # all that hold now
+
+
+class HardwareEvent(TextEvent, frozen=True, kw_only=True, tag="hardware"):
+    """The findings about a node's GPUs and ports have changed; the text names the new ones."""
+
+    data: HardwareData
 
 
 class NumericsEvent(TextEvent, frozen=True, kw_only=True, tag="numerics"):
