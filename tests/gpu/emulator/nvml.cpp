@@ -1,9 +1,15 @@
 // NVML, as libnvidia-ml.so.1. It reports what the ledger knows, and never initializes CUDA.
 // The wheels contain no nvml.h, so the types are declared here, after NVML's reference manual.
+// A GPU is healthy unless the files that ../gpu_health.py writes say otherwise.
+#include <unistd.h>
+
 #include <algorithm>
 #include <atomic>
 #include <cstdio>
 #include <cstring>
+#include <fstream>
+#include <map>
+#include <vector>
 
 #include "cuda/ledger.h"
 #include "emulator.h"
@@ -19,6 +25,8 @@ enum Result {
   kNotSupported = 3,
   kNotFound = 6,
   kInsufficientSize = 7,
+  kTimeout = 10,
+  kGpuIsLost = 15,
 };
 
 struct Device {
@@ -41,13 +49,56 @@ struct ProcessV2 : ProcessV1 {
   unsigned gpu_instance = ~0u, compute_instance = ~0u;  // these values mean "no MIG"
 };
 
+struct FieldValue {
+  unsigned field, scope;
+  long long timestamp, latency_us;
+  int type;
+  Result result;
+  unsigned long long value;  // a union, of which smaller types use the low bytes
+};
+struct EventData {
+  const Device* device;
+  unsigned long long type, data;
+  unsigned gpu_instance, compute_instance;
+};
+struct EventSet {
+  std::map<const Device*, size_t> next_xid;  // of each registered GPU
+};
+
+constexpr unsigned kLinkCountField = 91, kRecoveryActionField = 230;
+constexpr int kUnsignedInt = 1, kUncorrected = 1;
+constexpr unsigned long long kXidEvent = 8;
+
 std::atomic<int> initializations{0};
 
 int index_of(const Device* device) { return device - devices; }
 
+// The numbers in one of a GPU's control files.
+std::vector<long long> controls(const Device* device, const char* name) {
+  const char* folder = getenv("EMULATED_GPU_STATE");
+  if (!folder) return {};
+  std::ifstream file(std::string(folder) + "/health/" + std::to_string(index_of(device)) + "." + name);
+  std::vector<long long> numbers;
+  for (long long number; file >> number;) numbers.push_back(number);
+  return numbers;
+}
+
+long long control(const Device* device, const char* name) {
+  const auto numbers = controls(device, name);
+  return numbers.empty() ? 0 : numbers[0];
+}
+
 Result check(const Device* device) {
   if (!initializations) return kUninitialized;
-  return device >= devices && device < devices + installed_devices() ? kSuccess : kInvalidArgument;
+  if (device < devices || device >= devices + installed_devices()) return kInvalidArgument;
+  return control(device, "lost") ? kGpuIsLost : kSuccess;
+}
+
+// For the queries of a GPU's health, which can also hang or fail on their own.
+Result check_health(const Device* device) {
+  if (Result error = check(device)) return error;
+  while (control(device, "hangs")) usleep(20'000);
+  return static_cast<Result>(control(device, "error"));
 }
 
 Result write_text(const std::string& text, char* target, unsigned length) {
@@ -110,6 +161,8 @@ const char* nvmlErrorString(Result result) {
     case kNotSupported: return "Not Supported";
     case kNotFound: return "Not Found";
     case kInsufficientSize: return "Insufficient Size";
+    case kTimeout: return "Timeout";
+    case kGpuIsLost: return "GPU is lost";
   }
   return "Unknown Error";
 }
@@ -187,7 +240,83 @@ Result nvmlDeviceGetComputeRunningProcesses_v3(const Device* device, unsigned* c
 }
 ALIAS(nvmlDeviceGetComputeRunningProcesses_v2, nvmlDeviceGetComputeRunningProcesses_v3);
 
-// torch requires these to exist. Emulated GPUs have no NVLink.
+Result nvmlDeviceGetFieldValues(const Device* device, int count, FieldValue* values) {
+  if (Result error = check(device)) return error;
+  for (FieldValue* one = values; one < values + count; ++one) {
+    const bool links = one->field == kLinkCountField;
+    one->result = links || one->field == kRecoveryActionField ? check_health(device) : kNotSupported;
+    one->type = kUnsignedInt;
+    // The value of a field that has failed is undefined.
+    one->value = one->result ? 1
+                 : links     ? controls(device, "nvlinks").size()
+                             : control(device, "recovery_action");
+  }
+  return kSuccess;
+}
+
+Result nvmlDeviceGetTotalEccErrors(const Device* device, int type, int, unsigned long long* count) {
+  if (Result error = check_health(device)) return error;
+  *count = control(device, type == kUncorrected ? "ecc_errors" : "corrected_errors");
+  return kSuccess;
+}
+
+Result nvmlDeviceGetRemappedRows(const Device* device, unsigned* corrected, unsigned* uncorrected,
+                                 unsigned* pending, unsigned* failed) {
+  if (Result error = check_health(device)) return error;
+  *corrected = 0;
+  *uncorrected = *pending = control(device, "remap_pending");
+  *failed = control(device, "remap_failed");
+  return kSuccess;
+}
+
+Result nvmlDeviceGetCurrentClocksEventReasons(const Device* device, unsigned long long* reasons) {
+  if (Result error = check_health(device)) return error;
+  *reasons = control(device, "clock_reasons");
+  return kSuccess;
+}
+
+Result nvmlDeviceGetNvLinkState(const Device* device, unsigned link, unsigned* active) {
+  if (Result error = check_health(device)) return error;
+  const auto links = controls(device, "nvlinks");
+  if (link >= links.size()) return links.empty() ? kNotSupported : kInvalidArgument;
+  *active = links[link];
+  return kSuccess;
+}
+
+Result nvmlEventSetCreate(EventSet** set) {
+  if (!initializations) return kUninitialized;
+  *set = new EventSet;
+  return kSuccess;
+}
+
+Result nvmlEventSetFree(EventSet* set) {
+  delete set;
+  return kSuccess;
+}
+
+// Earlier events are not recorded.
+Result nvmlDeviceRegisterEvents(const Device* device, unsigned long long types, EventSet* set) {
+  if (Result error = check_health(device)) return error;
+  if (types != kXidEvent) return kNotSupported;
+  set->next_xid.emplace(device, controls(device, "xids").size());
+  return kSuccess;
+}
+
+Result nvmlEventSetWait_v2(EventSet* set, EventData* event, unsigned timeout_ms) {
+  if (!initializations) return kUninitialized;
+  for (unsigned waited_ms = 0;; ++waited_ms) {
+    for (auto& [device, next] : set->next_xid) {
+      const auto xids = controls(device, "xids");
+      if (next >= xids.size()) continue;
+      *event = {device, kXidEvent, static_cast<unsigned long long>(xids[next++]), ~0u, ~0u};
+      return kSuccess;
+    }
+    if (waited_ms >= timeout_ms) return kTimeout;
+    usleep(1000);
+  }
+}
+
+// torch requires these to exist. Emulated NVLinks lead nowhere.
 Result nvmlDeviceGetNvLinkRemoteDeviceType() { return kNotSupported; }
 Result nvmlDeviceGetNvLinkRemotePciInfo_v2() { return kNotSupported; }
 Result nvmlDeviceGetGpuFabricInfoV() { return kNotSupported; }
