@@ -12,6 +12,7 @@ from ftrain.comms.membership.protocol.quarantine import QuarantinePolicy
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
     Formation,
+    HardwareFinding,
     Held,
     NodeGone,
     Order,
@@ -496,3 +497,78 @@ def test_an_import_error_is_tried_twice_unless_a_spare_may_help_or_it_follows_a_
     job = Steered(spares=0)
     job.crash(1, go=False)
     assert [fail_to_import(job, 1) for _ in range(2)] == [None, None]
+
+
+# ---------------------------------------------------------------- GPUs that need a reset
+
+LOST = (HardwareFinding("gpu_lost", "GPU 1", "has fallen off the bus", needs_reset=True),)
+HOT = (HardwareFinding("throttling", "GPU 1", "is throttled (temperature)"),)
+
+
+@pytest.mark.parametrize(
+    ("findings", "options", "state"),
+    [
+        (LOST, {}, ((0, 2), [1])),
+        (LOST, {"max_restarts": 0}, ((0, 2), [1])),
+        (HOT, {}, ((0, 1), [])),
+        (LOST, {"spares": 0}, ((0, 1), [])),
+        (LOST, {"failures_max": 0}, ((0, 1), [])),
+        (LOST, {"swaps_per_hour_max": 0}, ((0, 1), [])),
+    ],
+)
+def test_a_node_that_needs_a_reset_trains_on_and_is_replaced_at_a_restart(findings, options, state):
+    job = Steered(**options)
+    job.say(1, hardware=findings)
+    job.wait(3)
+    assert (job.machine.phase, job.state) == (Phase.RUNNING, ((0, 1), []))
+    job.crash(1)
+    assert (job.machine.phase, job.state) == (Phase.RUNNING, state)
+
+
+def test_a_reading_that_arrives_during_the_start_replaces_the_node_without_a_failure():
+    job = Job(spares=1, quarantine=POLICY, max_restarts=0)
+    job.say(0, 1)
+    epoch = job.form()  # it has waited for no reading
+    job.say(1, hardware=LOST)
+    assert job.machine.phase is Phase.STARTING  # the spare has not reported yet
+    job.say(2)
+    job.say(0, 1, 2, state=STOPPED, epoch=epoch)
+    job.run()
+    assert job.machine.members == (0, 2)
+    assert job.effects[-1].cause == "node 1 was replaced: GPU 1 has fallen off the bus"
+    assert not [notice for notice in job.notices if notice.kind == "warning"]
+
+
+def test_without_a_sound_spare_the_node_keeps_its_ranks_and_that_is_said_once():
+    job = Steered()
+    job.say(1, 2, hardware=LOST)
+    job.crash(0)
+    job.crash(1, cause="another error")
+    assert job.state == ((0, 1), [])
+    assert [n.text for n in job.notices if n.text.startswith("node 1 is not")] == [
+        "node 1 is not quarantined, although GPU 1 has fallen off the bus: no spare is available"
+    ]
+
+
+def test_a_spare_that_needs_a_reset_is_passed_over_until_it_is_reset():
+    job = Steered(spares=2)
+    job.say(2, hardware=LOST)
+    job.start()
+    job.wait(POLICY.quarantine_ticks + 5)
+    assert (job.machine.phase, job.state) == (Phase.RUNNING, ((0, 1), [2]))
+    assert not [notice for notice in job.notices if notice.kind == "quarantine"]
+    assert job.swap(1) == ""
+    assert job.state == ((0, 3), [2, 1])
+    job.say(2, hardware=())
+    job.wait(1)
+    assert job.state == ((0, 3), [1])
+
+
+def test_a_node_that_needs_a_reset_is_recalled_if_the_job_has_no_other():
+    job = Steered()
+    job.say(2, hardware=LOST)
+    assert job.state == ((0, 1), [2])
+    job.lose(1)
+    job.wait(LEASE)
+    job.go()
+    assert job.state == ((0, 2), [])

@@ -65,7 +65,7 @@ from ftrain.comms.membership.protocol.node_ranks import (
     vacant_node_ranks,
 )
 from ftrain.comms.membership.protocol.parking import InPlace
-from ftrain.comms.membership.protocol.quarantine import Quarantine, QuarantinePolicy
+from ftrain.comms.membership.protocol.quarantine import Quarantine, Quarantined, QuarantinePolicy
 from ftrain.comms.membership.protocol.records import (
     EXIT_FAILED,
     EXIT_FORCED,
@@ -186,6 +186,7 @@ class Membership:
         )
         self._drains, self._drain_ticks = Drains(drain_ticks >= 0), drain_ticks
         self._blames_nodes = spares > 0 and policy.failures_max > 0
+        self._need_reset: set[int] = set()  # nodes whose newest report says so
         self._vacancies = self._vacant_ticks = 0  # node ranks for which no node is in sight
         self._in_place = InPlace(policy, enabled=in_place, resumed=self._hard.formations > 0)
         formation = self._hard.formation
@@ -408,6 +409,7 @@ class Membership:
         if not self._roster.accept(report):
             return
         self._committed.hear(report)
+        (self._need_reset.add if report.needs_reset else self._need_reset.discard)(report.node)
         if self._hard.durable in self._committed.withdrawn:  # whoever published it deletes it
             self._hard = replace(self._hard, durable=None)
         if report.epoch == self._hard.epoch:
@@ -479,6 +481,7 @@ class Membership:
         }
         self._roster.stuck = self._quarantine.stuck
         for _ in handlers:  # as many phases as one input may pass through
+            self._watch_resets()
             before = self._phase
             if before is Phase.FINISHED:
                 return
@@ -844,11 +847,13 @@ class Membership:
             self._say("warning", warning, {"epoch": hard.epoch})
         self._quarantine.check_all(present)
         too_many = hard.failures_in_row > self._max_restarts
-        faults = faults_of(trouble, self._places) if self._blames_nodes else ()
+        reset = self._await_resets(self.members)  # that explains the failure
+        faults = faults_of(trouble, self._places) if self._blames_nodes and not reset else ()
         fault = self._quarantine.blame(faults, hard.epoch, hard.row_epoch) if faults else None
-        if fault is not None and self._quarantine.swap_failing(
+        swapped = fault is not None and self._quarantine.swap_failing(
             fault, hard.epoch, present, self.members, last_chance=too_many
-        ):  # the spare gets one start in any case
+        )
+        if reset or swapped:  # the spare gets one start in any case
             row = min(hard.failures_in_row, self._max_restarts)
             self._hard = replace(self._hard, failures_in_row=row)
         elif too_many:
@@ -858,6 +863,28 @@ class Membership:
             len(faults) == 1 and self._quarantine.spares(present, self.members)
         ):  # one node's environment may be broken, which a spare would fix
             self._give_up(None, EXIT_FAILED, f"{trouble.words(self._places)}; {why}")
+
+    def _watch_resets(self) -> None:
+        """Take out the nodes whose GPUs need a reset, but never interrupt ranks that train."""
+        if not self._need_reset or self._hard.ending:
+            return
+        if self._phase is Phase.GATHERING:
+            self._await_resets(self._need_reset)
+        elif self._phase is Phase.RUNNING:
+            self._await_resets(self._need_reset.difference(self.members))
+        elif self._phase is Phase.STARTING and not self._trouble(started=False):
+            # The start does not wait for a reading, so one may arrive now.
+            if any(r.epoch == self._hard.epoch and r.state in _RUNS for r in self.member_reports()):
+                return
+            entries = self._await_resets(self._need_reset, explain=not self._roster.unheard())
+            leaving = [(e.node, f"was replaced: {e.cause}") for e in entries]
+            if nodes := tuple(one for one in leaving if one[0] in self.members):
+                self._plan_move(Trouble(nodes=nodes), -1)
+
+    def _await_resets(self, nodes: Collection[int], *, explain: bool = False) -> list[Quarantined]:
+        if self._need_reset.isdisjoint(nodes):
+            return []
+        return self._quarantine.await_resets(nodes, self._staying(), self._nodes, explain=explain)
 
     def _begin_swap(self, trouble: Trouble, fallback: str = "") -> None:
         hard, move = end_on_purpose(self._hard, self._committed.newest), self._in_place.move

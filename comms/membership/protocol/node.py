@@ -43,6 +43,7 @@ from ftrain.comms.protocol.messages import (
     Directive,
     FailureKind,
     Formation,
+    HardwareFinding,
     Held,
     HeldParity,
     NodeReport,
@@ -641,6 +642,10 @@ class NodeMember:
         self._checking = False
         self._tell_now(health_check=number, unhealthy=problem)
         self._pursue()
+
+    def hardware_read(self, findings: tuple[HardwareFinding, ...]) -> None:
+        """What is wrong with the node's GPUs and ports has changed."""
+        self._tell_now(hardware=findings)
 
     def abandon(self) -> None:
         """No coordinator is expected any more: stop the ranks, and obey no further directive."""

@@ -4,6 +4,8 @@
   there to replace it and the budget allows.  It is recalled if the job cannot run without it.
 * A node that *cannot* (its ranks don't die, or it fails the health check) is quarantined in any
   case, and gets no ranks while that lasts.
+* A node with a GPU that needs a reset is quarantined if the job has enough nodes without one.  It
+  is recalled last: its ranks may well fail, but a reading alone never stops a job.
 * Health checks are numbered.  A node is told the number it has to reach, runs the check once it
   has no ranks, and reports the number with the result.
 
@@ -20,7 +22,8 @@ from ftrain.comms.membership.protocol.roster import is_at_rest
 from ftrain.comms.protocol.messages import NodeReport, Notice
 
 # Why a node is in quarantine, in the order in which such nodes are recalled.
-_REQUEST, _HEALTH, _STUCK, _FAILURES = _KINDS = ("request", "health", "stuck", "failures")
+_KINDS = ("request", "health", "stuck", "failures", "reset")
+_REQUEST, _HEALTH, _STUCK, _FAILURES, _RESET = _KINDS
 _NEVER = 1 << 62  # as `row_epoch`: there has been progress since everything
 
 
@@ -81,6 +84,7 @@ class Quarantine:
         self._now = max(now, state.changed_at)
         self._announce = announce
         self._stopping_ticks: dict[int, int] = {}
+        self._kept: set[int] = set()  # nodes that need a reset and were said not to be replaced
 
     def tick(self) -> None:
         """One unit of logical time has passed."""
@@ -211,6 +215,28 @@ class Quarantine:
             self._swap(fault, epoch, _REQUEST, cause)
         return refusal
 
+    def await_resets(
+        self, nodes: Collection[int], present: Sequence[NodeReport], size: int, *, explain: bool
+    ) -> list[Quarantined]:
+        """Quarantine those of ``nodes`` that need a reset, if a job of ``size`` can do without.
+
+        Returns the new entries.  With ``explain``, a refusal is announced, once for each node.
+        """
+        free = [report for report in present if not self.entry(report.node)]
+        sound = sum(not (report.needs_reset or report.unhealthy) for report in free)
+        refusal = "" if sound >= (self.nodes_min or size) else "no spare is available"
+        if not (self.policy.failures_max and self.policy.swaps_per_hour_max):
+            refusal = "quarantine is turned off"
+        broken = {r.node: r.needs_reset for r in free if r.needs_reset and r.node in nodes}
+        for node, cause in broken.items():
+            if not refusal:
+                self._quarantine(node, _RESET, cause)
+            elif explain and node not in self._kept:
+                self._kept.add(node)
+                text = f"node {node} is not quarantined, although {cause}: {refusal}"
+                self._announce(Notice("warning", text, {}))
+        return [entry for entry in self.state.nodes if entry.node in broken]
+
     def strike(self, node: int, epoch: int) -> None:
         """Count a transient fault against a node."""
         blame = self.state.blame.with_strikes(Strike(node, epoch, self._now))
@@ -291,7 +317,7 @@ class Quarantine:
                     self._put(replace(entry, expired=True, check=self._next_check(present)))
             elif failed:
                 self._quarantine(report.node, _HEALTH, report.unhealthy)
-            elif self._answered(report) and is_at_rest(report, epoch):
+            elif self._answered(report) and is_at_rest(report, epoch) and not report.needs_reset:
                 passed = " and its health check passed" if self.policy.health_checks else ""
                 self._release(entry, f"its time is over{passed}")
 
