@@ -46,6 +46,11 @@ class Footprint:
         translated = bool(new.intersection(ranks)) or len(hidden) < len(ranks)
         return replace(self, sample=usage, candidates=frozenset() if translated else hidden)
 
+    def gpus(self, ranks: Collection[int]) -> set[int]:
+        """The GPUs on which the sample lists the ``ranks``."""
+        pids = self.candidates or set(ranks)
+        return {gpu for gpu, one in self.sample.items() if pids & one.processes.keys()}
+
     def certain(self, usage: Usage, ranks: Collection[int]) -> dict[int, int]:
         """Bytes by GPU that are listed under the pids of the dead ``ranks``."""
         return _bytes_of(usage, set(ranks) - self.foreign)
@@ -80,6 +85,7 @@ class GpuMemory:
         self._notify = notify
         self._thread = FileQueue("ftrain-nvml")
         self._footprint = Footprint()
+        self.used: dict[int, bool] = {}  # by sampled GPU: whether it has ever had ranks on it
         self._sampling: asyncio.Task[None] | None = None
         self._first: Future[Usage] | None = self._submit()
         self._thread.submit(nvml.close)
@@ -95,6 +101,8 @@ class GpuMemory:
                 if not all_alive():
                     return
                 self._footprint = self._known().sampled(usage, ranks)
+                found = self._footprint.gpus(ranks)
+                self.used |= {gpu: gpu in found or self.used.get(gpu, False) for gpu in usage}
                 await asyncio.sleep(_SAMPLE_S)
 
         self._sampling = asyncio.get_running_loop().create_task(sample())
@@ -171,5 +179,5 @@ def open_gpu_memory(timeout_s: float, notify: Callable[[str, str], None]) -> Gpu
     """None on a host without NVML."""
     try:
         return GpuMemory(Nvml(), timeout_s, notify)
-    except (OSError, AttributeError):
+    except (OSError, ImportError):
         return None

@@ -36,9 +36,11 @@ from ftrain.comms.membership.protocol.node import NodeMember
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_SAVED
 from ftrain.comms.membership.protocol.roster import AT_REST
 from ftrain.comms.process import STOP_SIGNALS, allow_many_descriptors, die_with_parent
+from ftrain.comms.protocol.messages import HardwareFinding
 from ftrain.comms.protocol.pacing import report_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.copy_times import CopyTimes
+from ftrain.launch.agent.hardware import HardwareMonitor, open_sources
 from ftrain.launch.agent.health import HealthCheck
 from ftrain.launch.agent.idle_spare import fetch_while_idle
 from ftrain.launch.agent.rank_runner import RankRunner
@@ -75,7 +77,7 @@ class Agent:
         self._driver: Driver[None] = Driver(
             self._machine,
             persist=lambda _: None,
-            send=lambda _, report: self._coordinator.send(report),
+            send=lambda _, report: self._send(report),
             perform=lambda effect: self._effects[type(effect)](effect),
         )
         self._loop = asyncio.get_running_loop()
@@ -103,6 +105,7 @@ class Agent:
             self._snapshots,
             on_change=self._write_node_file,
         )
+        self._hardware = self._open_hardware()
         self._coordinator.on_upload = Uploader(job, self._reaper, self._coordinator).receive
         self._over: asyncio.Future[int] = self._loop.create_future()
         ranks, snapshots = self._ranks, self._snapshots
@@ -129,6 +132,7 @@ class Agent:
         if self._manager is not None:
             self._manager.start()
         self._ranks.fork_server.start()
+        self._follow_hardware()
         tasks = [
             self._loop.create_task(coroutine)
             for coroutine in (self._coordinator.run(), self._tick(), self._ranks.detect_hangs())
@@ -199,9 +203,32 @@ class Agent:
             await asyncio.sleep(TICK_S)
             self._ranks.report_progress()
             self._driver.tick()
+            self._follow_hardware()
             if (group := self._ranks.group) is not None:
                 pages = [rank.page for rank in group.ranks]
                 copies.publish(self._machine.report, pages, self._snapshots.replicated)
+
+    def _send(self, report: object) -> None:
+        self._coordinator.send(report)
+        self._follow_hardware()  # a phase may be shorter than a tick
+
+    def _open_hardware(self) -> HardwareMonitor:
+        def warn(text: str) -> None:
+            self._coordinator.notify("warning", f"node {self._node}: {text}")
+
+        def report(findings: tuple[HardwareFinding, ...]) -> None:
+            if findings != self._machine.report.hardware:
+                self._machine.hardware_read(findings)
+                self._driver.pump()
+
+        gpus, ports = open_sources(warn) if self._job.config.detection.enabled else (None, None)
+        return HardwareMonitor(gpus, ports, self._job.local_world, self._ranks.gpus_used, report)
+
+    def _follow_hardware(self) -> None:
+        """Later, because the driver may be in the middle of a pump."""
+        if not self._machine.leaving:
+            state = self._machine.phase, self._ranks.monitor.stalled
+            self._loop.call_soon(self._hardware.follow, *state)
 
     def _check_health(self, effect: CheckHealth) -> None:
         def done(problem: str) -> None:

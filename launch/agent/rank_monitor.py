@@ -58,6 +58,11 @@ class RankMonitor:
         self._tasks: set[asyncio.Task[None]] = set()
         coordinator.on_diagnosis = self._receive
 
+    @property
+    def stalled(self) -> bool:
+        """Whether the newest telemetry said that a rank makes no progress."""
+        return self._was_stalled
+
     def begin(self, group: RankGroup) -> None:
         """Watch this group instead of the one before."""
         self.end()

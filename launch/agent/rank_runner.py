@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from functools import partial
 
@@ -147,6 +147,11 @@ class RankRunner:
     def running(self) -> bool:
         """Whether there are ranks that are neither parked nor ordered killed."""
         return self.group is not None and not (self._killing or self.group.parked)
+
+    @property
+    def gpus_used(self) -> Mapping[int, bool]:
+        """A live view: for each GPU that was sampled during training, whether ranks used it."""
+        return self._gpu_memory.used if self._gpu_memory is not None else {}
 
     def close(self) -> None:
         """Drain the output and free the telemetry pages, once the ranks are dead."""

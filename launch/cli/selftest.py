@@ -88,7 +88,7 @@ def report_text(report: Report) -> str:
         "\n".join(_host_lines(report.hosts)),
         table_text(checks) if checks else "",
         table_text(list(_rate_rows(report))) if report.slowest.copy else "",
-        "\n".join(f"warning: {text}" for text in (*warnings, *report.warnings)),
+        "\n".join(f"warning: {text}" for text in dict.fromkeys((*warnings, *report.warnings))),
         "\n".join(f"error: {text}" for text in report.errors),
         _verdict(report),
     ]
@@ -102,6 +102,7 @@ def _host_lines(hosts: Sequence[Host]) -> Iterator[str]:
         versions = ", ".join(f"{name} {version}" for name, version in host.versions.items())
         gpus = ", ".join(f"{count} x {name}" for name, count in Counter(host.gpus).items())
         devices = f"{gpus or 'CPU'}, {host.backend}" if host.backend else "devices unknown"
+        versions += f"\n  {host.hardware}" if host.hardware else ""
         groups.setdefault((devices, versions), []).append(f"node {host.node} ({host.name})")
     for (devices, versions), names in groups.items():
         yield f"{', '.join(names)}: {devices}\n  {versions}"

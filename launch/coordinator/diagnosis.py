@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
+from dataclasses import replace
 from pathlib import Path
 
 from ftrain.comms.job import JobSpec
@@ -20,7 +21,7 @@ from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.events import Event, ProbeEvent, SlowdownEvent
 from ftrain.launch.common.telemetry_log import TelemetryLog, verdict_event
 from ftrain.launch.coordinator.repair import ReplicaRepair
-from ftrain.launch.reporting.diagnosis import script_lines
+from ftrain.launch.reporting.diagnosis import hardware_text, script_lines
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
 from ftrain.recovery.protocol.diagnosis.idle_ranks import LongWait
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Measured, Send
@@ -43,6 +44,7 @@ class JobDiagnosis:
         show: shows a notice to the user.
         swap: asks for a node's replacement by a spare; returns why not, or "".
         repair: is told whether the replicas are equal; None: corruption is only reported.
+        hardware: the current findings about some nodes' GPUs and ports.
     """
 
     def __init__(
@@ -54,10 +56,11 @@ class JobDiagnosis:
         show: Callable[[Notice], None],
         swap: Callable[[int, int, str], str],
         repair: ReplicaRepair | None = None,
+        hardware: Callable[[Collection[int]], tuple[str, ...]] = lambda nodes: (),
     ) -> None:
         self._config = job.config.detection
         self._send, self._log, self._show, self._swap = send, log, show, swap
-        self._repair = repair
+        self._repair, self._hardware = repair, hardware
         self._rules = DiagnosisRules(self._config)
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
@@ -141,6 +144,9 @@ class JobDiagnosis:
                     self._send(node, self._restarts[node])
 
     def _announce(self, epoch: int, found: Diagnosis, action: str, stacks: dict[str, str]) -> None:
+        if hardware := self._hardware({*found.nodes, *(n for link in found.links for n in link)}):
+            text = f"{found.text.rstrip('.')}.{hardware_text(hardware)}".removesuffix(".")
+            found = replace(found, text=text, evidence=found.evidence | {"hardware": hardware})
         self._log(verdict_event(found, epoch, action, stacks))
         if action == "report":  # else the incident's line has the same words
             advice = _UNEQUAL_REPLICAS if found.syndrome is Syndrome.CORRUPTION else ""

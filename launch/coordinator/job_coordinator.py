@@ -100,6 +100,7 @@ from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.diagnosis import AgentMessage, JobDiagnosis
 from ftrain.launch.coordinator.first_cause import FirstCause
 from ftrain.launch.coordinator.grace import GraceCheck
+from ftrain.launch.coordinator.hardware import JobHardware
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.lapses import JobLapses
@@ -119,6 +120,7 @@ from ftrain.launch.coordinator.steering import (
 from ftrain.launch.coordinator.store_requests import StoreRequests
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher
 from ftrain.launch.coordinator.waits import JobWaits
+from ftrain.launch.reporting.diagnosis import hardware_text
 from ftrain.launch.reporting.incidents import (
     FailedStarts,
     IncidentRecord,
@@ -197,7 +199,7 @@ class Coordinator:
         )
         self._rewinds = self._make_rewinds()
         self._store_requests = StoreRequests(self._guard.send)
-        self._diagnosis, self._repair = self._make_diagnosis()
+        self._diagnosis, self._repair, self._hardware = self._make_diagnosis()
         self._agents = AgentChannels()
         self._inbox: list[NodeReport | NodeGone | StopRequest] = []
         self._lost_stages: dict[int, tuple[LostStage, ...]] = {}  # of each handover, by fence
@@ -294,12 +296,21 @@ class Coordinator:
         rewinds.pin(self._checkpoints)
         return rewinds
 
-    def _make_diagnosis(self) -> tuple[JobDiagnosis, ReplicaRepair]:
+    def _make_diagnosis(self) -> tuple[JobDiagnosis, ReplicaRepair, JobHardware]:
         send, show = self._guard.send, self._notifier.show
         job, swap = self._job, self._request_swap
+        hardware = JobHardware(self._account.diagnosis.hardware, self._log, show)
         repair = ReplicaRepair(job, self._launch, self._checkpoints, self._policy.bad_versions)
-        diagnosis = JobDiagnosis(job, send=send, log=self._log, show=show, swap=swap, repair=repair)
-        return diagnosis, repair
+        diagnosis = JobDiagnosis(
+            job,
+            send=send,
+            log=self._log,
+            show=show,
+            swap=swap,
+            repair=repair,
+            hardware=hardware.of_nodes,
+        )
+        return diagnosis, repair, hardware
 
     async def run(self, listener: socket.socket) -> None:
         """Serve until the supervisor ends this process."""
@@ -725,6 +736,7 @@ class Coordinator:
 
     def _on_report(self, report: NodeReport) -> None:
         self._incidents.hear(report)
+        self._hardware.hear(report, in_incident=self._machine.hard.incident is not None)
         self._costs.hear(report)
         self._lapses.hear(report)
         self._first_cause.hear(report)
@@ -825,6 +837,7 @@ class Coordinator:
             rebuilt=self._policy.rebuilds.take(incident.restore),
             rebuild=self._job.config.recovery.rebuild,
         )
+        record = replace(record, hardware=self._hardware.close_incident())
         self._incident_reported_ns = 0
         nodes = [place.node for place in incident.formation.places]
         self._incidents.add(self._last_step.annotate(record), nodes)
@@ -896,6 +909,7 @@ class Coordinator:
         if hard.incident is not None:  # it ended with the job
             lost_s = (time.monotonic_ns() - self._incident_reported_ns) / 1e9
             text = f"step {hard.incident.step}: {hard.incident.cause}. No step completed since."
+            text += hardware_text(self._hardware.close_incident())
             self._log(UnrecoveredEvent(launch=self._launch, text=text, restart_s=lost_s))
         self._costs.flush()
         if effect.exit_code in (0, 75):

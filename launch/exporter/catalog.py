@@ -38,6 +38,8 @@ HELP = {
     "link_probe_age_seconds": "Time since the newest link probe.",
     "quarantined_nodes": "Nodes that are in quarantine now.",
     "node_quarantined": "1 for each node that is in quarantine now.",
+    "hardware_findings_total": "Findings about GPUs and network ports, by kind.",
+    "hardware_finding": "1 for each device with a current finding of that kind.",
     "copy_step": "Step of the newest copy of the training state at each level.",
     "copy_age_seconds": "Time since that copy was completed, or since the launch if there is none.",
     "copy_interval_steps": "Steps between snapshots, and between those with parity.",

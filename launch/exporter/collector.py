@@ -49,6 +49,7 @@ from ftrain.launch.reporting.status import (
     read_nodes,
 )
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
+from ftrain.recovery.protocol.hardware import KINDS as HARDWARE_KINDS
 from ftrain.recovery.protocol.lapses import Tier
 
 LOGGED_NAMES_MAX = 64
@@ -158,6 +159,7 @@ class JobSource:
         if launch is not None and launch.account.began_s >= self._since_s:
             yield from _launch_samples(launch, now_s)
             yield from _diagnosis_samples(launch.account.diagnosis, now_s)
+            yield from _hardware_samples(launch.account.diagnosis)
             at_risk = {one.tier: one.at_risk_steps for one in open_lapses(nodes, self._summary)}
             for tier in (one.value for one in Tier):
                 yield "lapsed", {"tier": tier}, tier in at_risk
@@ -309,6 +311,15 @@ def _diagnosis_samples(found: DiagnosisSummary, now_s: float) -> Iterator[Sample
         delays = {(a, b): delay_s if delay_s >= 0 else math.inf for a, b, delay_s in probe.delays}
         for a, b in heapq.nlargest(CULPRITS_MAX, delays, key=delays.__getitem__):
             yield "link_delay_seconds", {"sender": str(a), "receiver": str(b)}, delays[a, b]
+
+
+def _hardware_samples(found: DiagnosisSummary) -> Iterator[Sample]:
+    for kind in HARDWARE_KINDS:
+        count = sum(n for (_, one), n in found.hardware_counts.items() if one.kind == kind)
+        yield "hardware_findings_total", {"kind": kind}, count
+    now = {(node, one.device, one.kind) for node, some in found.hardware.items() for one in some}
+    for node, device, kind in sorted(now)[:CULPRITS_MAX]:
+        yield "hardware_finding", {"node": str(node), "device": device, "kind": kind}, 1
 
 
 def _cause(incident: IncidentEvent) -> str:

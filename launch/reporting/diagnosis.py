@@ -10,12 +10,13 @@ from pathlib import PurePath
 
 from msgspec.structs import replace
 
-from ftrain.comms.protocol.messages import Skip
+from ftrain.comms.protocol.messages import HardwareFinding, Skip
 from ftrain.launch.common.events import (
     AuditEvent,
     EndEvent,
     Event,
     FormationEvent,
+    HardwareEvent,
     LaunchEvent,
     NumericsEvent,
     ProbeEvent,
@@ -83,6 +84,8 @@ class DiagnosisSummary:
     audits_equal: int = 0
     audit_findings: list[AuditEvent] = field(default_factory=list)  # the other outcomes
     audit_s: float = 0.0
+    hardware: dict[int, tuple[HardwareFinding, ...]] = field(default_factory=dict)  # by node, now
+    hardware_counts: Counter[tuple[int, HardwareFinding]] = field(default_factory=Counter)
     _slow: dict[_Key, Finding] = field(default_factory=dict)  # the newest for each culprit
 
     @property
@@ -127,6 +130,10 @@ class DiagnosisSummary:
                     self.audits_equal += 1
                 else:
                     self.audit_findings.append(event)
+            case HardwareEvent(data=data):
+                new = (f for f in data.findings if f not in self.hardware.get(data.node, ()))
+                self.hardware_counts.update((data.node, finding) for finding in new)
+                self.hardware[data.node] = data.findings
             case QuarantineEvent():
                 self._add_quarantine(event)
             case FormationEvent() | LaunchEvent() | EndEvent():
@@ -258,6 +265,11 @@ def probe_text(probe: ProbeEvent) -> str:
     return "; ".join(parts) or "no links"
 
 
+def hardware_text(findings: Sequence[str]) -> str:
+    """A sentence to append to an incident or a verdict; "" without findings."""
+    return f" Hardware: {_listed(findings, '; ')}." if findings else ""
+
+
 def report_lines(diagnosis: DiagnosisSummary) -> Iterator[str]:
     """Everything that was found, for ``ftrain report``."""
     for finding in diagnosis.findings:
@@ -270,6 +282,9 @@ def report_lines(diagnosis: DiagnosisSummary) -> Iterator[str]:
         yield f"numerics: {one_line(decision.text)}"
     for audit in diagnosis.audit_findings:
         yield one_line(audit.text)
+    for (node, found), count in diagnosis.hardware_counts.items():
+        times = f" ({count} times)" if count > 1 else ""
+        yield f"hardware: node {node}: {one_line(str(found))}{times}"
     for stay in diagnosis.quarantines:
         released = "" if stay.released_s is None else " (released since)"
         yield f"node {stay.node} was quarantined: {one_line(stay.cause)}{released}"
@@ -300,6 +315,6 @@ def _named(noun: str, names: Sequence[object]) -> str:
     return f"{noun}{'s' if len(names) > 1 else ''} {_listed(names)}"
 
 
-def _listed(names: Sequence[object]) -> str:
+def _listed(names: Sequence[object], separator: str = ", ") -> str:
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
-    return ", ".join(map(str, names[:_NAMED_MAX])) + more
+    return separator.join(map(str, names[:_NAMED_MAX])) + more

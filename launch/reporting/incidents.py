@@ -32,6 +32,7 @@ from ftrain.launch.common.events import (
     ResumeEvent,
 )
 from ftrain.launch.common.formatting import count_text
+from ftrain.launch.reporting.diagnosis import hardware_text
 from ftrain.recovery.protocol.restart_check import alarm
 
 _SECOND_NS = 1_000_000_000
@@ -78,10 +79,14 @@ class IncidentRecord:
     check: RestartCheck | None = None  # None: it is not known yet
     rebuild: str = "average"  # recovery.rebuild
     world_size: int = 0
+    hardware: tuple[str, ...] = ()  # findings on any node, at the failure or during the recovery
 
     @property
     def line(self) -> str:
         """The incident in one plain line."""
+        return self._recovery_text() + hardware_text(self.hardware)
+
+    def _recovery_text(self) -> str:
         cause = self.cause.rstrip(".")
         if not self.progress_known:
             where = f"optimizer step {self.step}: " if self.step else ""

@@ -13,6 +13,7 @@ from ftrain.launch.common.events import (
     EVENTS_FILE,
     Event,
     FormationEvent,
+    HardwareEvent,
     IncidentEvent,
     PhaseEvent,
     ProblemEvent,
@@ -102,7 +103,7 @@ def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
                 lines.append((event.wall_s - event.restart_s, f"{group.name}: {event.text}"))
             elif isinstance(event, ProblemEvent):
                 lines.append((event.wall_s, f"{group.name}: {event.text}"))
-            elif isinstance(event, VerdictEvent | QuarantineEvent):
+            elif isinstance(event, VerdictEvent | QuarantineEvent | HardwareEvent) and event.text:
                 lines.append((event.wall_s, f"{group.name}: {one_line(event.text)}"))
     print(f"{count_text(len(groups), 'replica group')} of {read_run_record(groups[0]).script}\n")
     for wall_s, text in sorted(lines):

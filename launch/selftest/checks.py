@@ -15,6 +15,7 @@ from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     FormationEvent,
+    HardwareEvent,
     IncidentEvent,
     WarningEvent,
     read_log,
@@ -64,7 +65,9 @@ def read_evidence(run_dir: Path) -> Evidence:
         ),
         incidents=tuple(event for event in events if isinstance(event, IncidentEvent)),
         restores=tuple((formation.epoch, formation.restore) for formation in formations),
-        warnings=tuple(event.text for event in events if isinstance(event, WarningEvent)),
+        warnings=tuple(
+            e.text for e in events if isinstance(e, WarningEvent | HardwareEvent) and e.text
+        ),
     )
 
 

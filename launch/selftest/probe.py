@@ -20,6 +20,7 @@ from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.storage.files import LocalFile, NewFile
 from ftrain.comms.atomic_file import write_atomically
 from ftrain.configs.schema import SnapshotConfig
+from ftrain.launch.selftest.hardware import read_hardware
 from ftrain.launch.selftest.results import Host
 from ftrain.snapshot.memory import Region
 
@@ -98,6 +99,8 @@ def main() -> None:
         return host
 
     host = msgspec.json.decode(options.file.read_bytes(), type=Host)
+    hardware, warnings = read_hardware(options.gpus)  # first: it may explain why CUDA fails
+    host = saved(replace(host, hardware=hardware, warnings=tuple(warnings)))
     versions = {**host.versions, "torch": str(torch.__version__), **device.library_versions()}
     host = saved(replace(host, versions=versions))
     gpus = device.gpu_names()

@@ -39,6 +39,7 @@ class Host(Struct, frozen=True, kw_only=True):
     backend: str = ""  # empty: torch did not answer
     rates: Rates = Rates()
     warnings: tuple[str, ...] = ()
+    hardware: str = ""  # what was read of the GPUs' and ports' health
 
 
 class Check(Struct, frozen=True):

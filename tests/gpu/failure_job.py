@@ -11,6 +11,7 @@ from pathlib import Path
 import gpu_controls
 import torch
 import torch.distributed as dist
+from gpu_health import set_health
 
 STEPS = 20
 options = json.loads(Path("failures.json").read_text())
@@ -70,6 +71,9 @@ for step in steps:
         loss.register_hook(fail_now)
     elif now == "memory":
         torch.empty(1 << 42, device=device)
+    elif now == "reset":
+        set_health(rank, xids=[95], ecc_errors=1, recovery_action=1)
+        os.kill(os.getpid(), signal.SIGSTOP)
     elif now == "kill":
         time.sleep(1)  # the agent samples the GPUs after the first step
         os.kill(os.getpid(), signal.SIGKILL)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from gpu_controls import EMULATED
+from gpu_health import set_health
 from launching import launched
 
 from ftrain.launch.exporter.collector import JobSource
@@ -109,7 +110,36 @@ def test_a_rank_with_logged_tensors_and_buffers_does_not_abort_after_a_cuda_erro
     assert "dropped the pinned tensors" in launch.shown
 
 
+@pytest.mark.emulated_only
+def test_a_node_whose_gpu_needs_a_reset_is_replaced_at_its_first_failure(tmp_path, plain):
+    """The spare gets the same GPU, as local nodes share them.  With no spare left it trains on."""
+    set_health(3, lost=True)  # not the job's
+    launch = run(tmp_path, "--local-nodes=2", "--spares=1", failures=["reset"])
+    assert weights(tmp_path) == plain
+    assert quarantines(launch) == [(1, False)], launch.shown
+    assert "node 1 is quarantined: GPU 1 needs a reset" in launch.shown
+    assert "GPU 3" not in launch.shown
+    texts = (
+        "needs a reset",
+        "had an uncorrectable ECC error",
+        "had Xid 95 (uncontained memory error)",
+    )
+    found = {f"node 1: GPU 1 {text}" for text in texts}
+    (incident,), (verdict,) = launch.events("incident"), launch.events("verdict")
+    assert set(verdict["evidence"]["hardware"]) == found
+    assert set(incident["hardware"]) >= found
+    assert "Hardware: node 1: GPU 1 needs a reset; " in incident["text"]
+    assert incident["text"] in launch.shown
+    with closing(JobSource(launch.run_dir / "job.json", 0)) as source:
+        samples = list(source.samples(time.time()))
+    assert ("hardware_findings_total", {"kind": "xid"}, 1) in samples
+    labels = {"node": "1", "device": "GPU 1", "kind": "recovery_action"}
+    assert ("hardware_finding", labels, 1) in samples
+
+
 def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
+    if EMULATED:  # neither a start, nor a recovery, nor the exit waits for these queries
+        set_health(0, hangs=True)
     launch = run(tmp_path, "--local-nodes=2", "--spares=1", bad_node=1)
     assert weights(tmp_path) == plain
     assert quarantines(launch) == [(1, False)]

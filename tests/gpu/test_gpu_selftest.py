@@ -7,12 +7,16 @@ import sys
 
 import pytest
 import torch
+from gpu_controls import EMULATED
+from gpu_health import set_health
 
 
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(600)
 def test_selftest_passes_on_two_gpus(tmp_path):
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")[:2]
+    if EMULATED:  # a finding neither fails the test nor keeps a job without spares from recovering
+        set_health(int(visible[1]), recovery_action=4)
     done = subprocess.run(
         [sys.executable, "-m", "ftrain.launch.cli", "selftest", "--json"],
         cwd=tmp_path,
@@ -31,6 +35,8 @@ def test_selftest_passes_on_two_gpus(tmp_path):
     assert len(host["gpus"]) == 2
     assert host["versions"]["CUDA"] == torch.version.cuda
     assert host["versions"]["NCCL"][0].isdigit()
-    assert not host["warnings"]
+    assert host["hardware"].startswith("NVML read for GPU")
+    assert host["warnings"] == [f"GPU {visible[1]} needs to be drained and reset"] * EMULATED
+    assert {f"node 0: {text}" for text in host["warnings"]} <= set(report["warnings"])
     assert report["slowest"]["copy"] > 0
     assert not list(tmp_path.iterdir())

@@ -1,0 +1,52 @@
+"""The agent's NVML queries, through nvidia-ml-py, on the emulator."""
+
+from contextlib import closing
+
+import pynvml
+import pytest
+from gpu_health import set_health
+
+from ftrain.launch.common.hardware import GpuReader
+from ftrain.recovery.protocol.hardware import GpuState
+
+pytestmark = [pytest.mark.emulated_only, pytest.mark.gpus(2)]
+
+
+@pytest.mark.parametrize(
+    ("controls", "found"),
+    [
+        ({"corrected_errors": 5, "clock_reasons": pynvml.nvmlClocksEventReasonSwPowerCap}, []),
+        ({"error": pynvml.NVML_ERROR_NOT_SUPPORTED}, []),
+        ({"error": pynvml.NVML_ERROR_UNKNOWN}, []),
+        ({"error": pynvml.NVML_ERROR_RESET_REQUIRED}, ["needs a reset"]),
+        (
+            {"lost": True, "xids": [13, 79]},
+            ["has fallen off the bus", "had Xid 79 (fallen off the bus)"],
+        ),
+        (
+            {"recovery_action": pynvml.NVML_GPU_RECOVERY_ACTION_NODE_REBOOT},
+            ["needs a reboot of its node"],
+        ),
+        (
+            {"ecc_errors": 1, "remap_pending": True},
+            ["will remap a memory row at its next reset", "had an uncorrectable ECC error"],
+        ),
+        ({"remap_failed": True}, ["has failed to remap a memory row"]),
+        ({"nvlinks": [1, 0, 0]}, ["has lost NVLink 1"]),
+        (
+            {"clock_reasons": pynvml.nvmlClocksEventReasonHwPowerBrakeSlowdown},
+            ["is throttled (power brake)"],
+        ),
+    ],
+)
+def test_the_reader_finds_what_nvml_reports(controls, found):
+    set_health(1, nvlinks=[1, 1, 0], xids=[13])
+    with closing(GpuReader()) as reader:
+        before = reader.read()
+        set_health(1, **controls)
+        now = reader.read()
+        assert not any(gpu.xids for gpu in reader.read().values())
+    healthy = {"recovery_action": 0, "ecc_errors": 0, "clock_reasons": 0}
+    assert now["GPU 0"] == GpuState(uuid="GPU-e0000000-0000-4000-8000-000000000000", **healthy)
+    gpu, first = now["GPU 1"], before["GPU 1"]
+    assert [one.text for one in (*gpu.conditions("", first), *gpu.events("", first))] == found
