@@ -71,11 +71,10 @@ for step in steps:
         loss.register_hook(fail_now)
     elif now == "memory":
         torch.empty(1 << 42, device=device)
-    elif now == "reset":
-        set_health(rank, xids=[95], ecc_errors=1, recovery_action=1)
-        os.kill(os.getpid(), signal.SIGSTOP)
-    elif now == "kill":
+    elif now in ("kill", "reset"):
         time.sleep(1)  # the agent samples the GPUs after the first step
+        if now == "reset":
+            set_health(rank, xids=[95], ecc_errors=1, recovery_action=1)
         os.kill(os.getpid(), signal.SIGKILL)
     loss.backward()
     optimizer.step()

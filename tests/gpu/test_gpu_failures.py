@@ -125,8 +125,7 @@ def test_a_node_whose_gpu_needs_a_reset_is_replaced_at_its_first_failure(tmp_pat
         "had Xid 95 (uncontained memory error)",
     )
     found = {f"node 1: GPU 1 {text}" for text in texts}
-    (incident,), (verdict,) = launch.events("incident"), launch.events("verdict")
-    assert set(verdict["evidence"]["hardware"]) == found
+    (incident,) = launch.events("incident")
     assert set(incident["hardware"]) >= found
     assert "Hardware: node 1: GPU 1 needs a reset; " in incident["text"]
     assert incident["text"] in launch.shown

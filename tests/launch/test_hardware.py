@@ -2,16 +2,27 @@
 
 import asyncio
 import threading
+from contextlib import closing
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from ftrain.comms.membership.protocol.node import Phase
-from ftrain.comms.protocol.messages import HardwareFinding, NodeReport, NodeState
+from ftrain.comms.protocol.diagnosis_messages import TelemetryReport
+from ftrain.comms.protocol.messages import (
+    FailureKind,
+    HardwareFinding,
+    NodeReport,
+    NodeState,
+    RankFailure,
+)
+from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.agent import hardware
 from ftrain.launch.agent.hardware import HardwareMonitor, Source
 from ftrain.launch.common.events import event_fields, parse_event
 from ftrain.launch.common.hardware import read_ports
+from ftrain.launch.coordinator.diagnosis import JobDiagnosis
 from ftrain.launch.coordinator.hardware import JobHardware
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary, report_lines
 from ftrain.launch.selftest.hardware import describe_gpus, describe_ports
@@ -195,6 +206,32 @@ def test_findings_are_logged_at_each_change_shown_once_and_kept_for_their_incide
         f"hardware: {lines[0]} (2 times)",
         f"hardware: {lines[1]}",
     ]
+
+
+def test_a_verdict_has_the_findings_of_its_suspects_node(tmp_path):
+    job = SimpleNamespace(run_dir=tmp_path, config=FtrainConfig())
+    found = {n: (HardwareFinding("xid", f"GPU {n}", "had Xid 119"),) for n in (0, 1)}
+    stopped = RankFailure(1, FailureKind.STOPPED, "it is stopped", 1)
+
+    async def verdict():
+        logged = asyncio.Queue()
+        diagnosis = JobDiagnosis(
+            job,
+            send=lambda *_: None,
+            log=logged.put_nowait,
+            show=lambda _: None,
+            swap=lambda *_: "no spare",
+            hardware=JobHardware(found, None, None).of_nodes,
+        )
+        with closing(diagnosis):
+            for node, findings in enumerate([(), (stopped,)]):
+                place = {"node": node, "first_rank": node, "local_world": 1, "world_size": 2}
+                diagnosis.receive(TelemetryReport(epoch=1, step_s=1, findings=findings, **place))
+            return await asyncio.wait_for(logged.get(), 60)
+
+    event = asyncio.run(verdict())
+    assert event.evidence["hardware"] == ("node 1: GPU 1 had Xid 119",)
+    assert event.text.endswith("it is stopped. Hardware: node 1: GPU 1 had Xid 119")
 
 
 def test_the_selftest_says_what_it_could_not_read():

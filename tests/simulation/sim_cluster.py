@@ -43,6 +43,7 @@ from ftrain.comms.protocol.error_classes import classify
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
+    HardwareFinding,
     NodeGone,
     NodeState,
     Order,
@@ -645,6 +646,13 @@ class Cluster:
 
     _fault_bad_node = _fault_bad_rank = _fault_bad_script = _fault_bad_kernel = _break_hardware
     _fault_stuck = _fault_unhealthy = _break_hardware
+
+    def _fault_needs_reset(self, fault: Fault, node: SimNode) -> None:
+        """A reading says so, or (``ticks`` is 0) no longer.  The node's ranks run all the same."""
+        if node.life.alive:
+            found = HardwareFinding("recovery_action", "GPU 0", "needs a reset", needs_reset=True)
+            node.member.hardware_read((found,) if fault.ticks else ())
+            node.driver.pump()
 
     def _fault_slow(self, fault: Fault, node: SimNode) -> None:
         if self.membership is not None:

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from sim_cluster import Machines, simulate
 from sim_hardware import FOREVER
-from sim_schedule import Fault, Options, Schedule, draw_steering
+from sim_schedule import FAULTY_TICKS, Fault, Options, Schedule, draw_steering
 from sim_shrink import failure, shrink
 
 from ftrain.comms.membership.protocol import blame
@@ -73,6 +73,21 @@ def test_a_node_that_stays_broken_is_replaced_and_no_state_is_lost(seeds, kind):
         assert 1 not in cluster.seats
         assert {incident.restore.level for incident in cluster.incidents} == {"memory"}
         assert any(incident.formation.donors for incident in cluster.incidents)
+
+
+def with_resets(schedule):
+    """GPUs that need a reset, at any moment and on any number of nodes."""
+    rng = random.Random(schedule.seed)
+    times = (rng.randrange(1, FAULTY_TICKS) for _ in range(rng.randrange(1, 7)))
+    resets = [Fault(at, "needs_reset", rng.randrange(12), ticks=rng.randrange(4)) for at in times]
+    faults = sorted((*schedule.faults, *resets), key=lambda fault: fault.at)
+    return replace(schedule, faults=tuple(faults))
+
+
+@pytest.mark.parametrize("seeds", [8, pytest.param(400, marks=pytest.mark.soak)])
+def test_hardware_findings_never_keep_a_job_from_training(seeds):
+    clusters = [simulate(with_resets(draw_steering(seed))) for seed in range(seeds)]
+    assert any(e.kind == "reset" for one in clusters for e in one.disk.quarantine.nodes)
 
 
 def bug_verdict(seed):
