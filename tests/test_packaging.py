@@ -210,6 +210,7 @@ def test_no_cuda_packages_without_an_accelerator() -> None:
     if any(Path("/dev").glob("nvidia[0-9]*")):
         pytest.skip("this machine has an accelerator")
     names = [found.metadata["Name"].lower() for found in importlib.metadata.distributions()]
+    names = [name for name in names if name != "nvidia-ml-py"]  # one Python module, without CUDA
     cuda = [name for name in names if name.startswith(("nvidia-", "cuda-", "triton"))]
     assert len(cuda) == 0, cuda
 
