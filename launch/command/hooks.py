@@ -5,6 +5,7 @@ In a child of a rank it only refuses a trainer, which that rank could not protec
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import mmap
 import os
@@ -42,7 +43,8 @@ def install() -> None:
         _patches.when_imported("torch.optim.optimizer", _watch_child_of_rank)
         return
     with open(MARKER, "rb") as file:
-        _patches.enter_context(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        marker = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(marker))  # it stays while the interpreter exits
     watch_launchers(_patches)
     for module, name in _SIGNS.items():
         _patches.when_imported(module, functools.partial(_watch_class, name))

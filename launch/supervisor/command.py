@@ -134,7 +134,12 @@ class Command(ExitStack):
                     f"`{self.name}` starts {name}, whose workers ftrain can't protect: have {name} "
                     "start `ftrain launch --attach ...` once on each host"
                 )
-            if b"/libtorch" in maps and os.fsencode(os.path.realpath(MARKER)) not in maps:
+            is_whole = b"[stack]" in maps  # the list ends early if the process exits or executes
+            if (
+                is_whole
+                and b"/libtorch" in maps
+                and os.fsencode(os.path.realpath(MARKER)) not in maps
+            ):
                 raise UsageError(
                     f"`{self.name}` runs torch in a process that ftrain can't follow, "
                     f"`{command_text(words[:3])}`. It must use the Python environment of ftrain, "

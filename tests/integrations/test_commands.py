@@ -126,17 +126,23 @@ def test_deepspeed_with_a_hostfile_gives_each_hosts_command(tmp_path):
     ]
 
 
-LOADS_TORCH = "import ctypes, importlib.util as u, time; " + (
-    "ctypes.CDLL(u.find_spec('torch').origin[:-11] + 'lib/libtorch_global_deps.so'); time.sleep(60)"
-)
+# It exits with 1, which makes it sleep for a second after the interpreter has been finalized.
+LOADS_TORCH = """
+import ctypes, importlib.util, sys, time
+
+ctypes.CDLL(importlib.util.find_spec("torch").origin[:-11] + "lib/libtorch_global_deps.so")
+time.sleep(int(sys.argv[1]))
+ctypes.CDLL(None).on_exit(ctypes.CDLL(None).sleep, None)
+sys.exit(1)
+"""
 
 
 @pytest.mark.parametrize(
     ("line", "code", "text"),
     [
-        ("true", 0, "`bash train.sh` has started no launcher or trainer, so nothing was protected"),
+        ("python loads.py 0; true", 0, "has started no launcher or trainer, so nothing was"),
         ("exit 3", 1, "`bash train.sh` ended with exit code 3 before it started to train"),
-        (f'PYTHONPATH=. python -c "{LOADS_TORCH}"', 2, "write PYTHONPATH=$PYTHONPATH:DIR"),
+        ("PYTHONPATH=. python loads.py 60", 2, "write PYTHONPATH=$PYTHONPATH:DIR"),
         ("exec -a srun sleep 60", 2, "starts srun, whose workers ftrain can't protect"),
         ("python -O rank.py", 2, "training would start with `python -O`"),
         ("LOCAL_RANK=0 python rank.py", 2, "starts its workers itself, with LOCAL_RANK set"),
@@ -145,6 +151,7 @@ LOADS_TORCH = "import ctypes, importlib.util as u, time; " + (
 )
 def test_a_command_without_a_job_that_ftrain_can_run(tmp_path, line, code, text):
     (tmp_path / "train.sh").write_text(line)
+    (tmp_path / "loads.py").write_text(LOADS_TORCH)
     (tmp_path / "rank.py").write_text("import os; os.environ['WORLD_SIZE']")
     launch = run_launch(tmp_path, "--attach", script="train.sh", code=code)
     assert text in launch.shown
