@@ -18,6 +18,7 @@ from ftrain.comms.environment import inherited_environment
 from ftrain.comms.errors import UsageError
 from ftrain.comms.process import python_command
 from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.launchers import launcher_of
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.launch.supervisor.programs import with_command
 from ftrain.launch.supervisor.scratch import check_scratch_launch, scratch_arguments
@@ -57,6 +58,8 @@ def assert_adapter_conforms(*command: str | os.PathLike[str], timeout_s: float =
     check_scratch_launch("verify", request, config)
     if config.launch.local_nodes:
         raise UsageError("the conformance test runs on one node: leave out --local-nodes")
+    if launcher := launcher_of(["-m"] * request.module + list(request.argv)):
+        raise UsageError(f"the conformance test runs its own torchrun: leave out {launcher}")
     request = with_command(request, config)
     with tempfile.TemporaryDirectory(prefix="ftrain-conformance-") as scratch:
         plain = _Run(request, config, Path(scratch, "torchrun"), timeout_s)

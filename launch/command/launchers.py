@@ -53,12 +53,18 @@ def watch_launchers(patches: Patches) -> None:
     if main == "deepspeed.launcher.launch":
         patches.wrap(subprocess.Popen, "__init__", _deepspeed_worker)
     elif main in _MODULES:
-        patches.when_imported("runpy", lambda runpy: patches.wrap(runpy, "_run_code", _call_main))
+        patches.when_imported("runpy", _import_main)
 
 
-def _call_main(_: _Call, code: Any, variables: Any, initial: Any, name: str, spec: Any) -> None:
+def _import_main(runpy: Any) -> None:
     """``python -m`` would execute a copy of the launcher's module, which has no hooks."""
-    __import__(spec.name, fromlist=["main"]).main()
+
+    def call_main(_: _Call, *arguments: Any) -> None:
+        once.close()
+        __import__(arguments[-1].name, fromlist=["main"]).main()  # of the module's spec
+
+    once = Patches()
+    once.wrap(runpy, "_run_code", call_main)
 
 
 def _refusing(problem: str) -> _Call:
@@ -184,6 +190,8 @@ def _deepspeed_job(environment: dict[str, str]) -> FoundJob:
     if len(hosts) > 1:
         options += [f"--nnodes={len(hosts)}", f"--node-rank={args.node_rank}"]
         options += [f"--master-addr={args.master_addr}", f"--master-port={args.master_port}"]
+    else:
+        options += ["--standalone"]  # whatever torchrun's PET_ variables say
     if args.enable_each_rank_log != "None":
         options += [f"--log-dir={args.enable_each_rank_log}"]
     local_rank = [] if args.no_local_rank else [f"--local_rank={LOCAL_RANK}"]

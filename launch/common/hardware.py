@@ -13,6 +13,7 @@ from ftrain.recovery.protocol.hardware import GPU_RESET, GpuState, PortState, gp
 
 INFINIBAND = Path("/sys/class/infiniband")
 _EVENTS_MAX = 256  # in one reading
+_RECOVERY_ACTION = 230  # NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, which nvidia-ml-py 12.560 lacks
 
 
 def load_nvml() -> Any:
@@ -67,12 +68,12 @@ class GpuReader:
                 self._registered[_address(gpu)] = index
                 ask("DeviceRegisterEvents", gpu, nvml.nvmlEventTypeXidCriticalError, self._events)
             *_, pending, failed = ask("DeviceGetRemappedRows", gpu) or (0, 0)
-            links = range(self._field(gpu, "NVLINK_LINK_COUNT") or 0)
+            links = range(self._field(gpu, nvml.NVML_FI_DEV_NVLINK_LINK_COUNT) or 0)
             active = {link: ask("DeviceGetNvLinkState", gpu, link) for link in links}
             uncorrected = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
             state = GpuState(
                 uuid=str(ask("DeviceGetUUID", gpu) or ""),
-                recovery_action=self._field(gpu, "GET_GPU_RECOVERY_ACTION"),
+                recovery_action=self._field(gpu, _RECOVERY_ACTION),
                 ecc_errors=ask("DeviceGetTotalEccErrors", gpu, *uncorrected),
                 remap_pending=bool(pending),
                 remap_failed=bool(failed),
@@ -84,9 +85,8 @@ class GpuReader:
             state = replace(state, recovery_action=GPU_RESET)
         return replace(state, lost=nvml.NVML_ERROR_GPU_IS_LOST in self._errors)
 
-    def _field(self, gpu: object, name: str) -> int | None:
-        field = getattr(self._nvml, f"NVML_FI_DEV_{name}", None)
-        values = None if field is None else self._ask("DeviceGetFieldValues", gpu, [field])
+    def _field(self, gpu: object, field: int) -> int | None:
+        values = self._ask("DeviceGetFieldValues", gpu, [field])
         if values is None:
             return None
         self._errors.add(values[0].nvmlReturn)  # the call succeeds although the field has failed

@@ -30,8 +30,9 @@ def gives_ranks(request: LaunchRequest, config: FtrainConfig) -> bool:
 def check_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig, name: str) -> None:
     """Raise :class:`UsageError` unless ftrain's ranks would run this very job."""
     if job.problem:
+        own = [word for word in request.words if word not in ("-m", "--module", "--no-python")]
         lines = [
-            f"\n  {host}: {shlex.join(['ftrain', 'launch', *request.words, *command])}"
+            f"\n  {host}: {shlex.join(['ftrain', 'launch', *own, *command])}"
             for host, command in job.hosts.items()
         ]
         raise UsageError(f"{job.problem}{':' * bool(lines)}{''.join(lines)}")
@@ -59,8 +60,9 @@ def check_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig, name:
 def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
     """Take on the job's environment and directory, and return its request.
 
-    ftrain's own options win over the launcher's.
+    ftrain's own options win over the launcher's, and those over torchrun's variables.
     """
+    request = parse_launch([*request.words, *request.argv], use_variables=False)
     ours = _keys(request)
     if job.directory != os.getcwd():
         launch = config.launch
@@ -71,7 +73,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
         os.chdir(job.directory)
     environment = without_hooks(job.environment)
     adopt_environment(environment)
-    sys.path += environment.get("PYTHONPATH", "").split(os.pathsep)  # to find a module
+    sys.path += filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))  # to find -m
     theirs = parse_launch([*job.options, "--", *job.argv])
     added = {key: value for key, value in ours.items() if _keys(request).get(key) != value}
     notes = [f"the job is `{_program_text(job)}`"]
@@ -84,7 +86,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     return replace(
         theirs,
         overrides=(*overrides, *request.overrides, *map("=".join, added.items())),
-        notes=tuple(dict.fromkeys((*notes, *request.notes, *theirs.notes))),
+        notes=(*notes, *request.notes, *theirs.notes),
         user_config=request.user_config,
         assign_node_rank=request.assign_node_rank or theirs.assign_node_rank,
         shown_ranks=request.shown_ranks or theirs.shown_ranks,

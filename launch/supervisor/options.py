@@ -294,8 +294,8 @@ def _group_lines() -> str:
     return "\nConfiguration groups and their choices:\n" + "\n".join(lines) + "\n"
 
 
-def parse_launch(tokens: Sequence[str]) -> LaunchRequest:
-    """Parse the arguments of ``ftrain launch``.
+def parse_launch(tokens: Sequence[str], *, use_variables: bool = True) -> LaunchRequest:
+    """Parse the arguments of ``ftrain launch``, and torchrun's ``PET_`` variables.
 
     Raises :class:`UsageError` in one message; ``--help`` prints and exits.
     """
@@ -307,7 +307,7 @@ def parse_launch(tokens: Sequence[str]) -> LaunchRequest:
         for name in (token.partition("=")[0].replace("_", "-") for token in argv[1:])
         if name in _OURS_SURELY
     ]
-    variables = inherited_environment()
+    variables = inherited_environment() if use_variables else {}
     if VERIFY_VARIABLE in variables or any(o.startswith("fleet.directory=") for o in overrides):
         variables = {}  # the launch that started this one has read them
     torchrun = translate(vars(found), variables)

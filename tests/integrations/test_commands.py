@@ -206,10 +206,11 @@ def test_the_options_of_ftrain_win_with_a_note(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     options = ["--nproc-per-node=8", "--max-restarts=5", "--module"]
-    job = FoundJob(options=options, argv=["a"], directory="/", environment={"A": "b"})
-    with mock.patch.dict(os.environ, FTRAIN_RACK="r1"):
+    variables = {"PET_MAX_RESTARTS": "9"}
+    job = FoundJob(options=options, argv=["a"], directory="/", environment=variables)
+    with mock.patch.dict(os.environ, variables, FTRAIN_RACK="r1", DROPPED="1"):
         request = enter_job(job, *parsed("--nproc-per-node=2", "--run-dir=my run", "tool"))
-        assert dict(os.environ) == {"A": "b", "FTRAIN_RACK": "r1"}
+        assert dict(os.environ) == {**variables, "FTRAIN_RACK": "r1"}
     launch = resolve(request.overrides, None).launch
     assert (launch.nproc_per_node, launch.max_restarts) == (2, 5)
     assert launch.run_dir == str(tmp_path / "my run")
