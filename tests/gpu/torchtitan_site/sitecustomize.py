@@ -1,4 +1,4 @@
-"""Lets torchtitan 0.4 be imported beside torch 2.14. titan_stand_ins.py lets it train."""
+"""Lets torchtitan 0.4 be imported without the renderers package."""
 
 import os
 import sys
@@ -12,10 +12,6 @@ class _BeforeTorchtitan:
             return
         from unittest.mock import MagicMock
 
-        from torch.distributed import pipelining
-
-        # From torch 2.15. Only Dist-MoE, a library of GPU kernels, uses them.
-        pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = None
         # Only chat templates use this package, and it needs OpenAI's SDK.
         sys.modules["renderers"] = sys.modules["renderers.configs"] = MagicMock()
 
