@@ -201,8 +201,10 @@ def join(device_type: str = "auto") -> Place:
         torch.cuda.set_device(device)
     elif device_type == "auto" and gpus and rank == 0:  # NCCL refuses ranks that share a GPU
         print(f"training on the CPU: {needed} ranks need a GPU each, and see {gpus}", flush=True)
-    if world_size > 1:
-        dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    if world_size > 1 and device.type == "cuda":
+        dist.init_process_group("nccl", device_id=device)  # else torch 2.16 takes LOCAL_RANK
+    elif world_size > 1:
+        dist.init_process_group("gloo")
     return Place(rank, world_size, device)
 
 

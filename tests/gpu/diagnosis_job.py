@@ -15,7 +15,7 @@ options = json.loads(Path("diagnosis.json").read_text())
 rank = int(os.environ["RANK"])
 device = torch.device("cuda", rank)  # also where each rank has a local node of its own
 torch.cuda.set_device(device)
-dist.init_process_group(options.get("backend", "nccl"))
+dist.init_process_group(options.get("backend", "nccl"), device_id=device)
 torch.manual_seed(3)
 net = torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(2))).to(device)
 if options.get("fsdp"):

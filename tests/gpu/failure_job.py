@@ -18,7 +18,7 @@ options = json.loads(Path("failures.json").read_text())
 rank, attempt = int(os.environ["RANK"]), int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
 device = torch.device("cuda", rank)  # also where each rank has a local node of its own
 torch.cuda.set_device(device)
-dist.init_process_group("nccl")
+dist.init_process_group("nccl", device_id=device)
 if share := options.get("ballast"):
     ballast = torch.empty(
         int(share * torch.cuda.mem_get_info()[1]), dtype=torch.uint8, device=device

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 import torch
 
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
+# Since torch 2.16 both names mean the same backend.
+NCCL_BACKENDS = ["nccl"] if torch.__version__ >= "2.16" else ["nccl", "nccl2"]
 CYCLES_PER_S = 2e9  # about the clock of a data center GPU
 POOL_STREAMS = 32  # torch hands out this many streams of each priority in turn
 

@@ -42,7 +42,7 @@ def cudart():
 
 
 @pytest.mark.gpus(2)
-@pytest.mark.parametrize("backend", ["nccl", "nccl2"])
+@pytest.mark.parametrize("backend", gpu_controls.NCCL_BACKENDS)
 def test_collectives_and_sends_give_the_results_computed_on_the_cpu(backend, tmp_path):
     temporary = tmp_path / "tmp"
     temporary.mkdir()

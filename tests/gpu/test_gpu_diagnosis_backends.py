@@ -20,7 +20,7 @@ def test_torch_has_every_private_interface_that_ftrain_uses():
 
 
 @pytest.mark.gpus(2)
-@pytest.mark.parametrize("backend", ["nccl", "nccl2"])
+@pytest.mark.parametrize("backend", gpu_controls.NCCL_BACKENDS)
 def test_collectives_are_recorded_without_the_flight_recorder(tmp_path, backend):
     if backend == "nccl2" and not hasattr(torch.distributed, "ProcessGroupNCCL2"):
         pytest.skip("needs torch 2.14")

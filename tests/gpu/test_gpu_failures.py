@@ -61,7 +61,7 @@ def test_gpu_errors_are_named_wherever_they_surface(tmp_path, plain):
     assert all(one["text"] in launch.shown and "\n" not in one["text"] for one in incidents)
     assert {one["restore"]["level"] for one in incidents} == {"memory"}
     assert {one["check"] for one in incidents} == {"exact"}
-    assert "Process group watchdog thread terminated" in launch.shown
+    assert re.search("watchdog thread terminated|Aborting process on rank 1", launch.shown)
     assert "in fail_now" in launch.shown
     assert "GPU memory" not in launch.shown or not EMULATED  # it was free at once
     with closing(JobSource(launch.run_dir / "job.json", 0)) as source:

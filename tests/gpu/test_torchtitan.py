@@ -19,7 +19,10 @@ from torch.distributed.checkpoint.format_utils import _EmptyStateDictLoadPlanner
 
 from ftrain.launch.agent.rank_environment import server_environment
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(torch.__version__ < "2.15", reason="torchtitan needs torch 2.15"),
+]
 
 SITE = Path(__file__).with_name("torchtitan_site")
 PACKAGES = Path(sys.prefix, "torchtitan", "site-packages")  # .ci/gpu-setup installs them
