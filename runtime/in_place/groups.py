@@ -15,7 +15,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
+from threading import Thread
 from typing import Any
 
 import torch
@@ -23,6 +25,7 @@ import torch.distributed as dist
 import xxhash
 from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 
+from ftrain.checkpoint.device import training_gpu
 from ftrain.comms.environment import rank_environment, temporary_variable
 from ftrain.comms.protocol.messages import Formation
 from ftrain.runtime.features.patches import Patches
@@ -53,12 +56,22 @@ class Groups:
         return list(_script_groups())
 
     def abort(self) -> None:
-        """End the pending collectives without a peer's help; any thread may call it."""
+        """End the pending collectives without a peer's help; any thread may call it.
+
+        NCCL's abort waits for the GPU, which another group's kernel may block until that group is
+        aborted too.  So each group gets a thread.  torch's own ``_abort_process_group`` relies on
+        coalescing instead, which in nccl2 does not defer that wait.
+        """
+        threads = []
         for group in map(current_group, _script_groups().values()):
             _shut_down_sockets(self._pollers.pop(group.group_name, set()))  # gloo has no abort
-            if set(backends(group).values()) != {"gloo"}:
-                with suppress(RuntimeError):
-                    group.abort()
+            if not _only_gloo(group):
+                threads.append(
+                    Thread(target=_abort, args=[group], name="ftrain-abort", daemon=True)
+                )
+                threads[-1].start()
+        for thread in threads:
+            thread.join()
 
     def connect(self, store: Store, epoch: int) -> None:
         """Replace every group; all ranks have to call it, after :meth:`abort`."""
@@ -85,7 +98,8 @@ class Groups:
         world, before, gpu = _c10d._world, _pollers(), given.get("device_id")
         if getattr(options := given.get("backend_options"), "split_from", None) is not None:
             options.split_from = None  # type: ignore[union-attr]
-        (made, _), reconfigurable = self._without_peers(
+        create = self._without_peers if _only_gloo(group) else partial(self._with_peers, group)
+        (made, _), reconfigurable = create(
             group_size=group.size(),
             group_rank=group.rank(),
             global_ranks_in_group=dist.get_process_group_ranks(group),
@@ -105,6 +119,15 @@ class Groups:
             _reconfigure(backend, handles, epoch, given["timeout"])
         self._pollers[name] = _pollers() - before
         return made
+
+    def _with_peers(self, group: Any, **given: Any) -> tuple[Any, bool]:
+        """A reconfigurable nccl2 group ends its kernels by itself after a timeout or a network
+        error.  The rank would then seal a snapshot with wrong values, so replacements never are."""
+        if hasattr(given["backend_options"], "enable_reconfigure"):
+            given["backend_options"].enable_reconfigure = False
+        if any(_is_nccl2(backend) for backend in _backends_of(group)):
+            given["device_id"] = training_gpu()  # it connects at once, by default on LOCAL_RANK
+        return self._helper(**given), False
 
     def _without_peers(self, **given: Any) -> tuple[Any, bool]:
         """Since torch 2.14, gloo and nccl2 can get their peers later; returns whether they do."""
@@ -165,6 +188,19 @@ def _script_groups() -> dict[str, Any]:
             seen[ranks] += 1
             found[f"{ranks}-{seen[ranks]}"] = group
     return found
+
+
+def _only_gloo(group: Any) -> bool:
+    return set(backends(group).values()) == {"gloo"}
+
+
+def _is_nccl2(backend: Any) -> bool:
+    return isinstance(backend, getattr(dist, "ProcessGroupNCCL2", ()))
+
+
+def _abort(group: Any) -> None:
+    with suppress(RuntimeError):
+        group.abort()
 
 
 def _backends_of(group: Any) -> list[Any]:

@@ -1,4 +1,7 @@
-"""recovery.in_place under NCCL, whose aborted collectives end without an error."""
+"""recovery.in_place under NCCL, whose aborted collectives end without an error.
+
+A survivor's GPU waits in collectives of two groups, so aborting one after the other would hang.
+"""
 
 from unittest import mock
 
@@ -13,7 +16,7 @@ pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled):
     faults = {
         5: {"rank": 1, "kind": "SIGKILL"},
-        8: {"rank": 0, "kind": "SIGSTOP", "in": "fsdp"},
+        8: {"rank": 0, "kind": "SIGSTOP", "in": "fsdp", "peers_time_out": True},
         12: {"rank": 1, "kind": "drain"},
         17: {"rank": 0, "kind": "SIGKILL", "again": True},
     }

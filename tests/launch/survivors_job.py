@@ -12,6 +12,7 @@ import re
 import signal
 import time
 from contextlib import nullcontext
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -87,6 +88,11 @@ def disturb(step, name):
     if Path(f"drained-{os.getpid()}").exists():
         wait_for_the_move(step)
     fault = OPTIONS.get("faults", {}).get(str(step), {})
+    if fault.get("peers_time_out") and fault["in"] == name and once(f"{step}-{RANK}"):
+        from ftrain.runtime.process_group import replacements
+
+        for group in replacements.values():  # before ftrain notices the fault
+            group.set_timeout(timedelta(seconds=1))
     if fault.get("rank") != RANK or fault.get("in", "ddp") != name or not once(step):
         return
     wait_until_running()

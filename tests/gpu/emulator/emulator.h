@@ -40,9 +40,10 @@ struct Mark;
 cudaError_t launch(cudaStream_t stream, Work work);
 // Like launch(), but the work also waits for `previous`, and `previous` becomes its end.
 cudaError_t launch_after(std::shared_ptr<Mark>& previous, cudaStream_t stream, Work work);
-// These two block the calling thread for the emulator's own needs, and count as no synchronization.
+// These three block the calling thread for the emulator's own needs, and count as no synchronization.
 cudaError_t wait_for(Mark& mark);
 cudaError_t drain(cudaStream_t stream);
+cudaError_t drain_device(int device);
 
 // ---- memory.cpp
 

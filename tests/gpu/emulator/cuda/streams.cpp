@@ -137,17 +137,21 @@ cudaError_t synchronize(Mark& mark) {
   return wait_for(mark);
 }
 
-cudaError_t synchronize_device() {
-  count_synchronization();
+cudaError_t drain_device(int device) {
   std::unique_lock lock(streams.mutex);
   const std::vector<cudaStream_t> all = streams.all;
   lock.unlock();
   std::vector<std::shared_ptr<Mark>> ends;
   for (cudaStream_t stream : all) {
-    if (stream->device == current_device()) ends.push_back(place_mark(stream));
+    if (stream->device == device) ends.push_back(place_mark(stream));
   }
   for (const auto& end : ends) RETURN_IF_ERROR(wait_for(*end));
   return cudaSuccess;
+}
+
+cudaError_t synchronize_device() {
+  count_synchronization();
+  return drain_device(current_device());
 }
 
 }  // namespace emulator

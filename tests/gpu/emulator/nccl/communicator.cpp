@@ -228,12 +228,21 @@ ncclResult_t ncclCommFinalize(ncclComm_t comm) {
                                  : ncclSuccess;
 }
 
+// Real NCCL then frees the communicator's GPU memory, which waits for all work on that GPU. So an
+// abort hangs while an operation of another communicator does.
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
-  if (comm) comm->aborted = true;
+  if (!comm) return ncclSuccess;
+  comm->aborted = true;
+  drain_device(comm->device);  // an abort also succeeds on a failed GPU
   return ncclSuccess;
 }
 
-ncclResult_t ncclCommRevoke(ncclComm_t comm, int) { return ncclCommAbort(comm); }
+// This frees nothing, and waits only for the communicator's own operations.
+ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
+  if (!comm) return ncclSuccess;
+  comm->aborted = true;
+  return ncclCommFinalize(comm);
+}
 
 ncclResult_t ncclCommDestroy(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
