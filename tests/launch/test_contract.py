@@ -121,10 +121,12 @@ def test_threads_are_a_fair_share(tmp_path: Path, monkeypatch) -> None:
     assert threads_per_rank(make_job(tmp_path)) == max(1, cores // 2)
     assert threads_per_rank(make_job(tmp_path, local_nodes=2)) == max(1, cores // 4)
     assert threads_per_rank(make_job(tmp_path, threads_per_rank=5)) == 5
+    handling = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+    assert [server_environment({handling: given}, 1)[handling] for given in "0123"] == [*"0323"]
     assert server_environment({"A": "b"}, 5) == {
         "A": "b",
         "PYTHONHASHSEED": "0",
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "3",
         "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
         "OMP_NUM_THREADS": "5",
         "MKL_NUM_THREADS": "5",
