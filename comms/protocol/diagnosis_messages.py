@@ -129,7 +129,7 @@ class TelemetryReport:
     digests: tuple[ReplicaDigest, ...] = ()
     stalled: tuple[StalledRank, ...] = ()
     quiet: tuple[QuietRank, ...] = ()
-    findings: tuple[RankFailure, ...] = ()  # of the node's own watchdog
+    findings: tuple[RankFailure, ...] = ()  # of the node's own watchdog, or a backend's timeout
     hangs: EarlierHangs = field(default_factory=EarlierHangs)  # of the formation
 
 

@@ -57,13 +57,20 @@ _DEVICE = _any_of(
     _HARDWARE.pattern,
 )
 _DEVICE_IN_NCCL = re.compile(r"unhandled cuda error")  # the details, if any, follow later
+_TIMEOUT = _any_of(
+    r"Timed out waiting \d+ms for (?:recv|send) operation",  # gloo
+    r"collective (?:operation )?timeout",  # ProcessGroupNCCL, up to torch 2.14
+    r"detected operation timeout",  # nccl2, here and below
+    r"(?:NCCL|collective) operation timed out",
+    r"Work timed out during finalize",
+)
 _PEER = _any_of(
+    _TIMEOUT.pattern,
     r"Connection (?:reset|closed|refused|timed out|was likely closed)",
     r"Broken pipe",
     r"Socket Timeout",
     # gloo
     r"\[(?!enforce fail)[^\[\]]*gloo/transport/\w+/(?:pair|buffer|unbound_buffer|context)\.",
-    r"Timed out waiting \d+ms for (?:recv|send) operation",
     r"Application timeout caused pair closure",
     r"connectFullMesh failed",
     r"(?:failed to pass|timed out in|successfully reached) monitoredBarrier",
@@ -74,9 +81,9 @@ _PEER = _any_of(
     r"Socket recv failed",
     r"Proxy Call to rank \d+ failed",
     r"Got completion from peer",
-    r"ncclSystemError(?![\s\S]*Last error:\s*(?!Unknown NCCL Error)\S)",  # no local reason is given
-    r"collective (?:operation )?timeout",
-    r"detected operation timeout",
+    # Without a local reason.
+    r"(?:ncclSystemError|unhandled system error)"
+    r"(?![\s\S]*Last [eE]rror:\s*(?!Unknown NCCL Error)\S)",
     r"NCCL timeout in",
     r"NCCL communicator was aborted",
     r"dump signal",
@@ -100,9 +107,15 @@ _OWN_PORT = "server socket has failed to listen"
 
 _WATCHDOG = re.compile(r"(?:\[PG [^\]]*\] )?Process group watchdog thread terminated with exc")
 _MONITOR = re.compile(r"Terminating the process after attempting to dump debug info[^\n]*")
+_NCCL2_ABORT = re.compile(r"Aborting process on rank \d+ due to (?:(?:timeout|error) - )?")
+_NCCL2_CUDA = re.compile(r"\[TC\][^\n]*?CUDA error during \w+ event query: ")
 _TERMINATE = re.compile(r"terminate called after throwing an instance of '([^'\n]+)'\s+what\(\): +")
 _TRACE = _any_of(
-    r"Exception raised from", r"Fatal Python error", r"terminate called", r"\n\s*frame #\d"
+    r"Exception raised from",
+    r"Fatal Python error",
+    r"terminate called",
+    r"\n\s*frame #\d",
+    r"\n(?:\[rank\d+\]:)?\[[IWEF]\d{4} ",  # torch's next log line
 )
 _ADVICE = re.compile(r" (?:Including non-PyTorch|Process \d+ has|Of the allocated|when calling)")
 _LINE_CHARACTERS_MAX = 300
@@ -139,6 +152,11 @@ def classify_exception(error: BaseException) -> ErrorClass:
     return classify(f"{type(error).__name__}: {message}")
 
 
+def is_collective_timeout(text: str) -> bool:
+    """Whether the backend gave up waiting for a collective."""
+    return classify(text) is ErrorClass.PEER and bool(_TIMEOUT.search(text))
+
+
 def is_hardware_error(text: str) -> bool:
     """Whether a CUDA error names the GPU or its driver, unlike one that a faulty kernel causes."""
     return bool(_HARDWARE.search(text))
@@ -159,6 +177,9 @@ def abort_error(stderr: str) -> str:
     """The error for which a process aborted, from the end of its stderr; empty if it gave none."""
     if found := _WATCHDOG.search(stderr):  # the first one: the others follow from it
         name, rest = "c10::DistBackendError", stderr[found.start() :]
+    elif found := _NCCL2_ABORT.search(stderr):  # it logs a CUDA error only before that line
+        found = _NCCL2_CUDA.search(stderr, 0, found.start()) or found
+        name, rest = "c10::DistBackendError", stderr[found.end() :]
     elif found := _MONITOR.search(stderr):
         name, rest = "c10::DistBackendError", found[0]
     elif uncaught := list(_TERMINATE.finditer(stderr)):

@@ -20,6 +20,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     StackRequest,
     TelemetryReport,
 )
+from ftrain.comms.protocol.error_classes import is_collective_timeout
 from ftrain.comms.protocol.messages import RankFailure
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
@@ -30,6 +31,7 @@ from ftrain.recovery.observer import Observer, read_stack
 from ftrain.recovery.protocol.watchdog import RESTART
 
 _VERDICT_S = 0.6  # that the coordinator has for collecting stacks before the ranks are stopped
+_TIMEOUT_VERDICT_S = 3.0  # likewise, after a backend's timeout, which is minutes long
 
 
 class RankMonitor:
@@ -124,6 +126,17 @@ class RankMonitor:
         if found:
             waits = self._config.diagnosis and self._coordinator.connected
             asyncio.get_running_loop().call_later(_VERDICT_S * waits, self._restart, group, ())
+
+    def ask_for_cause(self, group: RankGroup, failure: RankFailure) -> float:
+        """Have the coordinator name the ranks that a timed-out rank has waited for.
+
+        Returns how long to hold ``failure`` back, so that they are not stopped before that.
+        """
+        asks = group is self._group and self._config.diagnosis and self._coordinator.connected
+        if not asks or not is_collective_timeout(failure.cause):
+            return 0.0
+        self._report((replace(failure, traceback=""),))
+        return _TIMEOUT_VERDICT_S
 
     def _report(
         self, findings: tuple[RankFailure, ...] = (), *, final: bool = False, paused: bool = False

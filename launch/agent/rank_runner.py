@@ -462,6 +462,9 @@ class RankRunner:
         deserter = group.deserter(failure) if self._failed_ns == 0 else None
         if deserter is not None:
             self._report_failure(group, group.desertion(deserter, now_ns))
+        elif self.running and (wait_s := self.monitor.ask_for_cause(group, failure)):
+            self._loop.call_later(wait_s, self._report_failure, group, failure)
+            return
         self._report_failure(group, failure)
 
     def _report_failure(self, group: RankGroup, failure: RankFailure) -> None:

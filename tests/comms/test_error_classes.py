@@ -1,5 +1,7 @@
 """The classification of errors, on the messages of torch, gloo, NCCL and CUDA."""
 
+from pathlib import Path
+
 import pytest
 
 from ftrain.comms.errors import FleetChangedError, RestoreCheckError
@@ -9,6 +11,7 @@ from ftrain.comms.protocol.error_classes import (
     classify,
     classify_exception,
     gpu_error_line,
+    is_collective_timeout,
     is_hardware_error,
 )
 
@@ -80,6 +83,10 @@ PEER = [
     nccl("remote", "NET/IB: Got completion from peer 10.0.0.2<47> with status=12 opcode=0"),
     nccl("system", "socketStartConnect: Connect to 10.0.0.2<47> failed : Connection refused"),
     nccl("system"),
+    "RuntimeError: NCCL operation timed out",
+    "RuntimeError: Work timed out during finalize",
+    f"RuntimeError: NCCL Async Error: {RESULTS['remote'][0]}",
+    f"c10::DistBackendError: nccl hit async error: {RESULTS['system'][0]}",
     nccl("internal", "Socket recv failed while polling for opId=0x7f4774cc9620"),
     "ftrain.comms.errors.PeerLostError: no answer",
     "rank 0 (node 0) raised RuntimeError: Connection closed by peer",
@@ -132,6 +139,7 @@ OTHER = [
     nccl("usage", "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1a000"),
     nccl("usage", "Multiple Ranks are using the same GPU/Partition."),
     nccl("system", "Error while creating shared memory segment /dev/shm/nccl-x (size 9637888)"),
+    f"RuntimeError: NCCL split failed: {RESULTS['system'][0]} \nNCCL Last Error: /dev/shm is full",
     "SIGKILL",
     "",
 ]
@@ -183,3 +191,18 @@ def test_the_error_behind_an_abort():
     monitor = "[F1226] Terminating the process after attempting to dump debug info, due to {}.\n"
     assert classify(abort_error(monitor.format("collective timeout"))) is ErrorClass.PEER
     assert classify(abort_error(monitor.format("watchdog hang"))) is ErrorClass.OTHER
+
+
+@pytest.mark.parametrize("version", ["2.14", "2.16"])
+def test_the_recorded_aborts_of_both_nccl_backends(version):
+    """The logs are a rank's stderr on an emulated GPU, with fewer stack frames."""
+    logs = Path(__file__).with_name("nccl_logs")
+    timeout, fault = (
+        abort_error((logs / f"{name}-{version}.log").read_text()) for name in ("timeout", "fault")
+    )
+    assert classify(timeout) is ErrorClass.PEER
+    assert is_collective_timeout(timeout)
+    assert "\n" not in timeout
+    assert classify(fault) is ErrorClass.DEVICE
+    assert not is_collective_timeout(fault)
+    assert gpu_error_line(fault) == ILLEGAL

@@ -1,6 +1,6 @@
 """An idle rank is found while the host of the rank that waits for it uses CPU time.
 
-A rank whose GPU works is not idle, also inside a step.
+A rank whose GPU works is not idle, also inside a step. One that outlasts NCCL's timeout is named.
 """
 
 import pytest
@@ -9,7 +9,7 @@ from launching import launched
 pytestmark = pytest.mark.gpus(2)
 
 SOURCE = """
-import os, threading, time
+import datetime, os, threading, time
 from pathlib import Path
 import torch, torch.distributed as dist, ftrain
 
@@ -44,6 +44,15 @@ meet("without a Session")
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=4)
 for step, _ in session.steps():
     train()
+    if step == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
+        with session.phase("evaluate"):
+            dist.barrier()
+            dist.set_timeout(datetime.timedelta(seconds=3))
+            while rank:
+                sum(range(1000))
+            dist.all_reduce(total := torch.ones(1, device="cuda"))
+            total.item()
+            Path("went on with a wrong sum").touch()
     if step == 2:
         with session.phase("evaluate"):
             meet("evaluation")
@@ -57,7 +66,7 @@ for step, _ in session.steps():
 """
 
 
-def test_an_idle_rank_is_restarted_without_a_session_and_in_an_evaluation(tmp_path):
+def test_idle_ranks_and_one_that_outlasts_the_timeout_of_nccl_are_named(tmp_path):
     tokens = "--nproc-per-node=2", "detection.hang_s=3", "detection.node_failures_max=0"
     timeouts = "detection.user_warn_s=4", "detection.user_stall_s=8", "--max-restarts=5"
     with launched(tmp_path, SOURCE, *tokens, *timeouts) as launch:
@@ -68,6 +77,10 @@ def test_an_idle_rank_is_restarted_without_a_session_and_in_an_evaluation(tmp_pa
     ]
     found = [(one["evidence"]["phase"], one["ranks"]) for one in restarts]
     assert found == [("untracked", [1]), ("declared", [1])]
+    cause = launch.events("incident")[-2]["cause"]
+    assert cause.startswith("rank 1 (node 0) never entered all_reduce"), launch.shown
+    assert "in which rank 0 (node 0) waited until the backend's timeout" in cause
+    assert not (tmp_path / "went on with a wrong sum").exists()
     assert not [one for one in verdicts if one["step"] == 3 and "phase" not in one["evidence"]]
     assert "no progress in phase step after step 3" in launch.shown
     assert "it is working, which delays the restart" in launch.shown

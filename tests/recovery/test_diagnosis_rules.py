@@ -11,6 +11,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
     GroupProgress,
     PendingCollective,
     ProbeResult,
+    QuietRank,
     ReplicaDigest,
     StalledRank,
     StepTimes,
@@ -105,6 +106,59 @@ def receiving(rank, source, **fields):
 
 def waiting(*ranks, **fields):
     return [stalled(rank, waits="all_reduce", **fields) for rank in ranks]
+
+
+# ---- the backend's own timeout
+
+
+def time_out(job, rank):
+    job.now_s += 20  # its watchdog takes that long to end it
+    job.report(rank, findings=(RankFailure(rank, "exception", "NCCL operation timed out", 0),))
+
+
+EVALUATING = {"phase": Phase.DECLARED}
+
+
+@pytest.mark.parametrize("reported", [True, False])
+def test_a_timeout_names_the_rank_that_never_entered(reported):
+    job = Job()
+    job.train(3)
+    late = [stalled(2, 6, **EVALUATING)] * reported
+    job.stall(10, *waiting(0, 1, 3, **EVALUATING), *late)
+    assert job.verdicts == []
+    time_out(job, 0)
+    found = job.only()
+    assert found.text.startswith("rank 2 (node 2) never entered all_reduce 7, in which rank 0 ")
+    assert [(one.rank, one.kind) for one in found.failures] == [(2, "stall")]
+
+
+def test_a_timeout_names_the_end_of_a_chain_of_waits():
+    job = Job()
+    job.train(3)
+    job.stall(10, receiving(1, 2, **EVALUATING), *waiting(0, 3, **EVALUATING))
+    time_out(job, 0)
+    assert job.only().ranks == (2,)
+
+
+def test_a_timeout_names_nobody_if_all_ranks_have_entered_in_the_end():
+    job = Job()
+    job.train(3)
+    job.stall(5, *waiting(0, 1, 3, **EVALUATING))
+    job.stall(10, *waiting(0, 1, 2, 3, **EVALUATING))
+    time_out(job, 0)
+    assert job.verdicts == []
+
+
+def test_a_timeout_in_the_set_up_names_the_rank_that_works():
+    job = Job(ranks=3)
+    job.report(0)
+    for poll in range(1, 40):
+        job.now_s += 0.25
+        job.report(1, quiet=(QuietRank(rank=1, waiting_s=poll / 4, collectives=1),))
+        job.now_s += 0.25
+        job.report(2, quiet=(QuietRank(rank=2, blocked_s=poll / 4, collectives=1),))
+    time_out(job, 2)
+    assert job.only().text.startswith("rank 0 (node 0) never reached a collective, in which rank 2")
 
 
 # ---- slow ranks

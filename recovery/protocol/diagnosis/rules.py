@@ -14,8 +14,10 @@ from ftrain.comms.protocol.diagnosis_messages import (
     StepTimes,
     TelemetryReport,
 )
+from ftrain.comms.protocol.error_classes import is_collective_timeout
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.protocol.diagnosis.backend_timeouts import BackendTimeoutRules
 from ftrain.recovery.protocol.diagnosis.corruption import CorruptionRules
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
@@ -116,6 +118,7 @@ class _Generation:
         self._idle: IdleRules = IdleRules(
             config, first.world_size, self.node_of, previous._idle if previous else None
         )
+        self._backend_timeouts = BackendTimeoutRules(first.world_size, self.node_of)
         self._open_steps: dict[int, dict[int, StepTimes]] = {}
         self._last_step = -1
         self._stragglers = StragglerRules(config.slow_ratio, self.node_of)
@@ -135,11 +138,15 @@ class _Generation:
             yield Measured(delays)
             yield from self._transfers.probed(self._probes.fault, self._in_transit_s > 0)
         findings = message.findings if isinstance(message, TelemetryReport) else ()
-        if findings or now_s - self._judged_s >= self._poll_s / 4:
+        if findings and is_collective_timeout(findings[0].cause):
+            if found := self._backend_timeouts.explain(now_s, findings[0]):
+                yield from self._hang(found)
+        elif findings or now_s - self._judged_s >= self._poll_s / 4:
             self._judged_s = now_s
             rules = self._hang_rules(now_s)
             found = rules.explain(findings) if findings else rules.judge()
             quiet = self._quiet_ranks(now_s)
+            self._backend_timeouts.observe(now_s, rules.graph, quiet)
             if (found := found or self._idle.judge(quiet)) is None:
                 yield from self._idle.long_wait(quiet)
             yield from self._hang(found) if found is not None else ()

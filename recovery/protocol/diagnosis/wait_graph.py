@@ -68,6 +68,10 @@ class WaitGraph:
         """The operations that are pending in ``rank``."""
         return self._of_rank.get(rank, [])
 
+    def missing(self, wait: Wait) -> frozenset[int]:
+        """The members that are not known to have entered it, including those that still work."""
+        return wait.absent | wait.members.difference(self.stalled)
+
     def roots(self) -> dict[int, Wait]:
         """The ranks that others wait for and that wait for nobody, each with such a wait."""
         return {
