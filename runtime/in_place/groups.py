@@ -45,6 +45,7 @@ class Groups:
         self._alone = alone
         self._arguments: dict[str, dict[str, Any]] = {}  # by name, of the script's groups
         self._pollers: dict[str, set[int]] = {}  # by name: gloo's epoll descriptors
+        self._device_id: torch.device | None = None  # that the default group has lost
         self._helper = _c10d._new_process_group_helper
         self._signature = inspect.signature(self._helper)
         patches.wrap(_c10d, "_new_process_group_helper", self._create)
@@ -84,6 +85,7 @@ class Groups:
             world.tags_to_pg.pop(f"user:{old.group_name}", None)
         replacements.clear()
         # Later groups can't be split from the default group's backend, nor use its store.
+        self._device_id = self._arguments[default.group_name].get("device_id")
         default.bound_device_id, world.group_count = None, epoch * _NAMES_PER_EPOCH
         world.pg_map[default] = world.pg_map[default][0], PrefixStore("default_pg", store)
         for key, group in _script_groups().items():
@@ -144,6 +146,7 @@ class Groups:
     def _create(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         given = self._signature.bind(*args, **kwargs).arguments
         name, before = given["group_name"], _pollers()
+        given["device_id"] = given.get("device_id") or self._device_id  # or nccl2 takes LOCAL_RANK
         self._arguments[name] = given
         if given.get("device_id") is not None:  # the script's group loses it, but not the new one
             warnings.filterwarnings("ignore", r"barrier\(\): using the device under current")
