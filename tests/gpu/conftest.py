@@ -51,7 +51,7 @@ def pytest_itemcollected(item):
 
 @pytest.hookimpl(tryfirst=True)  # before any fixture starts a job
 def pytest_runtest_setup(item):
-    # Before NCCL's watchdog ends a rank, it would dump its flight recorder and wait for 15 s or more.
+    # Before NCCL's watchdog ends a rank, it would write a dump and wait for 15 s or more.
     os.environ.update(TORCH_NCCL_DUMP_ON_TIMEOUT="0", TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC="300")
     if RUN_STATE:  # the processes of each test have the emulated GPUs to themselves
         os.environ["EMULATED_GPU_STATE"] = f"{RUN_STATE}/{os.getpid()}-{next(_test_numbers)}"
