@@ -21,7 +21,7 @@ from typing import Any
 
 from ftrain.comms.errors import UsageError
 
-TESTED = {"torch": "2.13 and 2.14", "torchdata": "0.11", "deepspeed": "0.20"}
+TESTED = {"torch": "2.13, 2.14 and 2.16", "torchdata": "0.11", "deepspeed": "0.20"}
 
 
 @dataclass(frozen=True, slots=True)
