@@ -54,7 +54,7 @@ _METADATA = _methods(
 _PROPERTIES = _names(
     "shape ndim dtype device layout data grad grad_fn grad_dtype requires_grad is_leaf is_cpu "
     "is_cuda is_meta is_sparse is_quantized is_nested is_mkldnn nbytes itemsize names retains_grad "
-    "output_nr _version _base"
+    "output_nr _version _base _has_grad_dtype_override"
 )
 _VIEWS = _methods("view view_as narrow chunk split t transpose permute") | {torch.chunk}
 _CONVERSIONS = _methods("to cpu cuda float double half bfloat16 contiguous")
