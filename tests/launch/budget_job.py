@@ -20,8 +20,8 @@ from ftrain.comms.telemetry import Word
 gpu = torch.cuda.is_available()
 if gpu:
     torch.cuda.set_device(int(os.environ["RANK"]))
-device = torch.device("cuda" if gpu else "cpu")
-dist.init_process_group("nccl" if gpu else "gloo")
+device = torch.device(f"cuda:{torch.cuda.current_device()}" if gpu else "cpu")
+dist.init_process_group("nccl" if gpu else "gloo", device_id=device if gpu else None)
 rank = dist.get_rank()
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 512), nn.GELU(), nn.Dropout(0.2), nn.Linear(512, 8)).to(device)
