@@ -20,6 +20,8 @@ _START = re.compile(
     rb"|terminate called after throwing|.*Process group watchdog thread terminated with exc)",
     re.MULTILINE,
 )
+# nccl2 logs its reason many seconds before it aborts, so only Python's stacks can be held back.
+_STACKS = re.compile(rb"^Fatal Python error: Aborted", re.MULTILINE)
 _ERROR_LINE = re.compile(rb"^" + _RANK + rb"(?!Traceback \()(\S.*)\n", re.MULTILINE)
 
 
@@ -30,19 +32,25 @@ class PeerErrorFilter:
         self.due_s = math.inf  # when to call flush()
         self._held = b""  # tracebacks of peers' errors
         self._open = b""  # a traceback without its last line, or everything since an abort began
+        self._aborts_for_peer = False  # nccl2 has announced that
 
     def take(self, data: bytes) -> bytes:
         """What to show now; empty ``data`` is the end."""
         if not data:
-            hidden = _is_peers(abort_error(self._open.decode(errors="replace")))
+            hidden = self._aborts_for_peer and _STACKS.match(self._open)
+            hidden = hidden or _is_peers(abort_error(self._open.decode(errors="replace")))
             self._held = b""
             return self.flush() * (not hidden)
         shown, rest, self._open = b"", self._open + data, b""
+        if b"Aborting process on rank" in data:
+            self._aborts_for_peer = _is_peers(abort_error(rest.decode(errors="replace")))
+        if self._aborts_for_peer and (stacks := _STACKS.search(rest)):
+            rest, self._open = rest[: stacks.start()], rest[stacks.start() :]
         while (b"Traceback (" in rest or b"terminate" in rest) and (start := _START.search(rest)):
             shown, rest = shown + rest[: start.start()], rest[start.start() :]
             last = _ERROR_LINE.search(rest) if start["traceback"] else None
             if last is None:
-                self._open, rest = rest, b""
+                self._open, rest = rest + self._open, b""
                 break
             traceback, rest = rest[: last.end()], rest[last.end() :]
             if _is_peers(last[1].decode(errors="replace")):

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -79,6 +80,16 @@ def test_only_a_peers_error_is_kept_off_the_terminal(printed, hidden):
         errors = PeerErrorFilter()
         shown = b"".join(errors.take(chunk) for chunk in (b"before\n", *chunks, b""))
         assert shown == b"before\n" + printed * (not hidden)
+
+
+@pytest.mark.parametrize(("name", "hidden"), [("timeout", True), ("fault", False)])
+def test_the_stacks_of_a_rank_that_nccl2_ends_for_a_peer_are_kept_off_the_terminal(name, hidden):
+    log = (Path(__file__).with_name("nccl_logs") / f"{name}-2.16.log").read_bytes()
+    reason = log.partition(b"Fatal Python error")[0]
+    stacks = b"Fatal Python error: Aborted\n\nThread 0x1 (most recent call first):\n"
+    for chunks in ([reason + stacks], (reason + stacks).splitlines(keepends=True)):
+        errors = PeerErrorFilter()
+        assert b"".join(map(errors.take, (*chunks, b""))) == reason + stacks * (not hidden)
 
 
 def test_the_log_has_it_and_a_rank_that_lives_on_shows_it(tmp_path, monkeypatch):
