@@ -37,7 +37,7 @@ class PeerErrorFilter:
     def take(self, data: bytes) -> bytes:
         """What to show now; empty ``data`` is the end."""
         if not data:
-            hidden = self._aborts_for_peer and _STACKS.match(self._open)
+            hidden = self._aborts_for_peer and bool(_STACKS.match(self._open))
             hidden = hidden or _is_peers(abort_error(self._open.decode(errors="replace")))
             self._held = b""
             return self.flush() * (not hidden)
