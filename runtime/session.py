@@ -21,6 +21,7 @@ from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.adapters import adapters, first
+from ftrain.runtime.config.installation import require_hydra
 from ftrain.runtime.data.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.data.epochs import EpochLoop
 from ftrain.runtime.data.position import open_data
@@ -547,6 +548,7 @@ def environment_with(config: Any) -> RankEnvironment:
     """This rank's environment, with the settings of ``Session(config=)``."""
     if config is None:
         return rank_environment()
+    require_hydra()
     from ftrain.runtime.config.session_config import configured  # OmegaConf is slow to import
 
     return configured(rank_environment(), config, note)

@@ -17,11 +17,12 @@ from pathlib import Path
 
 import ftrain
 from ftrain.checkpoint.storage.files import takes_direct_io
-from ftrain.comms.errors import StateError
+from ftrain.comms.errors import StateError, UsageError
 from ftrain.comms.process import available_memory_bytes, become_subreaper
 from ftrain.comms.syscalls import memfd_create, pidfd_open
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.script import check_script
+from ftrain.runtime.config.installation import require_hydra
 from ftrain.runtime.features.catalog import TESTED
 from ftrain.snapshot.erasure.engines import engine
 
@@ -53,7 +54,7 @@ def show_doctor(script: str | None = None) -> int:
     Raises :class:`UsageError` for a script that can't be compiled.
     """
     path = "" if script is None else check_script(script, module=False).path
-    findings = [*_versions(), *_torch(Path(path).read_bytes() if path else b"")]
+    findings = [*_versions(), *_hydra(), *_torch(Path(path).read_bytes() if path else b"")]
     findings += [*_erasure_code(), *_kernel(), *_resources()]
     if path:
         findings += _script_findings(path)
@@ -80,6 +81,13 @@ def _versions() -> Iterator[Finding]:
             yield Finding("ok", package, metadata.version(package))
         except metadata.PackageNotFoundError:
             yield Finding("missing", package, f"not installed: pip install {package}")
+
+
+def _hydra() -> Iterator[Finding]:
+    try:
+        require_hydra()
+    except UsageError as error:
+        yield Finding("missing", "Hydra runs", str(error))
 
 
 def _erasure_code() -> Iterator[Finding]:

@@ -38,6 +38,7 @@ INCLUDES_MAX = 200
 
 # Configs without a file: the root, the groups that no file lists, and Session's mapping.
 _ROOT, _UNLISTED, _MAPPING = "_root_", "_unlisted_", "_mapping_"
+_HAS_COMPATIBILITY_MODES = hasattr(version, "base_at_least")  # Hydra 1.3; 1.4 warns in setbase()
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +150,8 @@ class Repository(ConfigRepository):
 
     def _ordered(self, overrides: Sequence[str]) -> list[tuple[str, Layer]]:
         scripts_version = version.getbase()
-        version.setbase("1.3")
+        if _HAS_COMPATIBILITY_MODES:
+            version.setbase("1.3")
         try:
             parsed = OverridesParser.create().parse_overrides(list(overrides))
             found = create_defaults_list(
@@ -183,7 +185,7 @@ class Repository(ConfigRepository):
 
     def _explain(self, text: str) -> str:
         """Hydra's message, with the file's path and the nearest group."""
-        unused = re.search(r"Could not override '([^'@]+)", text)
+        unused = re.search(r"(?:Could not|Invalid Defaults List) override '/?([^'@:]+)", text)
         if unused and not self.group_exists(unused[1]):
             text = text[: unused.start()] + self.no_choice(unused[1], "")
         match = re.match(r"In '?([^':]+)'?: ", text)

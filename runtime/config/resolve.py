@@ -22,6 +22,7 @@ from ftrain.comms.paths import require_expanded, require_local_path
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, NotifyConfig, public_name
 from ftrain.recovery.injection.faults import KINDS, PHASES
 from ftrain.runtime.config.aliases import stored_key, with_public_keys
+from ftrain.runtime.config.installation import require_hydra
 from ftrain.runtime.config.keys import group_types, join_key, known_keys, nearest, walk
 from ftrain.runtime.config.keys import groups as groups
 from ftrain.runtime.config.keys import is_override as is_override
@@ -52,6 +53,7 @@ def resolve(
     Raises :class:`ConfigError` naming the key, the place, what is allowed and the nearest right
     key or choice; credentials in a URI are not shown.
     """
+    require_hydra()
     from ftrain.runtime.config.compose import compose
 
     origins: dict[str, str] = {}

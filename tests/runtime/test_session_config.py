@@ -65,10 +65,11 @@ from hydra.core.config_store import ConfigStore
 ours = {"launch": {"run_dir": "run${every}"}, "checkpoint": {"durable_every_steps": "${every}"}}
 ConfigStore.instance().store("config", {"every": 1, "ftrain": ours})
 ConfigStore.instance().store("default", {"path": "the script's own"}, group="checkpoint")
-@hydra.main(config_name="config", version_base="1.2")
+base = "1.2" if hydra.__version__.startswith("1.3") else "1.3"  # not the default
+@hydra.main(config_name="config", version_base=base)
 def main(cfg):
     train(cfg.ftrain)
-    assert hydra.compose("config").every == 1 and str(hydra.version.getbase()) == "1.2"
+    assert hydra.compose("config").every == 1 and str(hydra.version.getbase()) == base
 main()
 """
     done = run(tmp_path, body, "-m", "every=3,5,3")
