@@ -21,6 +21,7 @@ from ftrain.runtime.deepspeed.engine import DurableEngine, Options, Statistics
 from ftrain.runtime.deepspeed.reading import read_state
 from ftrain.runtime.features.catalog import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
 from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.integrations.versions import requirement
 from ftrain.runtime.monitor.step_counter import report_step
 
 __all__ = ["DurableEngine", "Statistics", "complete_tags", "export", "use", "verify"]
@@ -55,8 +56,8 @@ def use(*, lazy: bool = True, bytes_per_s: float = 0.0, build_operators: bool = 
     if not hasattr(engine, "create_checkpoint_engine"):
         version = importlib.import_module("deepspeed").__version__
         raise UsageError(
-            f"DeepSpeed {version} makes its checkpoint engines another way than 0.19: install "
-            "deepspeed>=0.19"
+            f"DeepSpeed {version} has no deepspeed.runtime.engine.create_checkpoint_engine, which "
+            f"ftrain needs: pip install '{requirement('deepspeed')}'"
         )
     check([DEEPSPEED_SAVES, DEEPSPEED_PEERS])
     if not build_operators and accelerator.device_name() == "cpu":
@@ -114,7 +115,7 @@ def _update_and_report(update: Any, engine: Any, *args: Any, **kwargs: Any) -> N
 
 
 def _reads_files_itself(engine: Any, given: dict[str, Any]) -> bool:
-    """Whether this load would pass the files to zero_to_fp32.py, as DeepSpeed 0.19 does."""
+    """Whether this load would pass the files to zero_to_fp32.py, as DeepSpeed did before 0.20.3."""
     module = sys.modules["deepspeed.runtime.engine"]
     return bool(
         hasattr(module, "get_fp32_state_dict_from_zero_checkpoint")

@@ -98,6 +98,9 @@ def _unsupported(engine: Any, world_size: int) -> Iterator[str]:
         if getattr(offload, "ratio", 1.0) < 1.0:
             yield f"{key}.ratio below 1"
     yield from (text for method, text in _FEATURES.items() if getattr(engine, method, bool)())
+    methods = getattr(engine._config, "compression_config", {}).values()
+    if any(one.get("shared_parameters", {}).get("enabled") for one in methods):
+        yield "compression_training"  # its schedule counts steps by itself
     if engine.pipeline_parallelism:
         yield "pipeline parallelism"
     elif engine.dp_world_size != world_size or engine.autotp_size() > 1:

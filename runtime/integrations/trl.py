@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftrain.comms.errors import SessionError
 from ftrain.runtime.integrations.notices import notice
-from ftrain.runtime.integrations.versions import require_version, requirement
+from ftrain.runtime.integrations.versions import require_version
 from ftrain.runtime.unsaved.attributes import Subclass
 
 _OF_THE_PROCESS = (
@@ -26,6 +25,7 @@ _BATCHING = (
 _INEXACT = {
     "use_vllm": "vLLM samples with a generator of its own",
     "use_transformers_continuous_batching": "continuous batching samples in another thread",
+    "use_transformers_paged": "paged generation samples in another thread",
     "environment_factories": "the environments' state is their own",
     "rollout_worker": "completions are generated asynchronously",
 }
@@ -36,16 +36,14 @@ def subclass_of(trainer: Any) -> Subclass:
     batching = [getattr(trainer.args, name, None) for name in _BATCHING]
     if not any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
         return Subclass(trainer, batching)
-    try:
-        require_version("trl")
-    except SessionError:  # it is a Trainer all the same
-        notice(f"this version of TRL is older than the tested ones ({requirement('trl')})")
+    require_version("trl")
     if reasons := [why for name, why in _INEXACT.items() if vars(trainer).get(name)]:
         notice(
             f"{' and '.join(reasons)}, which no snapshot holds: after a restart, training "
             "continues from the saved state, but new completions may differ from those of an "
             "undisturbed run"
         )
-    unused = () if getattr(trainer, "log_completions", False) else ("_logs",)
+    unused = () if getattr(trainer, "log_completions", False) else ("_logs", "_textual_logs")
+    engines = ("llm", "vllm_client") if getattr(trainer, "use_vllm", False) else ()  # of TRL 0.x
     synced = ["ref_model"] if getattr(trainer.args, "sync_ref_model", False) else []
-    return Subclass(trainer, batching, {*_OF_THE_PROCESS, *unused}, synced)
+    return Subclass(trainer, batching, {*_OF_THE_PROCESS, *unused, *engines}, synced)

@@ -1,4 +1,4 @@
-"""The versions of each framework that the adapters are written for."""
+"""The versions of each framework that are tested, and what an older one must have."""
 
 from __future__ import annotations
 
@@ -7,18 +7,32 @@ import sys
 
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.features.catalog import Feature, missing
 from ftrain.runtime.integrations.notices import notice
 
 SUPPORTED = {
     "transformers": ((5, 3), (6,)),
     "accelerate": ((1, 10), (2,)),
-    "trl": ((1, 20), (2,)),
-    "deepspeed": ((0, 19), (0, 21)),
+    "trl": ((0, 24), (2,)),
+    "deepspeed": ((0, 18, 4), (0, 21)),
     "lightning": ((2, 5), (3,)),
     "pytorch_lightning": ((2, 5), (3,)),
     "torchtitan": ((0, 4), (0, 5)),
 }
-"""By package: the first version that is supported, and the first later one that is not tested."""
+"""By package: the first version that is tested, and the first later one that is not."""
+
+_ENGINE = "deepspeed.runtime.engine:DeepSpeedEngine"
+_INCREMENT = "loops.progress:_BatchProgress.increment_by"
+# The interfaces that ftrain uses and that older versions lack, written as in features/catalog.py.
+_NEEDED: dict[str, tuple[str, ...]] = {
+    "transformers": ("transformers.trainer:Trainer._run_epoch",),
+    "accelerate": ("accelerate.data_loader:DataLoaderAdapter",),
+    "trl": (),
+    "deepspeed": (f"{_ENGINE}.autotp_size", f"{_ENGINE}#torch_autocast_z0_gradscaler"),
+    "lightning": (f"lightning.pytorch.{_INCREMENT}",),
+    "pytorch_lightning": (f"pytorch_lightning.{_INCREMENT}",),
+    "torchtitan": ("torchtitan.trainer:Trainer#engine",),
+}
 
 _NUMBERS = r"\d+(?:\.\d+)*"
 
@@ -29,24 +43,37 @@ def require_version(package: str) -> None:
 
 
 def check_version(tested: str) -> None:
-    """Raise SessionError if the package is older than the range ``tested``; warn if it is newer."""
+    """Warn if the package's version is outside the range ``tested``.
+
+    Raises SessionError for an older one that lacks an interface that ftrain needs.  ftrain can't
+    know what another package's adapter needs, so there every older version is refused.
+    """
     package, first, end = parse_requirement(tested)
     version = _version_of(package)
     found = re.match(_NUMBERS, version)
+    if found is not None and first <= _numbers(found[0]) < end:
+        return
+    relation = "newer than"
     if found is None or _numbers(found[0]) < first:
-        raise SessionError(f"{package} {version} is not supported: pip install '{tested}'")
-    if _numbers(found[0]) >= end:
-        environment = rank_environment()
-        checked = environment.context is not None and environment.config.recovery.check != "off"
-        safeguard = "Each restart is checked" if checked else "Restarts are not checked in this run"
-        notice(
-            f"{package} {version} is newer than the tested versions ({tested}), so some of its "
-            f"state may not be saved. {safeguard}; run `ftrain verify` before a long run"
-        )
+        relation = "older than" if found else "not among"
+        if package not in SUPPORTED or tested != requirement(package):
+            raise SessionError(f"{package} {version} is not supported: pip install '{tested}'")
+        if names := missing(Feature(package, _NEEDED[package])):
+            raise SessionError(
+                f"{package} {version} is not supported: it has no {', '.join(names)}, which ftrain "
+                f"needs. pip install '{tested}'"
+            )
+    environment = rank_environment()
+    checked = environment.context is not None and environment.config.recovery.check != "off"
+    safeguard = "Each restart is checked" if checked else "Restarts are not checked in this run"
+    notice(
+        f"{package} {version} is {relation} the tested versions ({tested}), so some of its "
+        f"state may not be saved. {safeguard}; run `ftrain verify` before a long run"
+    )
 
 
 def requirement(package: str) -> str:
-    """The supported range, as pip takes it."""
+    """The tested range, as pip takes it."""
     first, end = (".".join(map(str, version)) for version in SUPPORTED[package])
     return f"{package}>={first},<{end}"
 

@@ -9,11 +9,14 @@ from types import SimpleNamespace
 
 import pytest
 from framework_runs import FRAMEWORKS, start_python
+from packaging.requirements import Requirement
 
 import ftrain
+from ftrain.runtime.features.catalog import missing
 from ftrain.runtime.integrations.unsaved import UnsavedAttributes
 from ftrain.runtime.integrations.versions import require_version, requirement
 
+ROOT = Path(__file__).parents[2]
 SCRIPT = """
 import os, signal, sys
 import pytest, torch, transformers, ftrain
@@ -59,6 +62,10 @@ if sys.argv[1] == "plain":
 elif sys.argv[1] != "refusals":
     fit(ftrain.attach(lightning()))
 else:
+    from ftrain.runtime.features.catalog import Feature, missing
+    from ftrain.runtime.integrations.versions import _NEEDED
+    for package in _NEEDED.keys() - {"torchtitan"}:  # what an older version is asked for exists
+        assert not missing(Feature(package, _NEEDED[package]))
     with refused("ddp_spawn is not supported"):
         ftrain.attach(lightning(strategy="ddp_spawn", devices=2))
     with refused("StochasticWeightAveraging is not supported"):
@@ -129,20 +136,48 @@ def test_another_object_is_refused():
 
 
 @pytest.mark.parametrize("version", ["4.57.1", "5.2.0", "unknown"])
-def test_an_unsupported_version_is_named(monkeypatch, version):
+def test_an_older_version_is_refused_only_if_it_lacks_an_interface(
+    monkeypatch, capsys, request, version
+):
+    trainer = SimpleNamespace(Trainer=type("Trainer", (), {}))
     monkeypatch.setitem(sys.modules, "transformers", SimpleNamespace(__version__=version))
-    with pytest.raises(ftrain.SessionError, match=f"transformers {version} is not supported"):
+    monkeypatch.setitem(sys.modules, "transformers.trainer", trainer)
+    request.addfinalizer(missing.cache_clear)
+    with pytest.raises(ftrain.SessionError) as refusal:
         require_version("transformers")
+    assert str(refusal.value) == (
+        f"transformers {version} is not supported: it has no transformers.trainer.Trainer."
+        "_run_epoch, which ftrain needs. pip install 'transformers>=5.3,<6'"
+    )
+    missing.cache_clear()
+    trainer.Trainer._run_epoch = print
+    require_version("transformers")
+    relation = "not among" if version == "unknown" else "older than"
+    assert f"transformers {version} is {relation} the tested versions" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "pin", ["deepspeed 0.18.4", "deepspeed 0.19.9", "trl 0.24.0", "trl 0.29.1", "trl 1.14.1"]
+)
+def test_versions_that_llama_factory_swift_and_axolotl_install_are_accepted(
+    monkeypatch, capsys, pin
+):
+    package, version = pin.split()
+    monkeypatch.setitem(sys.modules, package, SimpleNamespace(__version__=version))
+    require_version(package)
+    assert capsys.readouterr().err == ""
+    (wanted,) = (one for one in map(Requirement, extras()[package]) if one.name == package)
+    assert version in wanted.specifier
+
+
+def extras():
+    return tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 
 
 def test_the_extras_and_the_manual_state_the_supported_ranges():
-    root = Path(__file__).parents[2]
-    extras = tomllib.loads((root / "pyproject.toml").read_text())["project"][
-        "optional-dependencies"
-    ]
     for package in ("transformers", "accelerate", "lightning"):
-        assert requirement(package) in extras[package]
-        assert requirement(package) in (root / "docs" / "frameworks.md").read_text()
+        assert requirement(package) in extras()[package]
+        assert requirement(package) in (ROOT / "docs" / "frameworks.md").read_text()
 
 
 def test_a_counter_that_is_not_saved_is_reported_once():

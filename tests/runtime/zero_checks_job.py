@@ -133,8 +133,9 @@ def refusals():
         with pytest.raises(kind, match=words):
             session_of(run, engine, **options)
 
-    with mock.patch.object(deepspeed, "__version__", "0.18.9"):
-        refused("deepspeed 0.18.9 is not supported")
+    pruning = {"row_pruning": {"shared_parameters": {"enabled": True}}}  # of older versions
+    with mock.patch.object(engine._config, "compression_config", pruning, create=True):
+        refused("with compression_training")
     refused("partitioned by ZeRO-3", model=engine.module, optimizer=engine.basic_optimizer)
     refused("no model is its DeepSpeed engine", model=Model())
     refused("optimizer 0 times", optimizer=torch.optim.SGD(Model().parameters()))
