@@ -43,7 +43,21 @@ def subclass_of(trainer: Any) -> Subclass:
             "continues from the saved state, but new completions may differ from those of an "
             "undisturbed run"
         )
+    if _loses_evaluation_reference(trainer):
+        notice(
+            "this version of TRL keeps the evaluation set's reference log-probabilities where no "
+            "snapshot holds them, so evaluations after a restart may differ: pass ref_model, or "
+            "turn off precompute_ref_log_probs"
+        )
     unused = () if getattr(trainer, "log_completions", False) else ("_logs", "_textual_logs")
     engines = ("llm", "vllm_client") if getattr(trainer, "use_vllm", False) else ()  # of TRL 0.x
     synced = ["ref_model"] if getattr(trainer.args, "sync_ref_model", False) else []
     return Subclass(trainer, batching, {*_OF_THE_PROCESS, *unused, *engines}, synced)
+
+
+def _loses_evaluation_reference(trainer: Any) -> bool:
+    """DPO and KTO of TRL 0.24 compute it at the first evaluation, with the model in training."""
+    own = vars(trainer)
+    lazy = "_precomputed_eval_ref_log_probs" in own and own.get("precompute_ref_log_probs")
+    has_reference = own.get("ref_model") is not None or own.get("is_peft_model")
+    return bool(lazy and not has_reference and trainer.eval_dataset is not None)

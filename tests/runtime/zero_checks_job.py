@@ -208,7 +208,7 @@ def load_weights_from_the_checkpoint_engine():
         micro_step(saved, torch.arange(4))
     saved.save_checkpoint("tags")
     saved.checkpoint_engine.wait()
-    older = deepspeed.__version__.startswith("0.19")
+    older = deepspeed.__version__.startswith(("0.18", "0.19"))
     with pytest.raises(UsageError, match="from torch files") if older else contextlib.nullcontext():
         loaded.load_checkpoint("tags", load_optimizer_states=False)
         assert_equal(weights(loaded), weights(saved))

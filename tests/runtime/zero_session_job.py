@@ -99,8 +99,17 @@ def micro_step(engine, batch):
 
 def weights(engine):
     """The model's state_dict, gathered."""
+    if deepspeed.__version__.startswith("0.18"):  # it can't gather during an accumulation
+        for parameter in engine.module.parameters():
+            getattr(parameter, "ds_active_sub_modules", set()).clear()
     with deepspeed.zero.GatheredParameters(list(engine.module.parameters())):
         return {name: value.clone() for name, value in engine.module.state_dict().items()}
+
+
+def loss_scale(engine):
+    if hasattr(engine, "_get_optimizer_loss_scale"):
+        return engine._get_optimizer_loss_scale()
+    return getattr(engine.optimizer, "cur_scale", None)  # DeepSpeed 0.18
 
 
 def outcome(engine):
@@ -109,7 +118,7 @@ def outcome(engine):
         "weights": hashlib.sha256(raw).hexdigest(),
         "steps": [engine.global_steps, engine.micro_steps, engine.global_samples],
         "skipped": engine.skipped_steps,
-        "loss_scale": engine._get_optimizer_loss_scale(),
+        "loss_scale": loss_scale(engine),
         "lr": engine.get_lr(),
     }
 
