@@ -6,8 +6,6 @@ import sys
 import hydra
 import pytest
 
-from ftrain import UsageError
-
 REMEDY = "pip install 'hydra-core>=1.4.0rc3,<1.5'"
 SCRIPT = """
 import antlr4.atn.ATNDeserializer as deserializer
@@ -30,14 +28,3 @@ def test_the_commands_give_the_remedy(tmp_path):
     for text in "Could not deserialize ATN", REMEDY:
         assert (done.stderr.count(text), done.stdout.count(text)) == (2, 1)
     assert "Traceback" not in done.stderr
-
-
-def test_a_session_with_settings_gives_the_remedy(monkeypatch):
-    import torch
-
-    from ftrain import Session
-
-    monkeypatch.setitem(sys.modules, "hydra.core.override_parser.overrides_parser", None)
-    model = torch.nn.Linear(1, 1)
-    with pytest.raises(UsageError, match=REMEDY):
-        Session(model=model, optimizer=torch.optim.SGD(model.parameters()), config=["seed=1"])

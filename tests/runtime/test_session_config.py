@@ -78,6 +78,17 @@ main()
     assert "each run of a sweep" in done.stderr  # the third would resume the first
 
 
+def test_a_hydra_that_can_not_be_imported_is_reported_with_the_remedy(tmp_path):
+    body = """
+import sys
+sys.modules["hydra.core.override_parser.overrides_parser"] = None
+train(["seed=1"])
+"""
+    last = run(tmp_path, body).stderr.splitlines()[-1]
+    assert "UsageError: Hydra" in last
+    assert last.endswith("pip install 'hydra-core>=1.4.0rc3,<1.5'")
+
+
 def test_an_object_with_state_named_config_is_saved(tmp_path):
     body = """
 class Settings(dict):
