@@ -1,0 +1,203 @@
+"""Installs training tools beside ftrain, and checks that each recovers from a kill.
+
+A tool's own command is the reference. The same command behind `ftrain launch --attach` loses a
+rank, and has to end with the same weights, files and logs. See CONTRIBUTING.md.
+"""
+
+import argparse
+import importlib
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+CHECKOUT = HERE.parents[1]
+TORCH = "torch==2.14.1"  # the newest that all tools accept
+FAULT = ("faults=kill_rank", "faults.at_step=5")
+OFFLINE = {
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "DO_NOT_TRACK": "1",
+    "WANDB_MODE": "disabled",
+}
+TIMEOUT_S = 1200
+_ALARM = re.compile(r"ftrain.*(?:may differ|no snapshot holds|has failed on rank|not saved).*")
+_VARYING = re.compile(r"\d{8}-\d{6}|\w{3}\d\d_\d\d-\d\d-\d\d|(?<=tfevents).*")  # in file names
+
+
+class Failure(Exception):
+    pass
+
+
+def known_tools():
+    modules = (importlib.import_module(path.stem) for path in sorted(HERE.glob("tool_*.py")))
+    return {tool.name: tool for module in modules for tool in module.TOOLS}
+
+
+def call(command, log, **options):
+    """Returns the command's output, which is also in the file ``log``."""
+    command = list(map(str, command))
+    print(f"  {shlex.join(command)}", flush=True)
+    with log.open("w") as file:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, **options
+        )
+        try:
+            code = process.wait(TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            process.terminate()  # unlike a kill, this lets a launcher end its ranks
+            raise Failure(f"no end after {TIMEOUT_S} s: see {log}") from None
+    if code:
+        raise Failure(f"exit code {code}: see {log}")
+    return log.read_text(errors="replace")
+
+
+def install(tool, environment, python, logs):
+    uv = os.environ.get("UV", "uv")
+    if not environment.exists():
+        call([uv, "venv", "--python", python, environment], logs / "venv.log")
+    packages = [TORCH, *tool.requirements, "--editable", CHECKOUT]
+    call([uv, "pip", "install", "--python", environment, *packages], logs / "install.log")
+
+
+def variables_for(tool, environment, folder):
+    return {
+        **os.environ,
+        **OFFLINE,
+        "PATH": f"{environment / 'bin'}:{os.environ['PATH']}",
+        "HF_HOME": str(folder / "cache"),  # also hides the user's default config of Accelerate
+        "MODELSCOPE_CACHE": str(folder / "cache"),
+        "CUDA_VISIBLE_DEVICES": os.environ.get("CUDA_VISIBLE_DEVICES", "0,1"),
+        "EMULATED_GPU_VENV": os.environ.get("EMULATED_GPU_VENV", str(environment)),
+        **tool.variables,
+    }
+
+
+def train(tool, environment, folder, command):
+    """Run ``command`` in a new copy of the inputs, and return its output."""
+    shutil.rmtree(folder, ignore_errors=True)
+    shutil.copytree(folder.with_name("inputs"), folder, symlinks=True)
+    emulator = [] if Path("/dev/nvidiactl").exists() else [CHECKOUT / "tests/gpu/emulator/run"]
+    variables = variables_for(tool, environment, folder)
+    return call([*emulator, *command], folder.with_suffix(".log"), cwd=folder, env=variables)
+
+
+def write_inputs(tool, environment, folder):
+    shutil.rmtree(folder, ignore_errors=True)
+    for name, text in tool.files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    folder.mkdir(exist_ok=True)
+    variables = variables_for(tool, environment, folder)
+    call(["python", HERE / "inputs.py"], folder.with_suffix(".log"), cwd=folder, env=variables)
+
+
+def json_lines(path):
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def results(tool, out):
+    """For each file and folder, what must be equal in both runs."""
+    found = {}
+    for path in out.rglob("*"):
+        content = None
+        if path.is_symlink():
+            content = str(path.readlink())
+        elif path.match(tool.weights):
+            content = path.read_bytes()
+        elif fields := tool.json_logs.get(path.name):
+            content = [[row.get(name) for name in fields] for row in json_lines(path)]
+        elif pattern := tool.text_logs.get(path.name):
+            content = re.findall(pattern, path.read_text(errors="replace"))
+        elif path.name == "trainer_state.json":
+            history = json.loads(path.read_text())["log_history"]
+            content = [(row["step"], row.get("loss"), row.get("grad_norm")) for row in history]
+        found[_VARYING.sub("*", str(path.relative_to(out)))] = content
+    return found
+
+
+def differences(tool, reference, attached):
+    expected, found = results(tool, reference / "out"), results(tool, attached / "out")
+    for name in (tool.weights, *tool.json_logs, *tool.text_logs):
+        if not any(content and Path(path).match(name) for path, content in expected.items()):
+            yield f"the tool's own command has written nothing to {name}"
+    for name in sorted({*expected, *found}):
+        if name not in found or name not in expected:
+            yield f"{name} is {'missing' if name in expected else 'extra'}"
+        elif found[name] != expected[name]:
+            binary = isinstance(found[name], bytes)
+            yield f"{name} differs" + ("" if binary else f": {found[name]}, not {expected[name]}")
+
+
+def recovery_problems(run_dir, shown):
+    incidents = [one for one in json_lines(run_dir / "events.jsonl") if one["kind"] == "incident"]
+    if len(incidents) != 1:
+        yield f"{len(incidents)} recoveries instead of one"
+    for incident in incidents:
+        print(f"  {incident['text']}")
+        if not incident["restore"]["version"]:
+            yield "the job has started again from step 0"
+        if incident["check"] != "exact":
+            yield f"the restart check says {incident['check']}: {incident['check_reason']}"
+    yield from (f"false alarm: {line}" for line in _ALARM.findall(shown))
+
+
+def check(tool, options):
+    environment, folder = options.folder / tool.name, options.folder / "runs" / tool.name
+    reference, attached = folder / "reference", folder / "attached"
+    folder.mkdir(parents=True, exist_ok=True)
+    if not options.reuse or not (folder / "complete").exists():
+        (folder / "complete").unlink(missing_ok=True)
+        install(tool, environment, options.python, folder)
+        write_inputs(tool, environment, folder / "inputs")
+        train(tool, environment, reference, shlex.split(tool.command))
+        (folder / "complete").touch()
+    launch = ["ftrain", "launch", "--run-dir", "run", *FAULT, *options.set]
+    arguments = shlex.split(tool.attached or f"--attach {tool.command}")
+    shown = train(tool, environment, attached, [*launch, *arguments])
+    problems = [*recovery_problems(attached / "run", shown)]
+    problems += differences(tool, reference, attached)
+    if problems:
+        raise Failure("".join(f"\n  {problem}" for problem in problems))
+
+
+def main():
+    tools = known_tools()
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("names", nargs="*", metavar="TOOL", help=f"default: {' '.join(tools)}")
+    add(
+        "--folder",
+        type=lambda path: Path(path).resolve(),
+        default=Path(tempfile.gettempdir(), "ftrain-tools"),
+        help="for the environments and runs; default: %(default)s",
+    )
+    add("--python", default="3.12", help="a version or a path, for uv; default: %(default)s")
+    add("--reuse", action="store_true", help="keep an earlier call's environment and reference")
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for ftrain")
+    options = parser.parse_args()
+    if unknown := sorted({*options.names} - {*tools}):
+        parser.error(f"unknown tool {unknown[0]}: choose from {', '.join(tools)}")
+    if not shutil.which(os.environ.get("UV", "uv")):
+        parser.error("uv is not on the PATH: install it, or set UV to its path")
+    failed = []
+    for name in options.names or tools:
+        print(f"== {name}", flush=True)
+        try:
+            check(tools[name], options)
+        except Failure as failure:
+            failed.append(name)
+            print(f"== {name}: FAILED: {failure}", flush=True)
+        else:
+            print(f"== {name}: passed", flush=True)
+    return f"failed: {', '.join(failed)}" if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

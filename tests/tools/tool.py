@@ -1,0 +1,27 @@
+"""What run.py needs to know about a training tool. Each tool_*.py defines a list ``TOOLS``."""
+
+import json
+from dataclasses import dataclass, field
+
+STEPS = 8  # that each tool is told to train
+
+
+@dataclass(frozen=True)
+class Tool:
+    """Its commands run in a folder that has the files of inputs.py, and write to ``out``."""
+
+    name: str
+    requirements: tuple[str, ...]  # resolved together with ftrain
+    command: str  # as the tool's users type it, for two GPUs
+    files: dict[str, str] = field(default_factory=dict)  # written beforehand
+    variables: dict[str, str] = field(default_factory=dict)
+    attached: str = ""  # the arguments of `ftrain launch`, unless they are `--attach COMMAND`
+    weights: str = "*.safetensors"  # the files that must be equal, byte for byte
+    # Logs with a JSON object in each line, by file name: the fields that must be equal.
+    json_logs: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    # Other logs, by file name: a regular expression whose matches must be equal.
+    text_logs: dict[str, str] = field(default_factory=dict)
+
+
+def as_yaml(**settings):
+    return "".join(f"{key}: {json.dumps(value)}\n" for key, value in settings.items())
