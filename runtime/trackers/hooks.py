@@ -9,7 +9,7 @@ from types import ModuleType, SimpleNamespace
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.runtime.features.catalog import TRACKERS
 from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.trackers import mlflow_runs, tensorboard_runs, wandb_runs
+from ftrain.runtime.trackers import mlflow_runs, tensorboard_runs, tool_outputs, wandb_runs
 from ftrain.runtime.trackers.history import FOLDER, History
 from ftrain.runtime.trackers.wrapping import PATCHES
 
@@ -37,6 +37,8 @@ def follow_trackers(context: RankContext) -> None:
         ("hydra.core.utils", _wrap_hydra),
     ):
         PATCHES.when_imported(module, partial(action, _history))
+    if context.config.launch.attach:  # without it, a restart of these tools does start anew
+        tool_outputs.follow(_history)
 
 
 def tracker_history() -> History | None:

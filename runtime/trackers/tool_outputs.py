@@ -1,0 +1,102 @@
+"""LLaMA-Factory, ms-swift and axolotl: a restart continues their output folders and log files.
+
+Each takes a process for a new run unless it is given one of its own checkpoints.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+from functools import partial
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+from ftrain.runtime.features.catalog import TRACKERS
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.trackers.history import History
+from ftrain.runtime.trackers.wrapping import PATCHES, around
+
+_LINE = ("line",)  # the one key of a log file
+
+
+def follow(history: History) -> None:
+    """Wrap each tool's functions when it is imported."""
+    for module, action in (
+        ("llamafactory.train.callbacks", _wrap_llamafactory),
+        ("swift.utils.utils", _wrap_swift_folder),
+        ("swift.utils.io_utils", _wrap_swift_logs),
+        ("axolotl.utils.tee", _wrap_axolotl),
+    ):
+        PATCHES.when_imported(module, partial(action, history))
+
+
+def _wrap_llamafactory(history: History, module: ModuleType) -> None:
+    """With ``overwrite_output_dir``, a new process deletes ``trainer_log.jsonl``."""
+
+    @around(module.LogCallback, "on_init_end")
+    def on_init_end(original: Any, callback: Any, args: Any, *more: Any, **named: Any) -> Any:
+        if _was_used(history, "LLaMA-Factory", args.output_dir):
+            args = copy.copy(args)
+            args.overwrite_output_dir = False
+        return original(callback, args, *more, **named)
+
+    @around(module.LogCallback, "on_log")
+    def on_log(original: Any, callback: Any, args: Any, *more: Any, **named: Any) -> Any:
+        if (writer := callback.thread_pool) is None:  # this rank writes no log
+            return original(callback, args, *more, **named)
+        pending = history.unlogged(module.TRAINER_LOG, os.path.abspath(args.output_dir), _LINE)
+        if not pending.keys:
+            return None
+        control = original(callback, args, *more, **named)
+        writer.submit(pending.logged)  # its only thread writes the line first
+        return control
+
+
+def _wrap_swift_folder(history: History, module: ModuleType) -> None:
+    """ms-swift trains in ``v<next number>-<time>``.  Rank 0 broadcasts that name, so every rank
+    has to call the function that builds it, and only the two parts are replaced."""
+
+    @around(module, "_get_version")
+    def get_version(original: Any, folder: str) -> int:
+        name = history.next_name(f"ms-swift {folder}")
+        if not (version := history.recall(name)).isdecimal():
+            version = history.remember(name, str(original(folder)))
+        return int(version)
+
+    @around(module, "add_version_to_work_dir")
+    def add_version(original: Any, *args: Any, **kwargs: Any) -> Any:
+        started = history.first_start()
+        with Patches(TRACKERS) as patches:
+            clock = SimpleNamespace(now=lambda: started)
+            patches.replace(module, "dt", SimpleNamespace(datetime=clock))
+            return original(*args, **kwargs)
+
+
+def _wrap_swift_logs(history: History, module: ModuleType) -> None:
+    """For ``logging.jsonl`` and ``completions.jsonl``, after any gathering from other ranks."""
+
+    @around(module.JsonlWriter, "_write_buffer")
+    def write(original: Any, writer: Any, text: str) -> None:
+        folder, name = os.path.split(writer.fpath)
+        if (pending := history.unlogged(name, folder, _LINE)).keys:
+            original(writer, text)
+            pending.logged()
+
+
+def _wrap_axolotl(history: History, module: ModuleType) -> None:
+    """A new process deletes ``debug.log``, the copy of the terminal's output."""
+
+    @around(module, "prepare_debug_log")
+    def prepare(original: Any, cfg: Any, *args: Any, **kwargs: Any) -> Any:
+        if _was_used(history, "axolotl", cfg.output_dir):
+            cfg = type(cfg)({**cfg, "auto_resume_from_checkpoints": True})
+        return original(cfg, *args, **kwargs)
+
+
+def _was_used(history: History, tool: str, folder: str) -> bool:
+    """Whether an earlier attempt of this run has come here with the same folder."""
+    name = history.next_name(f"{tool} {os.path.abspath(folder)}")
+    if history.recall(name):
+        return True
+    history.remember(name, "used")
+    return False
