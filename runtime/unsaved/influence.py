@@ -157,7 +157,8 @@ class Influence:
             return
         name, read = last_name(node.func), self._reads(node, control) | control
         callees = self._program.callees(node.func, self._scope)
-        if name in _NO_EFFECT or self._logs(node.func):
+        in_thread = name == "submit" and node.args  # an executor calls its first argument
+        if name in _NO_EFFECT or self._logs(node.args[0] if in_thread else node.func):
             return
         if name in _COLLECTIVES and node.args:
             self._write_into(node.args[0], read)

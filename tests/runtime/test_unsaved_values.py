@@ -309,6 +309,12 @@ HARMLESS = {
         end="tokens += batch.numel()\nrow = {'step': step}\nrow.update({'tokens': tokens})\n"
         "json.dump(row, file)\nfile.write(str(tokens))",
     ),
+    "written by a thread": loop(
+        "from concurrent.futures import ThreadPoolExecutor\n"
+        "tokens, pool = 0, CLOSE(ThreadPoolExecutor(1))\n"
+        "def write_row(row):\n    print(row)",
+        end="tokens += batch.numel()\npool.submit(write_row, {'tokens': tokens})",
+    ),
     "restored by the script": loop(
         inside="count += 1\nseen += 1\nlosses.append(1)\nscale /= count + seen + len(losses)",
         end="session.state['seen'] = seen",
