@@ -24,6 +24,7 @@ OFFLINE = {
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "DO_NOT_TRACK": "1",
+    "AXOLOTL_DO_NOT_TRACK": "1",
     "WANDB_MODE": "disabled",
 }
 TIMEOUT_S = 1200

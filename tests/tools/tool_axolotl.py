@@ -32,7 +32,8 @@ TOOLS = [
         ("axolotl==0.21.0",),
         "axolotl train sft.yaml",
         files={"sft.yaml": _SETTINGS},
-        variables={"AXOLOTL_DO_NOT_TRACK": "1"},
+        # It would ask for expandable segments, which the emulator lacks.
+        variables={"PYTORCH_ALLOC_CONF": "", "PYTORCH_CUDA_ALLOC_CONF": ""},
         text_logs={"debug.log": r"\{'loss': '?[\d.]+"},
     )
 ]
