@@ -340,7 +340,9 @@ TRACKERS = _optional(
     "trackers",
     "a restart may begin a new tracker run or output folder, and log steps twice",
     "Functions of W&B, MLflow and TensorBoard that start a run or log a value, the default folders "
-    "of Trainer and Lightning, and the clock of Hydra's `${now:...}`, to continue one run",
+    "of Trainer and Lightning, and the clock of Hydra's `${now:...}`, to continue one run. With "
+    "`--attach`, also those that name, delete or write the output folders and logs of "
+    "LLaMA-Factory, ms-swift and axolotl",
 )
 TRAINER_FILES = _optional(
     "trainer_files",
