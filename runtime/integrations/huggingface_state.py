@@ -57,7 +57,9 @@ class TrainerProgress:
         """The state at a step boundary."""
         trainer = self._trainer
         return {
-            "state": {name: getattr(trainer.state, name) for name in _STATE_FIELDS},
+            "state": _state_values(trainer.state),
+            # A subclass may compare such a reference with the state, to notice a new run.
+            "state_names": [name for name, one in vars(trainer).items() if one is trainer.state],
             "trainer": {k: getattr(trainer, k) for k in _TRAINER_FIELDS if hasattr(trainer, k)},
             "log": self._log.encode(trainer.state.log_history),
             "callbacks": {name: _state_of(one) for name, one in _stateful_callbacks(trainer)},
@@ -74,6 +76,7 @@ class TrainerProgress:
         vars(trainer.state).update(saved["state"])
         trainer.state.log_history = list(_EncodedLog.decode(saved["log"]))
         vars(trainer).update(saved["trainer"])
+        vars(trainer).update(dict.fromkeys(saved.get("state_names", ()), trainer.state))
         trainer._tr_loss = trainer._tr_loss.to(trainer.args.device)
         for name, callback in _stateful_callbacks(trainer):
             if name in saved["callbacks"]:
@@ -149,6 +152,16 @@ class _EncodedLog:
             start = end + _LENGTH_BYTES
             end = start + int.from_bytes(encoded[end:start])
             yield decode_tree(encoded[start:end])
+
+
+def _state_values(state: Any) -> dict[str, Any]:
+    """With the numbers and strings that a subclass or a callback has added to the state."""
+    added = {
+        name: value
+        for name, value in vars(state).items()
+        if name not in state.__dataclass_fields__ and type(value) in (bool, int, float, str)
+    }
+    return added | {name: getattr(state, name) for name in _STATE_FIELDS}
 
 
 def _encoded_entry(entry: dict[str, Any]) -> bytes:

@@ -213,6 +213,7 @@ class TrainerFiles:
             target = folder / f"checkpoint-{trainer.state.global_step}"
             rotates = self._open is not None and trainer.args.save_total_limit
             paths = {*map(str, folder.glob("checkpoint-*") if rotates else ()), str(target)}
+            paths.add(str(folder / "last-checkpoint"))  # ms-swift's link to the target
             # Other ranks may have created it already.  This file is written last.
             new = set() if (target / "trainer_state.json").exists() else {str(target)}
             with self._changing(sorted(paths - new), new=new):

@@ -83,6 +83,17 @@ def fit(folder, attach, url=None, **saving):
 
 
 class Scored(transformers.Trainer):
+    """It keeps a link and two counters in the ways of ms-swift and axolotl."""
+
+    counted_for, batches = None, 0
+
+    def _save_checkpoint(self, *arguments):
+        super()._save_checkpoint(*arguments)
+        self.state.saves = getattr(self.state, "saves", 0) + 1
+        (link := Path(self.args.output_dir, "last-checkpoint")).unlink(missing_ok=True)
+        link.symlink_to(f"checkpoint-{self.state.global_step}")
+        self.state.linked = link.exists()  # rotation may prefer the best checkpoint
+
     def evaluate(self, *_, **__):
         self.control.should_evaluate = False
         return {"eval_loss": score(self.state.global_step)}
@@ -93,6 +104,11 @@ class Scored(transformers.Trainer):
 
     def training_step(self, *arguments):
         at(self.state.global_step)
+        if self.counted_for is not self.state:
+            self.counted_for, self.batches = self.state, 0
+        self.batches += 1
+        if getattr(self.state, "linked", False):
+            assert Path(self.args.output_dir, "last-checkpoint").exists()
         return super().training_step(*arguments)
 
 
@@ -107,6 +123,7 @@ def train(folder, attach, **saving):
     trainer.train()
     best = os.path.relpath(trainer.state.best_model_checkpoint, folder)
     found = {"best": best, "model": trainer.model.layer.bias.item()}
+    found["counters"] = trainer.batches, trainer.state.saves
     for path in filter(Path.is_dir, folder.iterdir()):
         state = json.loads((path / "trainer_state.json").read_text())
         found[path.name] = state["global_step"], sorted(os.listdir(path))
@@ -158,6 +175,6 @@ if sys.argv[1] == "lightning":
     assert len(compare(fit_to_url, save_last=True, save_top_k=-1)["names"]) == 9
 else:
     found = compare(train, save_total_limit=1, load_best_model_at_end=True)
-    assert set(found) == {"best", "model", "checkpoint-4"}
+    assert set(found) == {"best", "model", "counters", "checkpoint-4"}
     compare(train, save_strategy="best", save_total_limit=2, load_best_model_at_end=True)
     compare(train, save_total_limit=3, stop=True)
