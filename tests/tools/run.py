@@ -115,7 +115,7 @@ def results(tool, out):
         elif fields := tool.json_logs.get(path.name):
             content = [[row.get(name) for name in fields] for row in json_lines(path)]
         elif pattern := tool.text_logs.get(path.name):
-            content = re.findall(pattern, path.read_text(errors="replace"))
+            content = list(dict.fromkeys(re.findall(pattern, path.read_text(errors="replace"))))
         elif path.name == "trainer_state.json":
             history = json.loads(path.read_text())["log_history"]
             content = [(row["step"], row.get("loss"), row.get("grad_norm")) for row in history]
@@ -150,7 +150,8 @@ def recovery_problems(run_dir, shown):
 
 
 def check(tool, options):
-    environment, folder = options.folder / tool.name, options.folder / "runs" / tool.name
+    environment = options.folder / (tool.environment or tool.name)
+    folder = options.folder / "runs" / tool.name
     reference, attached = folder / "reference", folder / "attached"
     folder.mkdir(parents=True, exist_ok=True)
     if not options.reuse or not (folder / "complete").exists():

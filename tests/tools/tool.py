@@ -15,11 +15,12 @@ class Tool:
     command: str  # as the tool's users type it, for two GPUs
     files: dict[str, str] = field(default_factory=dict)  # written beforehand
     variables: dict[str, str] = field(default_factory=dict)
+    environment: str = ""  # the name of a tool whose environment it shares
     attached: str = ""  # the arguments of `ftrain launch`, unless they are `--attach COMMAND`
     weights: str = "*.safetensors"  # the files that must be equal, byte for byte
     # Logs with a JSON object in each line, by file name: the fields that must be equal.
     json_logs: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    # Other logs, by file name: a regular expression whose matches must be equal.
+    # Other logs, by file name: a regular expression whose distinct matches must be equal.
     text_logs: dict[str, str] = field(default_factory=dict)
 
 

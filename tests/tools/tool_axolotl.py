@@ -1,4 +1,4 @@
-"""axolotl: LoRA with DDP, started through `accelerate launch` without a config file."""
+"""axolotl: LoRA with DDP, without and with sample packing. It starts `accelerate launch`."""
 
 from tool import STEPS, Tool, as_yaml
 
@@ -6,6 +6,7 @@ _SETTINGS = as_yaml(
     base_model="tiny",
     datasets=[{"path": "data/sums.json", "ds_type": "json", "type": "alpaca"}],
     dataset_num_proc=1,
+    seed=42,  # without it, two runs differ
     output_dir="out",
     sequence_len=256,
     adapter="lora",
@@ -26,14 +27,21 @@ _SETTINGS = as_yaml(
     save_total_limit=2,
 )
 
-TOOLS = [
-    Tool(
-        "axolotl",
+
+def _tool(name, **settings):
+    return Tool(
+        name,
         ("axolotl==0.21.0",),
         "axolotl train sft.yaml",
-        files={"sft.yaml": _SETTINGS},
+        files={"sft.yaml": _SETTINGS + as_yaml(**settings)},
         # It would ask for expandable segments, which the emulator lacks.
         variables={"PYTORCH_ALLOC_CONF": "", "PYTORCH_CUDA_ALLOC_CONF": ""},
         text_logs={"debug.log": r"\{'loss': '?[\d.]+"},
+        environment="axolotl",
     )
+
+
+TOOLS = [
+    _tool("axolotl"),
+    _tool("axolotl-packing", sample_packing=True, attn_implementation="sdpa"),
 ]
