@@ -29,11 +29,11 @@ def summarize(data: Any) -> dict[str, Any]:
     found = [(one, size) for one in _datasets(data) if (size := _size(one)) is not None]
     if not found:
         return {}
-    sampler, digest = _Sampler(), xxhash.xxh3_64()
-    for dataset, _ in found:
-        for value in islice(sampler.values(dataset, 0, is_dataset=True), _VALUES_MAX):
-            digest.update(value)
-    return {"samples": sum(size for _, size in found), "digest": digest.hexdigest()}
+    datasets, sampler = [one for one, _ in found], _Sampler(by_row=False)
+    summary = {"samples": sum(size for _, size in found), "digest": sampler.digest(datasets)}
+    if sampler.found_table:
+        summary["rows"] = _Sampler(by_row=True).digest(datasets)
+    return summary
 
 
 def has_subset(data: Any) -> bool:
@@ -66,10 +66,23 @@ def _from_hugging_face(value: Any) -> bool:
 
 
 class _Sampler:
-    """Yields a few values of nested containers, as bytes."""
+    """Yields a few values of nested containers, as bytes.
 
-    def __init__(self) -> None:
-        self._arrays_left = _ARRAYS_MAX
+    Args:
+        by_row: read a Hugging Face dataset in the order of its samples, and not as it is stored.
+            A shuffled one is a table with indices, but its saved copy is a reordered table.
+    """
+
+    def __init__(self, *, by_row: bool) -> None:
+        self._by_row, self._arrays_left = by_row, _ARRAYS_MAX
+        self.found_table = False
+
+    def digest(self, datasets: list[Any]) -> str:
+        digest = xxhash.xxh3_64()
+        for dataset in datasets:
+            for value in islice(self.values(dataset, 0, is_dataset=True), _VALUES_MAX):
+                digest.update(value)
+        return digest.hexdigest()
 
     def values(self, value: Any, depth: int, *, is_dataset: bool = False) -> Iterator[bytes]:
         if depth > _DEPTH_MAX:
@@ -81,7 +94,9 @@ class _Sampler:
         elif isinstance(value, torch.Tensor | np.ndarray):
             yield from self._array(value)
         else:
-            for item in _items(value, is_dataset):
+            is_table = _from_hugging_face(value) and hasattr(value, "_indices")
+            self.found_table |= is_table
+            for item in _rows(value) if is_table and self._by_row else _items(value, is_dataset):
                 yield from self.values(item, depth + 1)
 
     def _array(self, array: Any) -> Iterator[bytes]:
@@ -97,6 +112,16 @@ class _Sampler:
         if self._arrays_left >= 0 and (places := _places(int(np.prod(shape)))):
             index = tuple(one.tolist() for one in np.unravel_index(places, shape)) if shape else ()
             yield repr(array[index].tolist()).encode()
+
+
+def _rows(dataset: Any) -> list[Any]:
+    """A few rows of a Hugging Face dataset, without its format or transform."""
+    table, indices = dataset._data, dataset._indices
+    if indices is None:
+        rows = _places(len(table))
+    else:
+        rows = [indices.column(0)[row].as_py() for row in _places(len(indices))]
+    return [table.slice(row, 1).to_pylist() for row in rows]
 
 
 def _items(value: Any, is_dataset: bool) -> list[Any]:

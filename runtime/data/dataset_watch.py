@@ -81,6 +81,7 @@ def difference(saved: Mapping[str, Any], now: Mapping[str, Any]) -> str:
         return ""
     if saved["samples"] != now["samples"]:
         return f"has changed: it has {now['samples']} samples, and had {saved['samples']}"
-    if saved["digest"] != now["digest"]:
+    same_rows = "rows" in saved and saved["rows"] == now.get("rows")
+    if saved["digest"] != now["digest"] and not same_rows:
         return f"has changed: its {now['samples']} samples are other ones, or in another order"
     return ""
