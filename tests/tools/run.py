@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -28,7 +29,10 @@ OFFLINE = {
     "WANDB_MODE": "disabled",
 }
 TIMEOUT_S = 1200
-_ALARM = re.compile(r"ftrain.*(?:may differ|no snapshot holds|has failed on rank|not saved).*")
+STOPPED = 75
+_ALARM = re.compile(
+    r"ftrain.*(?:may differ|has changed|no snapshot holds|has failed on rank|not saved).*"
+)
 _VARYING = re.compile(r"\d{8}-\d{6}|\w{3}\d\d_\d\d-\d\d-\d\d|(?<=tfevents).*")  # in file names
 
 
@@ -41,20 +45,27 @@ def known_tools():
     return {tool.name: tool for module in modules for tool in module.TOOLS}
 
 
-def call(command, log, **options):
-    """Returns the command's output, which is also in the file ``log``."""
-    command = list(map(str, command))
+def call(command, log, stop_when=None, **options):
+    """Returns the command's output, which is also in the file ``log``.
+
+    Once ``stop_when()`` is true, the command gets SIGTERM and has to end with ftrain's code for it.
+    """
+    command, expected = list(map(str, command)), STOPPED if stop_when else 0
     print(f"  {shlex.join(command)}", flush=True)
     with log.open("w") as file:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, **options
         )
-        try:
-            code = process.wait(TIMEOUT_S)
-        except subprocess.TimeoutExpired:
+    deadline = time.monotonic() + TIMEOUT_S
+    while (code := process.poll()) is None:
+        if time.monotonic() > deadline:
             process.terminate()  # unlike a kill, this lets a launcher end its ranks
-            raise Failure(f"no end after {TIMEOUT_S} s: see {log}") from None
-    if code:
+            raise Failure(f"no end after {TIMEOUT_S} s: see {log}")
+        if stop_when and stop_when():
+            process.terminate()
+            stop_when = None
+        time.sleep(0.05)
+    if code != expected:
         raise Failure(f"exit code {code}: see {log}")
     return log.read_text(errors="replace")
 
@@ -80,13 +91,20 @@ def variables_for(tool, environment, folder):
     }
 
 
-def train(tool, environment, folder, command):
-    """Run ``command`` in a new copy of the inputs, and return its output."""
+def train(tool, environment, folder, command, stop=False):
+    """Run ``command`` in a new copy of the inputs, and return its output.
+
+    With ``stop``, it is stopped at the tool's first checkpoint and run again.
+    """
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(folder.with_name("inputs"), folder, symlinks=True)
     emulator = [] if Path("/dev/nvidiactl").exists() else [CHECKOUT / "tests/gpu/emulator/run"]
-    variables = variables_for(tool, environment, folder)
-    return call([*emulator, *command], folder.with_suffix(".log"), cwd=folder, env=variables)
+    command, shown = [*emulator, *command], ""
+    options = {"cwd": folder, "env": variables_for(tool, environment, folder)}
+    if stop:
+        log = folder.with_suffix(".first.log")
+        shown = call(command, log, lambda: any(folder.glob(f"out/**/{tool.weights}")), **options)
+    return shown + call(command, folder.with_suffix(".log"), **options)
 
 
 def write_inputs(tool, environment, folder):
@@ -136,7 +154,7 @@ def differences(tool, reference, attached):
             yield f"{name} differs" + ("" if binary else f": {found[name]}, not {expected[name]}")
 
 
-def recovery_problems(run_dir, shown):
+def recovery_problems(run_dir):
     incidents = [one for one in json_lines(run_dir / "events.jsonl") if one["kind"] == "incident"]
     if len(incidents) != 1:
         yield f"{len(incidents)} recoveries instead of one"
@@ -146,7 +164,16 @@ def recovery_problems(run_dir, shown):
             yield "the job has started again from step 0"
         if incident["check"] != "exact":
             yield f"the restart check says {incident['check']}: {incident['check_reason']}"
-    yield from (f"false alarm: {line}" for line in _ALARM.findall(shown))
+
+
+def resume_problems(run_dir):
+    resumes = [one for one in json_lines(run_dir / "events.jsonl") if one["kind"] == "resume"]
+    if len(resumes) != 1:
+        yield f"{len(resumes)} resumes instead of one"
+    for resume in resumes:
+        print(f"  {resume['text']}")
+        if resume["check"] in ("differs", "changed"):
+            yield f"the resume's check says {resume['check']}: {resume['check_reason']}"
 
 
 def check(tool, options):
@@ -160,10 +187,18 @@ def check(tool, options):
         write_inputs(tool, environment, folder / "inputs")
         train(tool, environment, reference, shlex.split(tool.command))
         (folder / "complete").touch()
-    launch = ["ftrain", "launch", "--run-dir", "run", *FAULT, *options.set]
+    launch = [
+        "ftrain",
+        "launch",
+        "--run-dir",
+        "run",
+        *(() if options.stop else FAULT),
+        *options.set,
+    ]
     arguments = shlex.split(tool.attached or f"--attach {tool.command}")
-    shown = train(tool, environment, attached, [*launch, *arguments])
-    problems = [*recovery_problems(attached / "run", shown)]
+    shown = train(tool, environment, attached, [*launch, *arguments], options.stop)
+    problems = [*(resume_problems if options.stop else recovery_problems)(attached / "run")]
+    problems += [f"false alarm: {line}" for line in _ALARM.findall(shown)]
     problems += differences(tool, reference, attached)
     if problems:
         raise Failure("".join(f"\n  {problem}" for problem in problems))
@@ -182,6 +217,7 @@ def main():
     )
     add("--python", default="3.12", help="a version or a path, for uv; default: %(default)s")
     add("--reuse", action="store_true", help="keep an earlier call's environment and reference")
+    add("--stop", action="store_true", help="instead of a kill, stop the job and launch it again")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for ftrain")
     options = parser.parse_args()
     if unknown := sorted({*options.names} - {*tools}):
