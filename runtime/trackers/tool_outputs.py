@@ -16,7 +16,7 @@ from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.trackers.history import History
 from ftrain.runtime.trackers.wrapping import PATCHES, around
 
-_LINE = ("line",)  # the one key of a log file
+_KEY_LENGTH = 64
 
 
 def follow(history: History) -> None:
@@ -44,7 +44,7 @@ def _wrap_llamafactory(history: History, module: ModuleType) -> None:
     def on_log(original: Any, callback: Any, args: Any, *more: Any, **named: Any) -> Any:
         if (writer := callback.thread_pool) is None:  # this rank writes no log
             return original(callback, args, *more, **named)
-        pending = history.unlogged(module.TRAINER_LOG, os.path.abspath(args.output_dir), _LINE)
+        pending = history.unlogged(module.TRAINER_LOG, os.path.abspath(args.output_dir), ["line"])
         if not pending.keys:
             return None
         control = original(callback, args, *more, **named)
@@ -78,7 +78,9 @@ def _wrap_swift_logs(history: History, module: ModuleType) -> None:
     @around(module.JsonlWriter, "_write_buffer")
     def write(original: Any, writer: Any, text: str) -> None:
         folder, name = os.path.split(writer.fpath)
-        if (pending := history.unlogged(name, folder, _LINE)).keys:
+        # A process that fails or stops writes a summary, which must not count as its step's line.
+        first_field = text[:_KEY_LENGTH].partition(":")[0]
+        if (pending := history.unlogged(name, folder, [first_field])).keys:
             original(writer, text)
             pending.logged()
 

@@ -116,18 +116,20 @@ def test_llamafactory_keeps_its_log_until_a_new_run(attempt):
 
 
 def test_swift_keeps_its_folder_until_a_new_run(attempt):
-    def train(*where):
+    def train(*where, fails_in=None):
         with attempt(*where) as (tools, steps):
             os.makedirs(folder := tools.add_version_to_work_dir("out"), exist_ok=True)
+            writer = tools.JsonlWriter(fpath=f"{folder}/logging.jsonl")
             for step in steps:
-                tools.JsonlWriter(fpath=f"{folder}/logging.jsonl")._write_buffer(f"{step} ")
+                writer._write_buffer("summary: end " if step == fails_in else f"loss: {step} ")
             assert tools.dt.datetime.now().year == 2001  # the clock is the module's own again
-        return {one.parent.name[:2]: one.read_text() for one in Path("out").glob("*/*")}
+        logs = Path("out").glob("*/*")
+        return {one.parent.name[:2]: " ".join(one.read_text().split()[1::2]) for one in logs}
 
-    train(0, 5)
-    assert train(3, 7) == {"v0": "1 2 3 4 5 6 7 "}
+    train(0, 6, fails_in=6)
+    assert train(3, 7) == {"v0": "1 2 3 4 5 end 6 7"}
     assert len(os.listdir("out")) == 1
-    assert train(0, 1, "second") == {"v0": "1 2 3 4 5 6 7 ", "v1": "1 "}
+    assert train(0, 1, "second") == {"v0": "1 2 3 4 5 end 6 7", "v1": "1"}
 
 
 def test_axolotl_keeps_its_copy_of_the_output_until_a_new_run(attempt):

@@ -131,7 +131,8 @@ def results(tool, out):
         elif path.match(tool.weights):
             content = path.read_bytes()
         elif fields := tool.json_logs.get(path.name):
-            content = [[row.get(name) for name in fields] for row in json_lines(path)]
+            rows = (row for row in json_lines(path) if row.keys() & fields)
+            content = [[row.get(name) for name in fields] for row in rows]
         elif pattern := tool.text_logs.get(path.name):
             content = list(dict.fromkeys(re.findall(pattern, path.read_text(errors="replace"))))
         elif path.name == "trainer_state.json":

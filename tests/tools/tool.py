@@ -19,6 +19,7 @@ class Tool:
     attached: str = ""  # the arguments of `ftrain launch`, unless they are `--attach COMMAND`
     weights: str = "*.safetensors"  # the files that must be equal, byte for byte
     # Logs with a JSON object in each line, by file name: the fields that must be equal.
+    # Lines that have none of them are left out.
     json_logs: dict[str, tuple[str, ...]] = field(default_factory=dict)
     # Other logs, by file name: a regular expression whose distinct matches must be equal.
     text_logs: dict[str, str] = field(default_factory=dict)

@@ -11,6 +11,6 @@ TOOLS = [
         "--save_total_limit 2 --per_device_train_batch_size 2 --gradient_accumulation_steps 2 "
         "--learning_rate 1e-2 --output_dir out",
         variables={"NPROC_PER_NODE": "2"},
-        json_logs={"logging.jsonl": ("global_step/max_steps", "loss", "token_acc", "global_step")},
+        json_logs={"logging.jsonl": ("global_step/max_steps", "loss", "token_acc")},
     )
 ]
