@@ -147,7 +147,7 @@ class Influence:
         changed = container(target)
         for name in self._program.names(changed, self._scope):
             self._sources[name] |= read
-        if not self._is_own(changed):
+        if not (self._is_own(changed) or last_name(changed) == "logs"):  # as in Trainer's on_log
             self._sources[_EFFECT] |= read
 
     def _discarded(self, node: ast.expr, control: set[Name]) -> None:

@@ -309,6 +309,10 @@ HARMLESS = {
         end="tokens += batch.numel()\nrow = {'step': step}\nrow.update({'tokens': tokens})\n"
         "json.dump(row, file)\nfile.write(str(tokens))",
     ),
+    "added to a library's logs": loop(
+        "tokens = 0\ndef add_count(logs, count):\n    logs['tokens'] = count",
+        end="tokens += batch.numel()\nadd_count({}, tokens)",
+    ),
     "written by a thread": loop(
         "from concurrent.futures import ThreadPoolExecutor\n"
         "tokens, pool = 0, CLOSE(ThreadPoolExecutor(1))\n"
