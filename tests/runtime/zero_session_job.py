@@ -156,7 +156,20 @@ def train_with_session(engines, arguments):
         kill_once(f"epoch{epoch}", arguments)
 
 
+def waiting(gather):
+    def call(*arguments, **options):
+        if (handle := gather(*arguments, **options)) is not None:
+            handle.wait()
+        return handle
+
+    return call
+
+
 def connect():
+    if deepspeed.__version__.startswith("0.18"):
+        # It waits only for the last of its gathers, but gloo completes them in any order.
+        for name in ("all_gather", "all_gather_into_tensor"):
+            setattr(deepspeed.comm, name, waiting(getattr(deepspeed.comm, name)))
     gc.freeze()  # deepspeed.initialize collects garbage many times
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it compiles for minutes
     deepspeed.accelerator.get_accelerator().is_fp16_supported = lambda: True
