@@ -47,6 +47,7 @@ def _each(prefix: str, names: str) -> tuple[str, ...]:
 
 
 _DDP = "torch.nn.parallel:DistributedDataParallel"
+_FLAT = "torch.distributed.fsdp._flat_param:FlatParamHandle"
 _JOIN = "torch.distributed.algorithms.join"
 _ENGINE = "deepspeed.runtime.engine:DeepSpeedEngine"
 _ZERO = "deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
@@ -85,6 +86,17 @@ DTENSOR = Feature(
         "torch.distributed.tensor",
         "._utils:compute_local_shape_and_global_offset :DTensor#_local_tensor "
         ".placement_types:_StridedShard",
+    ),
+)
+FSDP1 = Feature(
+    "FSDP version 1",
+    (
+        "torch.distributed.fsdp:FullyShardedDataParallel#_handle",
+        *_each(f"{_FLAT}#", "_use_orig_params _local_shard flat_param world_size"),
+        *_each(f"{_FLAT}.", "_use_sharded_views _writeback_orig_params"),
+        *_each(f"{_FLAT}.", "reshard uses_sharded_strategy"),
+        *_each("torch.nn:Module#_state_dict_", "pre_hooks hooks"),
+        *_each("torch.nn:Module#_load_state_dict_", "pre_hooks post_hooks"),
     ),
 )
 DATA_LOADER = Feature(
