@@ -32,6 +32,7 @@ from ftrain.runtime import rank_process
 from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.observers.base import Events
 from ftrain.runtime.observers.views import StepControl
+from ftrain.runtime.state.fsdp1 import fsdp1_units
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import LoopVariables
@@ -94,6 +95,7 @@ class Rollback:
         self.position_read = False  # by the script, whose set-up may then depend on it
         self._lifecycle, self._run = lifecycle, lifecycle.run
         self._in_place = in_place
+        self._fsdp1 = bool(fsdp1_units(self._run.training.models.values()))
         self._framework: FrameworkLoop | None = None
         self._in_epoch = False
         self._earliest_step = 0
@@ -253,6 +255,7 @@ class Rollback:
             "it has an optimizer that is not registered": bool(run.unsaved_optimizer),
             **{call(regroup=regroup): True for call in lifecycle.observers.objection},
             "a framework's engine holds its state": type(run.training) is not TrainingState,
+            "it uses FSDP version 1": self._fsdp1,
             "its data can't be rewound": not run.data.rewindable,
             "its version of torch is not supported": regroup and self._in_place is None,
         }

@@ -38,6 +38,7 @@ from ftrain.runtime.replicas.batch import Batch
 from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
 from ftrain.runtime.session_features import features_of
+from ftrain.runtime.state.fsdp1 import fsdp1_units
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.training_state import TrainingState, named
@@ -140,6 +141,8 @@ class Session:
         check(filter(is_on, used), note if rank == 0 else lambda _: None)
         optimizers, scaler = _unwrapped(optimizer, scaler)
         reshard(models.values())
+        if replicas and environment.config.fleet.coordinator and fsdp1_units(models.values()):
+            raise SessionError("replica groups don't support FSDP version 1: use FSDP2 or DDP")
         stage = find_stage(models, environment, scaler)
         others = {"scheduler": scheduler, "scaler": scaler, STAGE: stage, **objects}
         others = {name: o for name, o in others.items() if o is not None and name not in models}

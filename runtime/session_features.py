@@ -10,6 +10,7 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.adapters import adapters
 from ftrain.runtime.features import catalog as private
 from ftrain.runtime.state.ddp import modules_of
+from ftrain.runtime.state.fsdp1 import fsdp1_units
 from ftrain.runtime.state.sharding import is_dtensor
 
 
@@ -31,6 +32,8 @@ def features_of(
         yield from (private.DDP, private.DDP_BUCKETS)
     if any(is_dtensor(one) for model in models for one in (*model.parameters(), *model.buffers())):
         yield private.DTENSOR
+    if fsdp1_units(models):
+        yield private.FSDP1
     for adapter in adapters():
         yield from adapter.features(models)
     if environment.world_size > 1:

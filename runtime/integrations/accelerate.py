@@ -35,8 +35,6 @@ def require_supported(state: Any) -> None:
     """Raise SessionError unless snapshots can hold what this ``AcceleratorState`` trains."""
     require_version("accelerate")
     kind = state.distributed_type.name
-    if kind == "FSDP" and getattr(state.fsdp_plugin, "fsdp_version", 1) != 2:
-        raise SessionError("FSDP version 1 is not supported: set fsdp_version to 2, or use DDP")
     if kind not in _DISTRIBUTED_TYPES:
         raise SessionError(
             f"Accelerate's distributed type {kind} is not supported: use one of "

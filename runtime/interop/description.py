@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.overrides import tensors_of
 from ftrain.runtime.state.sharding import ModelPart
@@ -23,8 +24,10 @@ def describe(model: torch.nn.Module, *, pretrained: bool) -> dict[str, Any]:
 
     ``tied``: the first name of each tensor that has further ones, by those.  ``shapes``: of the
     parameters that ZeRO-3 stores flattened.  ``pretrained``, if asked for: each Transformers or
-    PEFT model in it, by the prefix of its tensors' names.
+    PEFT model in it, by the prefix of its tensors' names.  ``refused``: why it can't be exported.
     """
+    if is_flattened([model]):
+        return {"refused": {"reason": "it was trained with FSDP version 1"}}
     first: dict[int, str] = {}
     tied, shapes = {}, {}
     for path, tensor in tensors_of(model).items():

@@ -78,13 +78,18 @@ def model_items(version: WholeVersion, model: str = "") -> list[Item]:
         model: as the Session calls it; "": the one called "model", or the only one.
 
     Raises:
-        UsageError: there is no such model.
+        UsageError: there is no such model, or it can't be exported.
     """
     small = version.small(0)
     if DCP in small:
         return _saved_by_dcp(version, tensors_only=True)
     chosen = _choose(_models(version), model)
     described = description_of(version, chosen)
+    if refused := described.get("refused"):
+        raise UsageError(
+            f"{chosen} can't be exported, because {refused['reason']}: save it from the script, "
+            "or use the trainer's own checkpoint"
+        )
     items: dict[str, Item] = {}
     for tensor in version.tensors:
         if tensor.name.startswith(f"{chosen}/"):

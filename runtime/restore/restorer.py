@@ -39,6 +39,7 @@ from ftrain.runtime.restore.imported import IMPORTED, take_model
 from ftrain.runtime.restore.placement import Span, Staging, Target, targets_of
 from ftrain.runtime.restore.readback import written_regions
 from ftrain.runtime.restore.released_names import released_names, renamed_state
+from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.modules import current_name
 from ftrain.runtime.state.replication import require_same_state
 from ftrain.runtime.state.sharding import ranks_of
@@ -458,6 +459,11 @@ def restore(
 
     small["state"] = renamed_state(small["state"])
     stage, resized = StageState.of(state), restoration.world_size != state.world_size
+    if resized and is_flattened(state.models.values()):
+        raise StateError(
+            f"state under FSDP version 1 can't be redistributed: launch with "
+            f"{restoration.world_size} ranks, or start a new run from the trainer's own checkpoint"
+        )
     if resized and any("per_rank" in one for one in decode_tree(small["state"]["layout"]).values()):
         require_same_state([one["state"] for one in saved_ranks()])
     released: dict[str, str] = {}

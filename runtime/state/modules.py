@@ -12,6 +12,7 @@ import torch
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.restore.readback import check_equal
+from ftrain.runtime.state.fsdp1 import fsdp1_units, without_gathering
 from ftrain.runtime.state.overrides import load_module, module_entries, module_overrides
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 
@@ -56,7 +57,7 @@ class Modules:
     """A model's modules; they are walked through only when one of them changed."""
 
     def __init__(self, model: torch.nn.Module) -> None:
-        self.sharded = any(map(is_dtensor, model.parameters()))
+        self.sharded = any(map(is_dtensor, model.parameters())) or bool(fsdp1_units([model]))
         self._model = model
         self._children: list[Mapping[str, Any]] = []  # of each module, by name
         self._kept: list[Mapping[str, Any]] = []  # the buffers of each
@@ -108,13 +109,15 @@ class Modules:
         """What overridden ``state_dict`` methods add, by the modules' plain paths."""
         if not self._overriding:
             return {}
-        return {path: module_entries(module) for path, module in _by_path(self._overriding)}
+        with without_gathering(self._model):
+            return {path: module_entries(module) for path, module in _by_path(self._overriding)}
 
     def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Load what :meth:`entries` gave; the parameters have to be restored already."""
-        for path, module in _by_path(self._overriding):
-            if path in entries:
-                load_module(module, entries[path])
+        with without_gathering(self._model):
+            for path, module in _by_path(self._overriding):
+                if path in entries:
+                    load_module(module, entries[path])
 
     def load(
         self,

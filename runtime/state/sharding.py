@@ -16,6 +16,7 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.protocol.rank_sets import key_of as key_of
 from ftrain.checkpoint.protocol.rank_sets import ranks_of as ranks_of
 from ftrain.comms.protocol.messages import Share
+from ftrain.runtime.state.fsdp1 import reshard_fsdp1
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
@@ -204,8 +205,9 @@ def moment_holding(
     return Holding(own or holding.key, place)
 
 
-def reshard(models: Iterable[torch.nn.Module]) -> None:
-    """After an evaluation, FSDP2 modules may still show temporary copies of their parameters."""
+def reshard(models: Collection[torch.nn.Module]) -> None:
+    """After an evaluation, FSDP modules may still use temporary copies of their parameters."""
+    reshard_fsdp1(models)
     if (fsdp := sys.modules.get("torch.distributed.fsdp")) is not None:
         for module in (module for model in models for module in model.modules()):
             if isinstance(module, fsdp.FSDPModule):

@@ -23,6 +23,7 @@ from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakene
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data.position import Stateful
 from ftrain.runtime.interop.description import describe
+from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.modules import Modules, current_name, plain_name, same
 from ftrain.runtime.state.nested import (
@@ -324,6 +325,8 @@ class TrainingState:
 
     def resize_obstacle(self) -> str:
         """Why no other number of ranks can load this state whatever its values; else ""."""
+        if is_flattened(self.models.values()):
+            return "the model uses FSDP version 1"
         for name, optimizer in self._optimizers.items():
             if is_zero(optimizer):
                 return f"{name} is a {type(optimizer).__name__}"

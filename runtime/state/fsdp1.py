@@ -1,0 +1,75 @@
+"""FSDP version 1 (``FullyShardedDataParallel``), whose parameters are slices of flat buffers.
+
+Each rank saves its slices as tensors of its own, so they fit only the same number of ranks.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch.nn import Module
+
+_WRAPPED = "_fsdp_wrapped_module."
+_STATE_DICT_HOOKS = (
+    "_state_dict_pre_hooks",
+    "_state_dict_hooks",
+    "_load_state_dict_pre_hooks",
+    "_load_state_dict_post_hooks",
+)
+
+
+def fsdp1_units(models: Iterable[Module]) -> list[Any]:
+    """The FullyShardedDataParallel modules.  FSDP is not imported for this."""
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    return [module for model in models for module in model.modules() if isinstance(module, kind)]
+
+
+def is_flattened(models: Iterable[Module]) -> bool:
+    """Whether the saved tensors are FSDP's buffers or each rank's own, and not the model's."""
+    return any(one.world_size > 1 or not one._use_orig_params for one in _handles(models))
+
+
+def reshard_fsdp1(models: Iterable[Module]) -> None:
+    """Make the parameters the memory that the next forward pass reads, so a restore reaches it."""
+    for handle in _handles(models):
+        flat = handle.flat_param
+        if not hasattr(flat, "_local_shard"):  # before FSDP's lazy initialization
+            if handle._use_orig_params:  # Accelerate replaces a 16-bit buffer with a float32 one
+                handle._writeback_orig_params()
+        elif handle.uses_sharded_strategy:  # after an evaluation, the root keeps a gathered copy
+            handle.reshard(True)
+        else:  # with CPU offload, the initialization has made a pinned copy
+            flat.data = flat._local_shard
+        if handle._use_orig_params:
+            handle._use_sharded_views()
+
+
+@contextmanager
+def without_gathering(model: Module) -> Iterator[None]:
+    """``state_dict`` and ``load_state_dict`` use this rank's slices, and run no collective."""
+    hooks = [(vars(unit), name) for unit in fsdp1_units([model]) for name in _STATE_DICT_HOOKS]
+    before = [attributes[name] for attributes, name in hooks]
+    for attributes, name in hooks:
+        attributes[name] = OrderedDict()
+    try:
+        yield
+    finally:
+        for (attributes, name), value in zip(hooks, before, strict=True):
+            attributes[name] = value
+
+
+def local_state_dict(model: Module) -> dict[str, Any]:
+    """``model.state_dict()``, with this rank's slices in place of what FSDP would gather."""
+    with without_gathering(model):
+        state = model.state_dict()
+    for key in [key for key in state if _WRAPPED in key]:
+        state[key.replace(_WRAPPED, "")] = state.pop(key)
+    return state
+
+
+def _handles(models: Iterable[Module]) -> list[Any]:
+    return [unit._handle for unit in fsdp1_units(models) if unit._handle is not None]
