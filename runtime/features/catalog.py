@@ -94,6 +94,7 @@ FSDP1 = Feature(
         "torch.distributed.fsdp:FullyShardedDataParallel#_handle",
         *_each(f"{_FLAT}#", "_use_orig_params _local_shard flat_param world_size"),
         *_each(f"{_FLAT}.", "_use_sharded_views _writeback_orig_params"),
+        "torch:Tensor._base",
         *_each(f"{_FLAT}.", "reshard uses_sharded_strategy"),
         *_each("torch.nn:Module#_state_dict_", "pre_hooks hooks"),
         *_each("torch.nn:Module#_load_state_dict_", "pre_hooks post_hooks"),
@@ -137,7 +138,8 @@ DEEPSPEED_SESSION = Feature(
         *(f"{kind}#_hp_optimizer_states_linked" for kind in (_ZERO, _BF16)),
         f"{_ZERO}#_hp_mapping",
     ),
-    changes="The given engine's `_take_model_step`, to count updates and wait for the snapshot",
+    changes="The given engine's `_take_model_step` and its optimizer's `step`, to count updates "
+    "and wait for the snapshot",
 )
 DEEPSPEED_SAVES = Feature(
     "DeepSpeed's checkpoint engine",
