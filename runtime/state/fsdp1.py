@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from torch import Tensor
 from torch.nn import Module
 
 _WRAPPED = "_fsdp_wrapped_module."
@@ -23,14 +24,19 @@ _STATE_DICT_HOOKS = (
 
 
 def fsdp1_units(models: Iterable[Module]) -> list[Any]:
-    """The FullyShardedDataParallel modules.  FSDP is not imported for this."""
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    """The FullyShardedDataParallel modules."""
+    kind = _class("FullyShardedDataParallel")
     return [module for model in models for module in model.modules() if isinstance(module, kind)]
 
 
 def is_flattened(models: Iterable[Module]) -> bool:
     """Whether the saved tensors are FSDP's buffers or each rank's own, and not the model's."""
     return any(one.world_size > 1 or not one._use_orig_params for one in _handles(models))
+
+
+def is_gathered_weight(value: object) -> bool:
+    """Whether it is what FSDP puts in a parameter's place without ``use_orig_params``."""
+    return type(value) is Tensor and isinstance(value._base, _class("FlatParameter"))
 
 
 def reshard_fsdp1(models: Iterable[Module]) -> None:
@@ -69,6 +75,11 @@ def local_state_dict(model: Module) -> dict[str, Any]:
     for key in [key for key in state if _WRAPPED in key]:
         state[key.replace(_WRAPPED, "")] = state.pop(key)
     return state
+
+
+def _class(name: str) -> Any:
+    """For ``isinstance``, without importing FSDP."""
+    return getattr(sys.modules.get("torch.distributed.fsdp"), name, ())
 
 
 def _handles(models: Iterable[Module]) -> list[Any]:

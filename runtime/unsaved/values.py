@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from ftrain.runtime.state.fsdp1 import is_gathered_weight
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.run_state import RunState
@@ -96,6 +97,7 @@ class Look:
         found = attributes(owner.value)
         if issubclass(kind, Module):
             self.models.update(found["_modules"])
+            found = {k: value for k, value in found.items() if not is_gathered_weight(value)}
             found |= {k: found["_buffers"].get(k) for k in found["_non_persistent_buffers_set"]}
         skipped = _TORCHS if issubclass(kind, Module | torch.optim.Optimizer) else ()
         added = [

@@ -61,13 +61,18 @@ class Sample:
         return b"".join(self._bytes[key][start:stop] for key, start, stop in self._spans[tensors])
 
 
+def has_memory(tensor: torch.Tensor) -> bool:
+    """False also for a view into a storage that was resized to 0, whose address is its offset."""
+    return tensor.data_ptr() > int(tensor.storage_offset()) * tensor.element_size()
+
+
 def _elements(tensor: torch.Tensor, limit: int) -> torch.Tensor | None:
     """At most so many, in one dimension; None if its memory does not hold its values."""
     if type(tensor) not in _PLAIN_CLASSES and is_wrapper(tensor := shard_of(tensor)):
         return None
     if not (is_plain(tensor) and (count := tensor.numel())) or tensor.is_mkldnn:
         return None
-    if not tensor.data_ptr():
+    if not has_memory(tensor):
         return None
     if not tensor.is_contiguous():
         if limit == ELEMENTS:

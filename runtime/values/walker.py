@@ -46,7 +46,7 @@ from ftrain.runtime.values.objects import (
     packages_of,
     source_of,
 )
-from ftrain.runtime.values.samples import ELEMENTS, Sample
+from ftrain.runtime.values.samples import ELEMENTS, Sample, has_memory
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 MODULE_ATTRIBUTES = frozenset(vars(Module()))
@@ -299,7 +299,7 @@ class Walker:
         self._parts.append(tuple(tensor.shape))
         if tensor.numel() <= self._budget.elements:
             return
-        if tensor.is_cpu and tensor.nbytes <= self._bytes and tensor.data_ptr():
+        if tensor.is_cpu and tensor.nbytes <= self._bytes and has_memory(tensor):
             self._bytes -= tensor.nbytes
             self._parts.append(xxhash.xxh3_64_digest(memory_at(tensor.data_ptr(), tensor.nbytes)))
         else:

@@ -287,3 +287,14 @@ def test_an_audit_tells_gradients_apart_that_have_the_same_sum():
     gradient = torch.randn(256, 256, generator=torch.Generator().manual_seed(0))
     assert own(gradient) == own(gradient.clone())
     assert len({own(one, gradient) for one in (gradient, -gradient, gradient.flip(0))}) == 3
+
+
+@pytest.mark.parametrize("count", [8, 4096])
+def test_a_view_into_freed_memory_is_not_read(count):
+    """FSDP version 1 leaves such views in its modules."""
+    whole = torch.ones(2 * count)
+    view = whole[count:]
+    whole.untyped_storage().resize_(0)
+    assert Sample([view]).of() == b""
+    walker = Walker((), Budget(items=8, nbytes=1 << 20))
+    assert walker.of(view).digest == walker.of(view).digest
