@@ -27,20 +27,23 @@ class EngineStepHooks:
     """Offers a torch optimizer's step hooks around the engine's whole update.
 
     Hooks on the inner optimizer would run once per partition, and not at all after an overflow.
+    Lightning Fabric bypasses the engine and steps DeepSpeed's optimizer, which counts too.
     """
 
     def __init__(self, engine: Any) -> None:
         self._before: OrderedDict[int, _Hook] = OrderedDict()
         self._after: OrderedDict[int, _Hook] = OrderedDict()
         self._engine = engine
-        self._cancelled = False
-        Patches(DEEPSPEED_SESSION).wrap(engine, "_take_model_step", self._step)
+        self._cancelled = self._updating = False
+        patches = Patches(DEEPSPEED_SESSION)
+        patches.wrap(engine, "_take_model_step", self._step)
+        patches.wrap(engine.optimizer, "step", self._step)
 
     @property
     def dropped_update(self) -> bool:
         """In a post-hook: the gradients were not finite, and no loss scale explains that."""
         engine = self._engine
-        if self._cancelled or engine._step_applied:
+        if self._cancelled or not getattr(engine.optimizer, "overflow", False):
             return False
         return not engine.fp16_enabled() and _grad_scaler(engine) is None
 
@@ -56,14 +59,20 @@ class EngineStepHooks:
         """From a pre-hook: leave the weights as they are in this update."""
         self._cancelled = True
 
-    def _step(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def _step(self, update: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._updating:  # the engine steps its optimizer
+            return update(*args, **kwargs)
         self._cancelled = False
         for hook in self._before.values():
             hook(self)
-        if not self._cancelled:
-            update(*args, **kwargs)
+        self._updating = True
+        try:
+            result = None if self._cancelled else update(*args, **kwargs)
+        finally:
+            self._updating = False
         for hook in self._after.values():
             hook(self)
+        return result
 
 
 def _register(hooks: OrderedDict[int, _Hook], hook: _Hook) -> RemovableHandle:

@@ -16,8 +16,6 @@ from ftrain.runtime.integrations.fabric_data import open_loader
 
 _PACKAGES = ("lightning.fabric", "lightning_fabric")
 _REFUSED_STRATEGIES = {
-    "FSDPStrategy": "it uses FSDP version 1; use ModelParallelStrategy with fully_shard",
-    "DeepSpeedStrategy": "call deepspeed.initialize() and pass its engine to the Session",
     "XLAStrategy": "ftrain trains on CPUs and CUDA GPUs",
     "XLAFSDPStrategy": "ftrain trains on CPUs and CUDA GPUs",
     "SingleDeviceXLAStrategy": "ftrain trains on CPUs and CUDA GPUs",

@@ -25,7 +25,13 @@ from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_f
 from ftrain.runtime.integrations.lightning_state import FitProgress, callbacks_of, stateless_objects
 
 _Call = Callable[..., Any]
-_STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy")
+_STRATEGIES = (
+    "SingleDeviceStrategy",
+    "DDPStrategy",
+    "FSDPStrategy",
+    "ModelParallelStrategy",
+    "DeepSpeedStrategy",
+)
 # They replace the scheduler, the parameters or the loop while training runs.
 _REFUSED_CALLBACKS = (
     "StochasticWeightAveraging",
@@ -111,7 +117,11 @@ class LightningAdapter:
             for name, value in vars(callback).items()
             if isinstance(value, AveragedModel)
         }
-        total_steps = trainer.max_steps if automatic and trainer.max_steps > 0 else None
+        # DeepSpeed accumulates across the end of an epoch, and global_step misses those updates.
+        counts_all = automatic and not (
+            trainer.strategy.handles_gradient_accumulation and trainer.accumulate_grad_batches > 1
+        )
+        total_steps = trainer.max_steps if counts_all and trainer.max_steps > 0 else None
         if driver.group is not None:
             total_steps = prepare_fit(trainer, driver.group, self._patches)
         else:
@@ -200,9 +210,13 @@ class LightningAdapter:
         if not self._trainer.lightning_module.automatic_optimization:
             if last or driver.batches >= self._progress.step_batches:
                 driver.end_skip()
-        elif not loop._should_accumulate():
+            return
+        if ends_step := not loop._should_accumulate():
             loop.automatic_optimization.optim_progress.optimizer.step.increment_ready()
             loop.automatic_optimization.optim_progress.optimizer.step.increment_completed()
+        if self._trainer.strategy.handles_gradient_accumulation:  # DeepSpeed, across epochs
+            ends_step = driver.batches >= self._trainer.accumulate_grad_batches
+        if ends_step:
             driver.end_skip()
 
     def _optimize(self, optimize: _Call, *arguments: Any, **named: Any) -> Any:

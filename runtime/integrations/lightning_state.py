@@ -9,6 +9,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from ftrain.runtime.integrations.lightning_metrics import LoggedMetrics
+from ftrain.runtime.state.fsdp1 import local_state_dict
 
 # Of ModelCheckpoint.  Its default folder is numbered anew by each process.
 _CHECKPOINT_FIELDS = (
@@ -171,7 +172,7 @@ class FitProgress:
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
             "pytorch-lightning_version": sys.modules[self._package].__version__,
-            "state_dict": trainer.lightning_module.state_dict(),
+            "state_dict": local_state_dict(trainer.lightning_module),
             "hyper_parameters": dict(trainer.lightning_module.hparams),
             "loops": {},
             "callbacks": {},

@@ -111,7 +111,7 @@ with ftrain.Session(**parts) as session:
 
 launched = mock.patch.object(adapter, "rank_environment", return_value=mock.Mock(world_size=2))
 for strategy, text in [
-    (strategies.FSDPStrategy(), "FSDPStrategy is not supported"),
+    (object.__new__(strategies.XLAStrategy), "XLAStrategy is not supported"),
     (mock.Mock(launcher=strategies.launchers._MultiProcessingLauncher(None)), "ddp_spawn"),
     (fabric.strategy, "uses 1 process.*2 were launched"),
 ]:

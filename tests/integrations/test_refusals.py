@@ -71,8 +71,8 @@ else:
     with refused("StochasticWeightAveraging is not supported"):
         ftrain.attach(lightning(callbacks=[pl.callbacks.StochasticWeightAveraging(0.1)]))
     trainer = lightning()
-    trainer._accelerator_connector.strategy = pl.strategies.FSDPStrategy()
-    with refused("FSDPStrategy is not supported"):
+    trainer._accelerator_connector.strategy = object.__new__(pl.strategies.XLAStrategy)
+    with refused("XLAStrategy is not supported"):
         ftrain.attach(trainer)
     with refused("auto_find_batch_size is not supported"):
         ftrain.attach(huggingface(auto_find_batch_size=True))
