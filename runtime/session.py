@@ -140,9 +140,7 @@ class Session:
         )
         check(filter(is_on, used), note if rank == 0 else lambda _: None)
         optimizers, scaler = _unwrapped(optimizer, scaler)
-        reshard(models.values())
-        if replicas and environment.config.fleet.coordinator and fsdp1_units(models.values()):
-            raise SessionError("replica groups don't support FSDP version 1: use FSDP2 or DDP")
+        _prepare_shards(models, in_fleet=bool(replicas and environment.config.fleet.coordinator))
         stage = find_stage(models, environment, scaler)
         others = {"scheduler": scheduler, "scaler": scaler, STAGE: stage, **objects}
         others = {name: o for name, o in others.items() if o is not None and name not in models}
@@ -545,6 +543,12 @@ def driven(session: Session) -> StepLifecycle:
     """The lifecycle, for a framework's loop to drive.  A stop request then raises SystemExit."""
     session._lifecycle.on_stop = session._exit
     return session._lifecycle
+
+
+def _prepare_shards(models: Mapping[str, torch.nn.Module], *, in_fleet: bool) -> None:
+    if in_fleet and fsdp1_units(models.values()):
+        raise SessionError("replica groups don't support FSDP version 1: use FSDP2 or DDP")
+    reshard(models.values())
 
 
 def environment_with(config: Any) -> RankEnvironment:
