@@ -49,7 +49,17 @@ def flatten_parameters(model):
 
 def state_of(model, optimizer):
     """The parameters, buffers and optimizer state by name."""
-    tensors = dict(model.state_dict())
+    return dict(model.state_dict()) | _optimizer_state(optimizer)
+
+
+def shards_of(model, optimizer):
+    """As :func:`state_of`, but under FSDP version 1 only what this rank holds."""
+    tensors = dict(model.named_parameters()) | dict(model.named_buffers())
+    return tensors | _optimizer_state(optimizer)
+
+
+def _optimizer_state(optimizer):
+    tensors = {}
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     for index, parameter in enumerate(parameters):
         state = optimizer.state.get(parameter, {})

@@ -1,0 +1,33 @@
+"""FSDP version 1 under Trainer and Accelerate: a killed job ends as one without ftrain."""
+
+import pytest
+from resume_runs import assert_same, killed, torchrun
+
+SCRIPT = "resume_fsdp1_job.py"
+
+
+def weights_in(folder):
+    paths = folder.glob("*/checkpoint-*/*.safetensors")
+    return {path.relative_to(folder): path.read_bytes() for path in paths}
+
+
+@pytest.mark.soak
+@pytest.mark.gpus(2)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("case", "source"),
+    [
+        ("trainer_bf16_upcast_recompute", "memory"),
+        ("trainer_flat_lora", "memory"),
+        ("trainer_lora_bf16", "disk"),
+        ("accelerate_zero2_fp16", "memory"),
+        ("accelerate_unsharded_bf16", "memory"),
+        ("accelerate_offload", "disk"),
+    ],
+)
+def test_a_killed_job_ends_as_without_ftrain(tmp_path, warm_imports, case, source):
+    with warm_imports("transformers.trainer", "transformers.models.gpt2", "peft", "lightning"):
+        plain = torchrun(tmp_path / "plain", SCRIPT, [case])
+        assert_same(killed(tmp_path, SCRIPT, case, source), plain[case])
+    if case.startswith("trainer"):  # its own checkpoints
+        assert weights_in(tmp_path) == weights_in(tmp_path / "plain") != {}

@@ -1,0 +1,27 @@
+"""FSDP version 1: a restore reaches the weights that the next forward pass reads."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ftrain.launch.cli import main
+
+CASES = ("evaluated", "flat", "upcast")
+
+
+@pytest.mark.slow
+def test_a_run_resumes_exactly_but_is_neither_resized_nor_exported(tmp_path, capsys):
+    job = Path(__file__).with_name("fsdp1_job.py")
+    subprocess.run([sys.executable, job, *CASES], cwd=tmp_path, check=True)
+    found = {path.stem: json.loads(path.read_text()) for path in tmp_path.glob("*.json")}
+    for case in CASES:
+        assert found[f"{case}-resumed"] == found[f"{case}-plain"] | {"steps": [2, 3]}, case
+    assert "FSDP version 1 can't be redistributed: launch with 2 ranks" in found["resized"]
+    assert "replica groups don't support FSDP version 1" in found["in-a-fleet"]
+
+    places = str(tmp_path / "evaluated"), str(tmp_path / "weights.safetensors")
+    assert main(["checkpoints", "export", "--to", "safetensors", *places]) == 2
+    assert "it was trained with FSDP version 1" in capsys.readouterr().err
