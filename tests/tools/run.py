@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import zipfile
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -114,11 +115,20 @@ def write_inputs(tool, environment, folder):
         (folder / name).write_text(text)
     folder.mkdir(exist_ok=True)
     variables = variables_for(tool, environment, folder)
-    call(["python", HERE / "inputs.py"], folder.with_suffix(".log"), cwd=folder, env=variables)
+    for script in filter(None, ("inputs.py", tool.prepare)):
+        call(["python", HERE / script], folder.with_suffix(".log"), cwd=folder, env=variables)
 
 
 def json_lines(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def tensor_bytes(path):
+    """Of a file from torch.save, only the tensors: equal values can be pickled in several ways."""
+    if not zipfile.is_zipfile(path):
+        return path.read_bytes()
+    with zipfile.ZipFile(path) as file:
+        return b"".join(file.read(name) for name in file.namelist() if "/data/" in name)
 
 
 def results(tool, out):
@@ -129,7 +139,7 @@ def results(tool, out):
         if path.is_symlink():
             content = str(path.readlink())
         elif path.match(tool.weights):
-            content = path.read_bytes()
+            content = tensor_bytes(path)
         elif fields := tool.json_logs.get(path.name):
             rows = (row for row in json_lines(path) if row.keys() & fields)
             content = [[row.get(name) for name in fields] for row in rows]

@@ -14,6 +14,7 @@ class Tool:
     requirements: tuple[str, ...]  # resolved together with ftrain
     command: str  # as the tool's users type it, for two GPUs
     files: dict[str, str] = field(default_factory=dict)  # written beforehand
+    prepare: str = ""  # a script in this folder that writes further inputs
     variables: dict[str, str] = field(default_factory=dict)
     environment: str = ""  # the name of a tool whose environment it shares
     attached: str = ""  # the arguments of `ftrain launch`, unless they are `--attach COMMAND`
