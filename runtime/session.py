@@ -140,7 +140,7 @@ class Session:
         )
         check(filter(is_on, used), note if rank == 0 else lambda _: None)
         optimizers, scaler = _unwrapped(optimizer, scaler)
-        _prepare_shards(models, in_fleet=bool(replicas and environment.config.fleet.coordinator))
+        _prepare_shards(models, replicas if environment.config.fleet.coordinator else None)
         stage = find_stage(models, environment, scaler)
         others = {"scheduler": scheduler, "scaler": scaler, STAGE: stage, **objects}
         others = {name: o for name, o in others.items() if o is not None and name not in models}
@@ -545,9 +545,12 @@ def driven(session: Session) -> StepLifecycle:
     return session._lifecycle
 
 
-def _prepare_shards(models: Mapping[str, torch.nn.Module], *, in_fleet: bool) -> None:
-    if in_fleet and fsdp1_units(models.values()):
-        raise SessionError("replica groups don't support FSDP version 1: use FSDP2 or DDP")
+def _prepare_shards(models: Mapping[str, torch.nn.Module], replicas: str | None) -> None:
+    if replicas == "sync" and any(one._use_orig_params for one in fsdp1_units(models.values())):
+        raise SessionError(
+            'replicas="sync" misses the gradients of FSDP version 1 with use_orig_params: turn '
+            "that off, or use FSDP2"
+        )
     reshard(models.values())
 
 

@@ -57,6 +57,13 @@ def require_supported(engine: Any, world_size: int) -> None:
             f"Session does not support DeepSpeed with {', '.join(found)}: train without that, or "
             "without a Session and with ftrain.runtime.deepspeed.use() and engine.save_checkpoint"
         )
+    methods = getattr(engine._config, "compression_config", {}).values()
+    if any(one.get("shared_parameters", {}).get("enabled") for one in methods):
+        warnings.warn(
+            "the schedule of DeepSpeed's compression_training is not saved: a restart begins it "
+            "again, which changes the results unless every schedule_offset is 0",
+            stacklevel=1,
+        )
 
 
 def require_engines(models: Mapping[str, torch.nn.Module], optimizers: Mapping[str, Any]) -> None:
@@ -98,9 +105,6 @@ def _unsupported(engine: Any, world_size: int) -> Iterator[str]:
         if getattr(offload, "ratio", 1.0) < 1.0:
             yield f"{key}.ratio below 1"
     yield from (text for method, text in _FEATURES.items() if getattr(engine, method, bool)())
-    methods = getattr(engine._config, "compression_config", {}).values()
-    if any(one.get("shared_parameters", {}).get("enabled") for one in methods):
-        yield "compression_training"  # its schedule counts steps by itself
     if engine.pipeline_parallelism:
         yield "pipeline parallelism"
     elif engine.dp_world_size != world_size or engine.autotp_size() > 1:

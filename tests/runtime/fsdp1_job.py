@@ -102,4 +102,4 @@ with socket.create_server(("127.0.0.1", 0)) as coordinator:
     host, port = coordinator.getsockname()
     config = replace(config, fleet=replace(config.fleet, coordinator=f"{host}:{port}"))
     with mock.patch.object(RankEnvironment, "config", config):
-        run("in-a-fleet", 1, case, 1, True, "sync")
+        run("in-a-fleet", 1, "evaluated", 1, True, "sync")

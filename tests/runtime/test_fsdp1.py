@@ -20,7 +20,7 @@ def test_a_run_resumes_exactly_but_is_neither_resized_nor_exported(tmp_path, cap
     for case in CASES:
         assert found[f"{case}-resumed"] == found[f"{case}-plain"] | {"steps": [2, 3]}, case
     assert "FSDP version 1 can't be redistributed: launch with 2 ranks" in found["resized"]
-    assert "replica groups don't support FSDP version 1" in found["in-a-fleet"]
+    assert "misses the gradients of FSDP version 1 with use_orig_params" in found["in-a-fleet"]
 
     places = str(tmp_path / "evaluated"), str(tmp_path / "weights.safetensors")
     assert main(["checkpoints", "export", "--to", "safetensors", *places]) == 2

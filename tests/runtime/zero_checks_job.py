@@ -20,6 +20,7 @@ import ftrain.runtime.deepspeed
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError, StateError, UsageError
 from ftrain.launch.cli import main
+from ftrain.runtime.deepspeed.support import require_supported
 
 VARIANTS = ("0-bf16", "1-bf16-accum32", "2-fp32-robin", "3-fp32", "3-bf16")
 
@@ -134,8 +135,11 @@ def refusals():
             session_of(run, engine, **options)
 
     pruning = {"row_pruning": {"shared_parameters": {"enabled": True}}}  # of older versions
-    with mock.patch.object(engine._config, "compression_config", pruning, create=True):
-        refused("with compression_training")
+    with (
+        mock.patch.object(engine._config, "compression_config", pruning, create=True),
+        pytest.warns(UserWarning, match="compression_training is not saved"),
+    ):
+        require_supported(engine, engine.dp_world_size)
     refused("partitioned by ZeRO-3", model=engine.module, optimizer=engine.basic_optimizer)
     refused("no model is its DeepSpeed engine", model=Model())
     refused("optimizer 0 times", optimizer=torch.optim.SGD(Model().parameters()))
