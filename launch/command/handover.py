@@ -8,6 +8,7 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NoReturn
 
 from ftrain.comms.environment import (
@@ -36,6 +37,8 @@ def hand_over(job: FoundJob, *, and_exit: bool = False) -> bool:
     with socket.socket(socket.AF_UNIX) as channel:
         try:
             channel.connect(_SOCKET)
+            _flush()
+            socket.send_fds(channel, [b" "], [1, 2])
             channel.sendall(json.dumps(dataclasses.asdict(job)).encode() + b"\n")
             channel.recv(1)  # an error if the socket was closed for another job meanwhile
         except OSError:
@@ -79,8 +82,12 @@ def python_program(words: Sequence[str]) -> tuple[list[str], list[str]]:
     return [], rest
 
 
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):  # the program may have closed it
+            stream.flush()
+
+
 def _wait_in_new_interpreter(channel: socket.socket) -> NoReturn:
-    sys.stdout.flush()
-    sys.stderr.flush()
     channel.set_inheritable(True)
     os.execv(sys.executable, [sys.executable, "-I", "-S", "-c", _WAIT, str(channel.fileno())])

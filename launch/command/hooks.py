@@ -20,7 +20,7 @@ from ftrain.comms.environment import (
     variable,
 )
 from ftrain.launch.command.handover import hand_over, python_program, refuse
-from ftrain.launch.command.launchers import watch_launchers
+from ftrain.launch.command.launchers import has_launcher, watch_launchers
 from ftrain.launch.common.command_channel import CHILD_REPORT, MARKER, FoundJob
 from ftrain.runtime.features.patches import Patches
 
@@ -33,6 +33,7 @@ _SIGNS = {
 }
 _patches = Patches()
 _start = os.getpid(), os.getcwd(), current_environment()
+_has_training_arguments = False
 
 
 def install() -> None:
@@ -56,7 +57,10 @@ def _watch_class(name: str, module: Any) -> None:
     """``__new__``, because a subclass may create files before it calls its base's constructor."""
 
     def create(kind: type, /, *_: Any, **__: Any) -> Any:
-        _about_to_train(uses_all_gpus=name == "TrainingArguments")
+        global _has_training_arguments
+        _has_training_arguments = True
+        if not has_launcher():  # else they may only be parsed on the way to it, as in TRL
+            _about_to_train()
         return object.__new__(kind)
 
     if name == "TrainingArguments":
@@ -87,7 +91,7 @@ def _on_error(show: Callable[..., None], kind: type, error: BaseException, trace
     show(kind, error, trace)
 
 
-def _about_to_train(*, uses_all_gpus: bool = False) -> None:
+def _about_to_train() -> None:
     pid, directory, environment = _start
     if pid != os.getpid() or "--multiprocessing-fork" in sys.orig_argv:
         refuse(
@@ -101,7 +105,7 @@ def _about_to_train(*, uses_all_gpus: bool = False) -> None:
         refuse(str(error))
         return
     gpus = 0
-    if uses_all_gpus and "torch" in sys.modules:
+    if _has_training_arguments and "torch" in sys.modules:
         from ftrain.checkpoint.device import gpu_count
 
         gpus = gpu_count()

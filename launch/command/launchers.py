@@ -56,6 +56,11 @@ def watch_launchers(patches: Patches) -> None:
         patches.when_imported("runpy", _import_main)
 
 
+def has_launcher() -> bool:
+    """Whether this process has imported torchrun or Accelerate's launcher."""
+    return any(name in sys.modules for name in _MODULES[:2])  # deepspeed always imports its own
+
+
 def _import_main(runpy: Any) -> None:
     """``python -m`` would execute a copy of the launcher's module, which has no hooks."""
 

@@ -1,6 +1,7 @@
 """How a process of a command tells ``ftrain launch --attach`` which job it was about to start.
 
-It sends one line of JSON to a Unix socket, and receives one byte once the job has finished.
+It sends its standard output and error and one line of JSON to a Unix socket.  It receives one byte
+when the job is accepted, and another once it has finished.
 """
 
 from __future__ import annotations

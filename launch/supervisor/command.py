@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -61,12 +61,24 @@ class Command(ExitStack):
         self._channel = self.enter_context(self._listener.accept()[0])
         self._listener.close()  # later jobs run as they would without ftrain
         try:
+            self._outputs = socket.recv_fds(self._channel, 1, 2, socket.MSG_CMSG_CLOEXEC)[1]
             with self._channel.makefile("rb") as stream:
                 job = FoundJob(**json.loads(stream.readline()))
             self._channel.sendall(b"+")
         except (OSError, ValueError):
             raise FtrainError(f"`{self.name}` has ended while it started its job") from None
         return job
+
+    @contextmanager
+    def redirected(self) -> Iterator[None]:
+        """Print where the job's own launcher would have, such as into the command's ``tee``."""
+        with ExitStack() as stack:
+            for number, theirs in enumerate(self._outputs, 1):
+                stack.callback(os.close, ours := os.dup(number))
+                stack.callback(os.dup2, ours, number)
+                os.dup2(theirs, number)
+                os.close(theirs)
+            yield
 
     def finish(self) -> None:
         """The job has succeeded: let the command continue, and wait for its end."""

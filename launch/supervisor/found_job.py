@@ -12,6 +12,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.arguments import command_text
 from ftrain.launch.common.command_channel import FoundJob, without_hooks
+from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.script import is_this_python
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.runtime.config.compose import override_text
@@ -19,6 +20,7 @@ from ftrain.runtime.config.resolve import changed_keys
 from ftrain.runtime.config.values import escaped
 
 _RANKS = ("launch.nproc_per_node", "launch.local_nodes", "launch.nnodes", "fleet.groups")
+_OWN_OPTIONS = ("--run-dir", "--local-nodes", "--spares", "--replica-groups", "faults")
 _FOREIGN_RANK = ("LOCAL_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID")
 
 
@@ -62,7 +64,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
 
     ftrain's own options win over the launcher's, and those over torchrun's variables.
     """
-    request = parse_launch([*request.words, *request.argv], use_variables=False)
+    request = parse_launch([*request.words, request.argv[0]], use_variables=False)
     ours = _keys(request)
     if job.directory != os.getcwd():
         launch = config.launch
@@ -76,8 +78,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     sys.path += filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))  # to find -m
     theirs = parse_launch([*job.options, "--", *job.argv])
     added = {key: value for key, value in ours.items() if _keys(request).get(key) != value}
-    notes = [f"the job is `{_program_text(job)}`"]
-    notes += [
+    notes = [
         f"{key}={ours[key]} applies, and not the command's {value}"
         for key, value in _keys(theirs).items()
         if ours.get(key, value) != value
@@ -92,6 +93,23 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
         shown_ranks=request.shown_ranks or theirs.shown_ranks,
         stop_signals=(*request.stop_signals, *theirs.stop_signals),
     )
+
+
+def with_job_note(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
+    """The request, with a first note that says what ftrain has made of the command."""
+    launch, program = config.launch, command_text(request.argv, module=request.module)
+    ranks = count_text((launch.local_nodes or launch.nnodes) * launch.nproc_per_node, "rank")
+    return replace(request, notes=(f"the job is `{program}`, on {ranks}", *request.notes))
+
+
+def misplaced_options(request: LaunchRequest) -> list[str]:
+    """Notes on words of the command that look like ftrain's options."""
+    names = (word.partition("=")[0] for word in request.argv[1:])
+    return [
+        f"{name} stands in the command, which gets it: ftrain's own options go before the command"
+        for name in names
+        if name in _OWN_OPTIONS
+    ]
 
 
 def _keys(request: LaunchRequest) -> dict[str, str]:

@@ -18,7 +18,7 @@ from pathlib import Path
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.launchers import launcher_of
-from ftrain.launch.common.script import check_program, check_script
+from ftrain.launch.common.script import check_program
 from ftrain.launch.supervisor.found_job import gives_ranks
 from ftrain.launch.supervisor.options import LaunchRequest
 
@@ -67,16 +67,17 @@ def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
     name, *arguments = request.argv
     if request.no_python or not (os.path.isfile(name) or "/" in name):
         if not (name := _installed(name)):
-            return request  # and the usual error
+            if request.no_python or "." in request.argv[0]:
+                return request  # and the usual error
+            raise UsageError(
+                f"{request.argv[0]} is no script in {Path.cwd()}, and no command in PATH: check "
+                "its name, or run a module with -m"
+            )
         if not _is_script(name):
             raise UsageError(
                 f"--attach needs a script for {sys.executable}, and {name} is none: launch the "
                 "Python script or module (-m) that it starts, with the ftrain of its environment"
             )
-    if os.path.basename(name) == "trl" and arguments:
-        module = f"trl.scripts.{arguments[0]}"
-        check_script(module, module=True)
-        return replace(request, argv=(module, *arguments[1:]), module=True, no_python=False)
     return replace(request, argv=(name, *arguments), no_python=False)
 
 

@@ -35,6 +35,7 @@ from ftrain.comms.environment import (
     inherited_environment,
     rack_from_environment,
     secret_from_environment,
+    verify_plan,
 )
 from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, UsageError
 from ftrain.comms.events import EventLog
@@ -71,7 +72,12 @@ from ftrain.launch.common.size_limits import require_supported_size
 from ftrain.launch.common.waits import recorded
 from ftrain.launch.supervisor.command import Command
 from ftrain.launch.supervisor.etcd_rendezvous import EtcdRendezvous, address_towards_etcd
-from ftrain.launch.supervisor.found_job import check_job, enter_job
+from ftrain.launch.supervisor.found_job import (
+    check_job,
+    enter_job,
+    misplaced_options,
+    with_job_note,
+)
 from ftrain.launch.supervisor.metrics import metrics_listener
 from ftrain.launch.supervisor.notifying import configured_receivers, notifications
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
@@ -117,6 +123,9 @@ def launch(tokens: Sequence[str]) -> int:
 def _launch_command(words: list[str], request: LaunchRequest, config: FtrainConfig) -> int:
     """Run a command, and in place of its launcher the job that this would start."""
     configured_receivers(config.notify)  # hides their secrets from the command
+    with _printer(config.events) as say:
+        for note in misplaced_options(request):
+            say(note)
     with Command(words) as command:
         try:
             if (job := command.find_job()) is None:
@@ -127,9 +136,9 @@ def _launch_command(words: list[str], request: LaunchRequest, config: FtrainConf
         except FtrainError:
             with notifications(config, request.argv[0]):
                 raise
-        with notifications(config, request.argv[0]) as config:
-            code = _launch_script(request, config)
-        if code == 0:
+        with notifications(config, request.argv[0]) as config, command.redirected():
+            code = _launch_script(with_job_note(request, config), config)
+        if code == 0 and verify_plan() is None:  # `ftrain verify` ends the job before its last step
             command.finish()
         return code
 

@@ -70,7 +70,7 @@ def report_end(*, failed: bool) -> None:
     if not failed:
         notice(
             "--attach has found no trainer in this process, so nothing was protected. If the "
-            "program starts another one that trains, put `python` in front of it"
+            "program starts another one that trains, launch that one"
         )
     elif context.formation.restore.version is not None:
         notice(

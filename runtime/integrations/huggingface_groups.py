@@ -36,6 +36,8 @@ def require_supported_in_group(trainer: Any) -> None:
         )
     if trainer.is_deepspeed_enabled:
         raise refusal("DeepSpeed", "use DDP")
+    if trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version == 1:
+        raise refusal("FSDP version 1", "use DDP")
 
 
 def join_trainer(trainer: Any, group: TrainerGroup, patches: Patches) -> None:

@@ -11,6 +11,7 @@ import torch
 
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.groups import TrainerGroup, refusal
+from ftrain.runtime.state.fsdp1 import fsdp1_units
 
 _Call = Callable[..., Any]
 
@@ -58,6 +59,8 @@ def prepare_fit(trainer: Any, group: TrainerGroup, patches: Patches) -> int | No
 
 
 def _require_supported(trainer: Any, group: TrainerGroup) -> None:
+    if fsdp1_units([trainer.strategy.model]):
+        raise refusal("FSDPStrategy", "use the strategy ddp")
     callbacks = {kind.__name__ for one in trainer.callbacks for kind in type(one).__mro__}
     optimizer = trainer.optimizers[0]
     # Without a GradScaler, Lightning runs the backward pass inside optimizer.step(closure).

@@ -224,29 +224,12 @@ def program(*words):
     return ["-m"] * request.module + list(request.argv)
 
 
-@pytest.fixture
-def _with_trl(tmp_path, monkeypatch):
-    """In a checkout of TRL, where its name is a directory too."""
-    (tmp_path / "trl/scripts").mkdir(parents=True)
-    for name in ("__init__.py", "scripts/sft.py"):
-        (tmp_path / "trl" / name).touch()
-    (tmp_path / "bin").mkdir()
-    for name, interpreter in (("trl", sys.executable), ("train-sh", "/bin/sh")):
-        (tmp_path / "bin" / name).write_text(f"#!{interpreter}\n")
-        (tmp_path / "bin" / name).chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
-    monkeypatch.chdir(tmp_path)
-
-
-@pytest.mark.usefixtures("_with_trl")
-def test_a_command_of_trl_runs_its_script():
-    assert program("trl", "sft", "--max_steps=3") == ["-m", "trl.scripts.sft", "--max_steps=3"]
-
-
-@pytest.mark.usefixtures("_with_trl")
-def test_ranks_cannot_run_a_shell_script():
-    with pytest.raises(ftrain.UsageError, match="train-sh is none"):
-        program("train-sh")
+@pytest.mark.parametrize(
+    ("name", "text"), [("ldd", "ldd is none"), ("acelerate", "and no command in PATH")]
+)
+def test_a_program_that_ranks_cannot_run_is_refused(name, text):
+    with pytest.raises(ftrain.UsageError, match=text):
+        program(name)
 
 
 def test_a_command_that_pip_has_wrapped_in_sh_is_a_script(tmp_path, monkeypatch):

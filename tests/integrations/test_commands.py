@@ -15,7 +15,7 @@ from s3_server import free_port
 
 import ftrain
 from ftrain.launch.common.command_channel import FoundJob, with_hooks, without_hooks
-from ftrain.launch.supervisor.found_job import check_job, enter_job
+from ftrain.launch.supervisor.found_job import check_job, enter_job, misplaced_options
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import command_of
 from ftrain.runtime.config.resolve import resolve
@@ -64,7 +64,8 @@ def test_a_trainer_in_a_child_process_ends_as_under_torchrun(tmp_path):
 
 SHELL_SCRIPT = """
 export SETTING=$MASTER_PORT
-python -m torch.distributed.launch --nproc_per_node 2 --role mine --max_restarts 7 show.py 'a b'
+python -m torch.distributed.launch --nproc_per_node 2 --role mine --max_restarts 7 show.py 'a b' |
+    tee job.log
 touch continued
 python -c 'import os; os.environ["RANK"]'
 """
@@ -73,6 +74,7 @@ import json, os, sys, time
 
 with open(f"shown{os.environ['RANK']}", "w") as file:
     json.dump([sys.argv[1:], dict(os.environ)], file)
+print("output of a rank")
 while os.path.exists("wait"):
     time.sleep(0.05)
 """
@@ -101,6 +103,8 @@ def test_a_shell_script_continues_after_its_job_but_not_after_a_stop(tmp_path):
     variables = ["1234", "mine", "7", "1", os.environ.get("PYTHONPATH")]
     assert shown(tmp_path, *names) == [([f"--local-rank={n}", "a b"], variables) for n in range(2)]
     assert (tmp_path / "continued").exists()
+    assert (tmp_path / "job.log").read_text().count("output of a rank") == 2
+    assert "'a b'`, on 2 ranks" in launch.shown
     assert "runs unprotected, because --attach protects only a command's first" in launch.shown
     assert "ended with exit code 1 after its job had finished" in launch.shown
 
@@ -209,15 +213,17 @@ def test_the_options_of_ftrain_win_with_a_note(tmp_path, monkeypatch):
     variables = {"PET_MAX_RESTARTS": "9"}
     job = FoundJob(options=options, argv=["a"], directory="/", environment=variables)
     with mock.patch.dict(os.environ, variables, FTRAIN_RACK="r1", DROPPED="1"):
-        request = enter_job(job, *parsed("--nproc-per-node=2", "--run-dir=my run", "tool"))
+        request = enter_job(job, *parsed("--nproc-per-node=2", "--run-dir=my run", "a", "--nnodes"))
         assert dict(os.environ) == {**variables, "FTRAIN_RACK": "r1"}
     launch = resolve(request.overrides, None).launch
     assert (launch.nproc_per_node, launch.max_restarts) == (2, 5)
     assert launch.run_dir == str(tmp_path / "my run")
-    assert request.notes == (
-        "the job is `-m a`",
-        "launch.nproc_per_node=2 applies, and not the command's 8",
-    )
+    assert request.notes == ("launch.nproc_per_node=2 applies, and not the command's 8",)
+
+
+def test_only_ftrains_own_options_are_misplaced_in_a_command():
+    request, _ = parsed("torchrun", "--nproc-per-node=2", "a.py", "faults=kill_rank")
+    assert [note.split()[0] for note in misplaced_options(request)] == ["faults"]
 
 
 def test_a_job_that_ranks_would_run_differently_is_refused():
