@@ -98,9 +98,15 @@ def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
         if isinstance(event, TextEvent) and event.text
     ]
     for group in groups:
+        started_s: dict[int, float] = {}  # by generation
         for event in read_log(group / EVENTS_FILE):
-            if isinstance(event, IncidentEvent | UnrecoveredEvent):  # logged when it was over
-                lines.append((event.wall_s - event.restart_s, f"{group.name}: {event.text}"))
+            if isinstance(event, FormationEvent):
+                started_s[event.formation.epoch] = event.wall_s
+            elif isinstance(event, IncidentEvent | UnrecoveredEvent):  # logged when it was over
+                began_s = event.wall_s - event.restart_s
+                if isinstance(event, IncidentEvent):  # or later still, on a busy host
+                    began_s = min(began_s, started_s.get(event.new_epoch, began_s))
+                lines.append((began_s, f"{group.name}: {event.text}"))
             elif isinstance(event, ProblemEvent):
                 lines.append((event.wall_s, f"{group.name}: {event.text}"))
             elif isinstance(event, VerdictEvent | QuarantineEvent | HardwareEvent) and event.text:
