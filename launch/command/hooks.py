@@ -43,14 +43,14 @@ def install() -> None:
     if variable(COMMAND_VARIABLE).endswith(CHILD_REPORT):
         _patches.when_imported("torch.optim.optimizer", _watch_child_of_rank)
         return
-    with open(MARKER, "rb") as file:
-        marker = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(marker))  # it stays while the interpreter exits
     watch_launchers(_patches)
     for module, name in _SIGNS.items():
         _patches.when_imported(module, functools.partial(_watch_class, name))
     _patches.when_imported("torch.distributed", _watch_process_group)
     _patches.wrap(sys, "excepthook", _on_error)
+    with open(MARKER, "rb") as file:
+        marker = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(marker))  # it stays while the interpreter exits
 
 
 def _watch_class(name: str, module: Any) -> None:

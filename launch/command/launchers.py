@@ -32,7 +32,7 @@ _ACCELERATE_REFUSED = {
 
 def watch_launchers(patches: Patches) -> None:
     """Install the hooks."""
-    main = sys.orig_argv[sys.orig_argv.index("-m") + 1] if sys.argv[:1] == ["-m"] else ""
+    main = sys.orig_argv[-len(sys.argv)].removeprefix("-m") if sys.argv[:1] == ["-m"] else ""
 
     def torchrun(module: Any) -> None:
         patches.wrap(module, "run", _torchrun)
