@@ -61,9 +61,6 @@ def assert_adapter_conforms(*command: str | os.PathLike[str], timeout_s: float =
     if launcher := launcher_of(["-m"] * request.module + list(request.argv)):
         raise UsageError(f"the conformance test runs its own torchrun: leave out {launcher}")
     request = with_command(request, config)
-    if Path(request.argv[0]).name == "trl" and request.argv[1:]:  # it would start torchrun
-        argv = f"trl.scripts.{request.argv[1]}", *request.argv[2:]
-        request = replace(request, argv=argv, module=True)
     with tempfile.TemporaryDirectory(prefix="ftrain-conformance-") as scratch:
         plain = _Run(request, config, Path(scratch, "torchrun"), timeout_s)
         attached = _Run(request, config, Path(scratch, "ftrain"), timeout_s)

@@ -15,7 +15,6 @@ from ftrain.launch.common.command_channel import FoundJob, without_hooks
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.script import is_this_python
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
-from ftrain.runtime.config.compose import override_text
 from ftrain.runtime.config.resolve import changed_keys
 from ftrain.runtime.config.values import escaped
 
@@ -67,6 +66,8 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     request = parse_launch([*request.words, request.argv[0]], use_variables=False)
     ours = _keys(request)
     if job.directory != os.getcwd():
+        from ftrain.runtime.config.compose import override_text  # resolve() has checked Hydra
+
         launch = config.launch
         paths = {"launch.run_dir": launch.run_dir, "launch.log_dir": launch.log_dir}
         for key, path in (paths | {"checkpoint.dir": config.checkpoint.dir}).items():

@@ -11,19 +11,30 @@ import os
 import re
 import shutil
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import yaml
+
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.launchers import launcher_of
-from ftrain.launch.common.script import check_program
+from ftrain.launch.common.script import check_program, check_script
 from ftrain.launch.supervisor.found_job import gives_ranks
 from ftrain.launch.supervisor.options import LaunchRequest
 
 # These start a job even if ftrain's options give the number of ranks.
 _TOOLS = ("llamafactory-cli", "lmf", "swift", "axolotl", "trl")
+# What `trl COMMAND` passes to torchrun or Accelerate.
+_TRL_LAUNCHER_OPTIONS = frozenset(
+    (
+        *("nproc_per_node", "nnodes", "node_rank", "rdzv_endpoint", "master_addr"),
+        *("accelerate_config", "config_file", "num_processes", "num_machines", "machine_rank"),
+        *("main_process_ip", "mixed_precision", "multi_gpu", "use_deepspeed", "use_fsdp"),
+    )
+)
 _NO_TRAINER = sys.stdlib_module_names | {"torch", "accelerate", "yaml", "click", "dotenv"}
 _NO_PYTHON = re.compile(rb"\x7fELF|#![^\n]*[/ ](ba|da|z)?sh\b")
 _STARTS_PROCESSES = re.compile(
@@ -43,6 +54,8 @@ def command_of(request: LaunchRequest, config: FtrainConfig) -> list[str]:
     path = os.path.abspath(name) if is_path else _installed(name)
     if not (os.path.isfile(path) and os.access(path, os.R_OK)):
         return []  # and the usual error
+    if gives_ranks(request, config) and _is_trl_script(request):
+        return []  # its command accepts fewer arguments than its ranks, such as --ddp_backend
     if os.path.basename(path) in _TOOLS or launcher_of([path, *arguments]):
         return [path, *arguments]
     if _is_wrapper(path):
@@ -78,6 +91,11 @@ def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
                 f"--attach needs a script for {sys.executable}, and {name} is none: launch the "
                 "Python script or module (-m) that it starts, with the ftrain of its environment"
             )
+    if _is_trl_script(request):
+        module = f"trl.scripts.{arguments[0]}"
+        notes = (*request.notes, f"`trl {arguments[0]}` runs as -m {module}")
+        argv = (module, *arguments[1:])
+        return replace(request, argv=argv, module=True, no_python=False, notes=notes)
     return replace(request, argv=(name, *arguments), no_python=False)
 
 
@@ -111,3 +129,26 @@ def _is_wrapper(path: str) -> bool:
         trains = re.search(rb"\boptim\b|\bimportlib\b|\brunpy\b", source)
         return not trains and {name.partition(".")[0] for name in modules} <= _NO_TRAINER
     return False
+
+
+def _is_trl_script(request: LaunchRequest) -> bool:
+    """Whether it is like ``trl sft``, with nothing for TRL's own launcher."""
+    name, *arguments = request.argv
+    if os.path.basename(name) != "trl" or not arguments:
+        return False
+    try:
+        check_script(f"trl.scripts.{arguments[0]}", module=True)
+    except UsageError:
+        return False
+    return _TRL_LAUNCHER_OPTIONS.isdisjoint(_trl_options(arguments))
+
+
+def _trl_options(arguments: Sequence[str]) -> set[str]:
+    """The names of the options, with those in the file of ``--config``."""
+    names = [word[2:].partition("=")[0] for word in arguments if word.startswith("--")]
+    if "--config" in arguments[:-1]:
+        path = arguments[arguments.index("--config") + 1]
+        # The script reports a file that is not a mapping in YAML.
+        with suppress(OSError, ValueError, TypeError, yaml.YAMLError), open(path, "rb") as file:
+            names += map(str, yaml.safe_load(file))
+    return {name.replace("-", "_") for name in names}

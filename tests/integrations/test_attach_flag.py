@@ -224,6 +224,10 @@ def program(*words):
     return ["-m"] * request.module + list(request.argv)
 
 
+def test_a_command_of_trl_runs_its_script():
+    assert program("trl", "sft", "--max_steps=3") == ["-m", "trl.scripts.sft", "--max_steps=3"]
+
+
 @pytest.mark.parametrize(
     ("name", "text"), [("ldd", "ldd is none"), ("acelerate", "and no command in PATH")]
 )

@@ -185,6 +185,9 @@ def parsed(*words):
         ("--nproc-per-node=2 acme-train", False),
         ("launch.nproc_per_node=1 acme-train", False),
         ("--nproc-per-node=2 swift sft", True),
+        ("trl sft", True),
+        ("--nproc-per-node=2 trl sft", False),
+        ("--nproc-per-node=2 trl sft --accelerate_config fsdp2", True),
         ("--nproc-per-node=2 torchrun train.py", True),
     ],
 )

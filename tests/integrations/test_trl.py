@@ -137,7 +137,8 @@ def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name, request):
     if stops:
         request.getfixturevalue("cold_start")
         preload = "launch.preload=[trl.trainer.sft_trainer,deepspeed]"
-        own = {"script": "trl", "arguments": ["sft", "--nproc_per_node", "2", *command[1:]]}
+        words = [word for word in command[1:] if word not in ("--ddp_backend", "gloo")]
+        own = {"script": "trl", "arguments": ["sft", "--nproc_per_node", "2", *words]}
         launch = run_launch(run, "--attach", THREADS, preload, **own, settings=(), checks=[])
         assert "on 2 ranks" in launch.shown  # from TRL's own command, and so from its torchrun
     found_weights, found_log = result(run)

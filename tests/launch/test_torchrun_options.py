@@ -132,7 +132,9 @@ def test_ranks_get_the_environment_and_the_logs_of_torchrun(tmp_path, monkeypatc
         set_by_torchrun = {name for name, value in theirs.items() if before.get(name) != value}
         set_by_torchrun.discard("TORCHELASTIC_SIGNALS_TO_HANDLE")  # read by torchrun's own agent
         assert {"RANK", "ROLE_NAME", "CUDA_VISIBLE_DEVICES"} <= set_by_torchrun <= set(ours)
-        compared = (set_by_torchrun - OWN) | set(variables)
+        handling = "TORCH_NCCL_ASYNC_ERROR_HANDLING"  # with 1, a rank trains on after an abort
+        assert (theirs[handling], ours[handling]) == ("1", "3")
+        compared = (set_by_torchrun - OWN - {handling}) | set(variables)
         assert {name: ours[name] for name in compared} == {name: theirs[name] for name in compared}
     for shown, logs in ((done.stdout, "logs"), (launch.shown, "run/logs")):
         assert "other of 1" in shown

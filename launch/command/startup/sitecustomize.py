@@ -1,20 +1,19 @@
 """Python runs this at the start of each of the command's processes: its folder is in PYTHONPATH."""
 
 import contextlib
+import importlib.util
 import os
 import sys
 from importlib.machinery import PathFinder
 
-_folder = os.path.dirname(__file__)
-sys.path[:] = [entry for entry in sys.path if entry != _folder]
-try:
-    _hidden = PathFinder.find_spec("sitecustomize")
-    if _hidden and _hidden.loader:  # the environment's own
-        import importlib.util
+if __name__ == "sitecustomize":
+    sys.path[:] = [entry for entry in sys.path if entry != os.path.dirname(__file__)]
+    try:
+        _hidden = PathFinder.find_spec("sitecustomize")
+        if _hidden and _hidden.loader:  # the environment's own
+            _hidden.loader.exec_module(importlib.util.module_from_spec(_hidden))
+    finally:
+        with contextlib.suppress(ImportError):  # another environment, which the supervisor notices
+            from ftrain.launch.command.hooks import install
 
-        _hidden.loader.exec_module(importlib.util.module_from_spec(_hidden))
-finally:
-    with contextlib.suppress(ImportError):  # another environment, which the supervisor notices
-        from ftrain.launch.command.hooks import install
-
-        install()
+            install()

@@ -1,0 +1,1 @@
+"""The folder that a command gets in its PYTHONPATH."""
