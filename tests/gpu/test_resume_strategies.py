@@ -34,8 +34,9 @@ def files_in(folder):
     return {path.relative_to(folder) for path in folder.rglob("*")}
 
 
-def test_lightning_with_fsdp_and_with_zero_3(tmp_path):
-    cases = ["lightning_bf16_recompute", "lightning_zero3_bf16"]  # ZeRO-3 patches torch for good
+def test_lightning_and_fabric_with_fsdp_and_with_deepspeed(tmp_path):
+    cases = ["lightning_bf16_recompute", "fabric_hybrid_flat_fp16", "fabric_zero2_bf16"]
+    cases += ["lightning_zero3_bf16"]  # last, because ZeRO-3 patches torch for good
     plain = torchrun(tmp_path / "plain", SCRIPT, cases)
     for case in cases:
         check(tmp_path, case, "memory", plain)
@@ -48,8 +49,6 @@ def test_lightning_with_fsdp_and_with_zero_3(tmp_path):
         ("lightning_flat_offload_folders", "disk"),
         ("lightning_zero1_fp16", "memory"),
         ("lightning_zero2_bf16", "disk"),
-        ("fabric_hybrid_flat_fp16", "memory"),
-        ("fabric_zero2_bf16", "memory"),
     ],
 )
 def test_other_settings(tmp_path, case, source):
