@@ -6,23 +6,26 @@ from resume_runs import assert_same, killed, torchrun
 SCRIPT = "resume_fsdp1_job.py"
 
 
+def soak(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
 def weights_in(folder):
     paths = folder.glob("*/checkpoint-*/*.safetensors")
     return {path.relative_to(folder): path.read_bytes() for path in paths}
 
 
-@pytest.mark.soak
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("case", "source"),
     [
-        ("trainer_bf16_upcast_recompute", "memory"),
-        ("trainer_flat_lora", "memory"),
-        ("trainer_lora_bf16", "disk"),
-        ("accelerate_zero2_fp16", "memory"),
-        ("accelerate_unsharded_bf16", "memory"),
-        ("accelerate_offload", "disk"),
+        ("accelerate_zero2_fp16", "memory"),  # Trainer is in test_gpu_accelerate_launch.py
+        soak("trainer_bf16_upcast_recompute", "memory"),
+        soak("trainer_flat_lora", "memory"),
+        soak("trainer_lora_bf16", "disk"),
+        soak("accelerate_unsharded_bf16", "memory"),
+        soak("accelerate_offload", "disk"),
     ],
 )
 def test_a_killed_job_ends_as_without_ftrain(tmp_path, warm_imports, case, source):
