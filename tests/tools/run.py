@@ -131,6 +131,10 @@ def tensor_bytes(path):
         return b"".join(file.read(name) for name in file.namelist() if "/data/" in name)
 
 
+def matches(pattern, path):
+    return list(dict.fromkeys(re.findall(pattern, path.read_text(errors="replace"))))
+
+
 def results(tool, out):
     """For each file and folder, what must be equal in both runs."""
     found = {}
@@ -144,7 +148,7 @@ def results(tool, out):
             rows = (row for row in json_lines(path) if row.keys() & fields)
             content = [[row.get(name) for name in fields] for row in rows]
         elif pattern := tool.text_logs.get(path.name):
-            content = list(dict.fromkeys(re.findall(pattern, path.read_text(errors="replace"))))
+            content = matches(pattern, path)
         elif path.name == "trainer_state.json":
             history = json.loads(path.read_text())["log_history"]
             content = [(row["step"], row.get("loss"), row.get("grad_norm")) for row in history]
@@ -154,6 +158,10 @@ def results(tool, out):
 
 def differences(tool, reference, attached):
     expected, found = results(tool, reference / "out"), results(tool, attached / "out")
+    for name, pattern in tool.text_logs.items():
+        # It copies the terminal. In axolotl's own run, a late rank may delete the first one's file.
+        if expected.get(name) == []:
+            expected[name] = matches(pattern, reference.with_suffix(".log"))
     for name in (tool.weights, *tool.json_logs, *tool.text_logs):
         if not any(content and Path(path).match(name) for path, content in expected.items()):
             yield f"the tool's own command has written nothing to {name}"
