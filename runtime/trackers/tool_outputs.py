@@ -8,9 +8,11 @@ from __future__ import annotations
 import copy
 import os
 from functools import partial
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+from ftrain.comms.environment import rank_environment
 from ftrain.runtime.features.catalog import TRACKERS
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.trackers.history import History
@@ -25,6 +27,7 @@ def follow(history: History) -> None:
         ("llamafactory.train.callbacks", _wrap_llamafactory),
         ("swift.utils.utils", _wrap_swift_folder),
         ("swift.utils.io_utils", _wrap_swift_logs),
+        ("swift.utils.tb_utils", _wrap_swift_plots),
         ("axolotl.utils.tee", _wrap_axolotl),
     ):
         PATCHES.when_imported(module, partial(action, history))
@@ -85,12 +88,25 @@ def _wrap_swift_logs(history: History, module: ModuleType) -> None:
             pending.logged()
 
 
+def _wrap_swift_plots(history: History, module: ModuleType) -> None:
+    """ms-swift plots one of TensorBoard's event files, and each attempt has written its own."""
+
+    @around(module, "read_tensorboard_file")
+    def read(original: Any, path: str) -> dict[str, list[Any]]:
+        scalars: dict[str, list[Any]] = {}
+        for file in sorted({Path(path), *Path(path).parent.glob("events.out.tfevents.*")}):
+            for tag, values in original(str(file)).items():
+                scalars.setdefault(tag, []).extend(values)
+        return scalars
+
+
 def _wrap_axolotl(history: History, module: ModuleType) -> None:
-    """A new process deletes ``debug.log``, the copy of the terminal's output."""
+    """A new process deletes ``debug.log``, the copy of the terminal's output, even if rank 0 has
+    just opened it."""
 
     @around(module, "prepare_debug_log")
     def prepare(original: Any, cfg: Any, *args: Any, **kwargs: Any) -> Any:
-        if _was_used(history, "axolotl", cfg.output_dir):
+        if _was_used(history, "axolotl", cfg.output_dir) or rank_environment().rank:
             cfg = type(cfg)({**cfg, "auto_resume_from_checkpoints": True})
         return original(cfg, *args, **kwargs)
 

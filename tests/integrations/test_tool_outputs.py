@@ -21,6 +21,7 @@ from ftrain.runtime.trackers import tool_outputs, wrapping
 from ftrain.runtime.trackers.history import History
 
 MODULES = "llamafactory.train.callbacks swift.utils.utils swift.utils.io_utils axolotl.utils.tee"
+MODULES += " swift.utils.tb_utils"
 
 
 class Config(dict):
@@ -63,6 +64,7 @@ def imitation(day):
             path.unlink(missing_ok=True)
         return path
 
+    module.read_tensorboard_file = lambda path: {"loss": Path(path).read_text().split()}
     module._get_version = lambda folder: len(os.listdir(folder))
     for one in (LogCallback, JsonlWriter, add_version_to_work_dir, prepare_debug_log):
         setattr(module, one.__name__, one)
@@ -140,3 +142,18 @@ def test_axolotl_keeps_its_copy_of_the_output_until_a_new_run(attempt):
         return path.read_text()
 
     assert [train(0), train(3), train(0, "second")] == ["0 ", "0 3 ", "0 "]
+
+
+def test_only_the_first_rank_of_axolotl_deletes_that_copy(attempt, monkeypatch):
+    Path("out/debug.log").write_text("of rank 0")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setenv("RANK", "1")
+    with attempt(0, 8) as (tools, _):
+        assert tools.prepare_debug_log(Config(output_dir="out")).read_text() == "of rank 0"
+
+
+def test_swift_plots_the_values_of_all_attempts(attempt):
+    for name, values in (("events.out.tfevents.2", "3 4"), ("events.out.tfevents.1", "1 2")):
+        Path("out", name).write_text(values)
+    with attempt(2, 4) as (tools, _):
+        assert tools.read_tensorboard_file("out/events.out.tfevents.2") == {"loss": [*"1234"]}
