@@ -50,7 +50,8 @@ def check_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig, name:
                 f"`{name}` starts its workers itself, with {one} set, so ftrain can't restart "
                 f"them: run `ftrain launch --attach --nproc-per-node N {_program_text(job)}`"
             )
-    if job.gpus > 1 and not gives_ranks(request, config):
+    is_itself = os.path.basename(job.argv[0]) == request.argv[0]  # then ftrain's default applies
+    if job.gpus > 1 and not (is_itself or gives_ranks(request, config)):
         raise UsageError(
             f"`{name}` would train in one process that sees {job.gpus} GPUs, through DataParallel "
             "or a device map, but a rank trains on one: give `ftrain launch --nproc-per-node N`, "

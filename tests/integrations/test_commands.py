@@ -232,6 +232,7 @@ def test_only_ftrains_own_options_are_misplaced_in_a_command():
 def test_a_job_that_ranks_would_run_differently_is_refused():
     job = FoundJob(argv=["a.py"], python=sys.executable, environment=dict(os.environ), gpus=2)
     check_job(job, *parsed("--nproc-per-node=1", "tool"), "tool")
+    check_job(job, *parsed("a.py"), "a.py")
     with pytest.raises(ftrain.UsageError, match="one process that sees 2 GPUs"):
         check_job(job, *parsed("tool"), "tool")
     with pytest.raises(ftrain.UsageError, match="trains with /bin/sh, and this ftrain belongs to"):
