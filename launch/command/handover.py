@@ -7,7 +7,6 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import NoReturn
 
@@ -61,25 +60,6 @@ def hand_over(job: FoundJob, *, and_exit: bool = False) -> bool:
 def refuse(problem: str, hosts: dict[str, list[str]] | None = None) -> None:
     """End the launch with this error.  Returns only if ftrain has already run a job."""
     hand_over(FoundJob(problem=problem, hosts=hosts or {}))
-
-
-def python_program(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Of what follows ``python``: ``["-m"]`` or nothing, and the program with its arguments.
-
-    Raises ValueError, with the text of the error, for an option that ranks can't get.
-    """
-    rest = list(words)
-    while rest[:1] == ["-u"]:
-        del rest[0]
-    if rest[:1] == ["-m"]:
-        return ["-m"], rest[1:]
-    if not rest or rest[0].startswith("-"):
-        raise ValueError(
-            f"training would start with `python {rest[0] if rest else '-'}`, which ftrain can't "
-            "repeat in its ranks: use a script or a module (-m), and set Python's options through "
-            "its environment variables"
-        )
-    return [], rest
 
 
 def _flush() -> None:

@@ -11,6 +11,7 @@ import mmap
 import os
 import sys
 from collections.abc import Callable
+from itertools import dropwhile
 from typing import Any
 
 from ftrain.comms.environment import (
@@ -19,7 +20,7 @@ from ftrain.comms.environment import (
     is_rank_variable,
     variable,
 )
-from ftrain.launch.command.handover import hand_over, python_program, refuse
+from ftrain.launch.command.handover import hand_over, refuse
 from ftrain.launch.command.launchers import has_launcher, watch_launchers
 from ftrain.launch.common.command_channel import CHILD_REPORT, MARKER, FoundJob
 from ftrain.runtime.features.patches import Patches
@@ -99,10 +100,14 @@ def _about_to_train() -> None:
             " which ftrain can't restart: make it a script that runs under torchrun"
         )
         return
-    try:
-        options, argv = python_program(sys.orig_argv[1:])
-    except ValueError as error:
-        refuse(str(error))
+    words = list(dropwhile(lambda word: word == "-u", sys.orig_argv[1:])) or ["-"]
+    is_module = words[0] == "-m"
+    if words[0].startswith("-") and not is_module:
+        refuse(
+            f"training would start with `python {words[0]}`, which ftrain can't repeat in its "
+            "ranks: use a script or a module (-m), and set Python's options through its "
+            "environment variables"
+        )
         return
     gpus = 0
     if _has_training_arguments and "torch" in sys.modules:
@@ -110,8 +115,8 @@ def _about_to_train() -> None:
 
         gpus = gpu_count()
     job = FoundJob(
-        options=options,
-        argv=argv,
+        options=["-m"] if is_module else [],
+        argv=words[1:] if is_module else words,
         environment=environment,
         directory=directory,
         python=sys.executable,

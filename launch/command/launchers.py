@@ -11,6 +11,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from typing import Any
 
 from ftrain.comms.environment import current_environment, variable
@@ -22,7 +23,8 @@ from ftrain.runtime.features.patches import Patches
 _Call = Callable[..., Any]
 _PROGRAM = ("training_script", "training_script_args", "use_env")
 _RENDEZVOUS = ("master_addr", "master_port", "rdzv_endpoint", "rdzv_backend", "rdzv_conf")
-_MODULES = ("torch.distributed.run", "accelerate.commands.launch", "deepspeed.launcher.runner")
+_TORCHRUN, _ACCELERATE = "torch.distributed.run", "accelerate.commands.launch"
+_DEEPSPEED = "deepspeed.launcher.runner"
 _ACCELERATE_REFUSED = {
     "tpu_launcher": "TPUs",
     "tpu_pod_launcher": "TPUs",
@@ -47,18 +49,18 @@ def watch_launchers(patches: Patches) -> None:
     def deepspeed(module: Any) -> None:
         patches.wrap(module, "main", _deepspeed_runner)
 
-    patches.when_imported("torch.distributed.run", torchrun)
-    patches.when_imported("accelerate.commands.launch", accelerate)
-    patches.when_imported("deepspeed.launcher.runner", deepspeed)
+    patches.when_imported(_TORCHRUN, torchrun)
+    patches.when_imported(_ACCELERATE, accelerate)
+    patches.when_imported(_DEEPSPEED, deepspeed)
     if main == "deepspeed.launcher.launch":
         patches.wrap(subprocess.Popen, "__init__", _deepspeed_worker)
-    elif main in _MODULES:
+    elif main in (_TORCHRUN, _ACCELERATE, _DEEPSPEED):
         patches.when_imported("runpy", _import_main)
 
 
 def has_launcher() -> bool:
     """Whether this process has imported torchrun or Accelerate's launcher."""
-    return any(name in sys.modules for name in _MODULES[:2])  # deepspeed always imports its own
+    return _TORCHRUN in sys.modules or _ACCELERATE in sys.modules  # deepspeed always loads its own
 
 
 def _import_main(runpy: Any) -> None:
@@ -66,7 +68,7 @@ def _import_main(runpy: Any) -> None:
 
     def call_main(_: _Call, *arguments: Any) -> None:
         once.close()
-        __import__(arguments[-1].name, fromlist=["main"]).main()  # of the module's spec
+        import_module(arguments[-1].name).main()  # of the module's spec
 
     once = Patches()
     once.wrap(runpy, "_run_code", call_main)
@@ -81,7 +83,7 @@ def _refusing(problem: str) -> _Call:
 
 
 def _torchrun(run: _Call, args: Any) -> Any:
-    parser = sys.modules["torch.distributed.run"].get_args_parser()
+    parser = sys.modules[_TORCHRUN].get_args_parser()
     defaults = vars(parser.parse_args(["script"]))
     given = {name: value for name, value in vars(args).items() if value != defaults.get(name)}
     ranks = str(args.nproc_per_node)
@@ -125,7 +127,7 @@ def _accelerate_simple(launch: _Call, args: Any) -> Any:
 
 def _accelerate_deepspeed(launch: _Call, args: Any) -> Any:
     if args.num_machines > 1 and args.deepspeed_multinode_launcher not in ("standard", "nossh"):
-        runner = __import__("deepspeed.launcher.runner", fromlist=["main"])
+        runner = import_module(_DEEPSPEED)
         filters = args.deepspeed_inclusion_filter, args.deepspeed_exclusion_filter
         hosts = _hosts(runner, str(args.deepspeed_hostfile), *(one or "" for one in filters))
         if not hosts:
@@ -140,7 +142,7 @@ def _accelerate_deepspeed(launch: _Call, args: Any) -> Any:
 
 
 def _deepspeed_runner(main: _Call, args: Sequence[str] | None = None) -> Any:
-    runner, words = sys.modules["deepspeed.launcher.runner"], list(args or sys.argv[1:])
+    runner, words = sys.modules[_DEEPSPEED], list(args or sys.argv[1:])
     found = runner.parse_args(words)
     for name in ("autotuning", "elastic_training", "venv_script", "save_pid"):
         if getattr(found, name, None):
@@ -184,7 +186,7 @@ def _deepspeed_job(environment: dict[str, str]) -> FoundJob:
     hosts = json.loads(base64.urlsafe_b64decode(args.world_info))
     if len(set(map(len, hosts.values()))) > 1:
         slots = ", ".join(f"{host} has {len(gpus)}" for host, gpus in hosts.items())
-        return FoundJob(problem=f"every host needs as many slots, but {slots}: give --num_gpus")
+        return FoundJob(problem=f"the hosts' slots must be equal, but {slots}: give --num_gpus")
     if args.bind_cores_to_rank:
         return FoundJob(
             problem="ftrain has no counterpart of deepspeed's --bind_cores_to_rank: leave it out, "

@@ -66,6 +66,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     """
     request = parse_launch([*request.words, request.argv[0]], use_variables=False)
     ours = _keys(request)
+    absolute: list[str] = []  # ftrain's own paths, which the job's directory must not change
     if job.directory != os.getcwd():
         from ftrain.runtime.config.compose import override_text  # resolve() has checked Hydra
 
@@ -73,13 +74,12 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
         paths = {"launch.run_dir": launch.run_dir, "launch.log_dir": launch.log_dir}
         for key, path in (paths | {"checkpoint.dir": config.checkpoint.dir}).items():
             if path:
-                ours[key] = override_text(escaped(os.path.abspath(path)))
+                absolute.append(f"{key}={override_text(escaped(os.path.abspath(path)))}")
         os.chdir(job.directory)
     environment = without_hooks(job.environment)
     adopt_environment(environment)
     sys.path += filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))  # to find -m
     theirs = parse_launch([*job.options, "--", *job.argv])
-    added = {key: value for key, value in ours.items() if _keys(request).get(key) != value}
     notes = [
         f"{key}={ours[key]} applies, and not the command's {value}"
         for key, value in _keys(theirs).items()
@@ -88,7 +88,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     overrides = [f"{key}={value}" for key, value in _keys(theirs).items() if key not in ours]
     return replace(
         theirs,
-        overrides=(*overrides, *request.overrides, *map("=".join, added.items())),
+        overrides=(*overrides, *request.overrides, *absolute),
         notes=(*notes, *request.notes, *theirs.notes),
         user_config=request.user_config,
         assign_node_rank=request.assign_node_rank or theirs.assign_node_rank,
@@ -108,7 +108,7 @@ def misplaced_options(request: LaunchRequest) -> list[str]:
     """Notes on words of the command that look like ftrain's options."""
     names = (word.partition("=")[0] for word in request.argv[1:])
     return [
-        f"{name} stands in the command, which gets it: ftrain's own options go before the command"
+        f"{name} is passed to the command: ftrain's own options go before the command"
         for name in names
         if name in _OWN_OPTIONS
     ]

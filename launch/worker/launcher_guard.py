@@ -48,7 +48,7 @@ def guard_launchers(program: Sequence[str] = ()) -> None:
     def execute(run: _Call, /, path: Any, argv: Any, *rest: Any, **named: Any) -> Any:
         _check(argv, program)
         if os.getpid() == rank and os.access(path, os.X_OK):
-            raise launcher_error(f"{os.fsdecode(path)} in its own place", _ranks(), program)
+            raise launcher_error(f"{os.fsdecode(path)} through exec", _ranks(), program)
         return run(path, argv, *rest, **named)
 
     def refuse(launcher: str, names: Sequence[str], module: Any) -> None:

@@ -181,7 +181,7 @@ def test_a_rank_that_starts_launchers_and_a_trainer_in_a_child(tmp_path, warm_im
         assert launch.shown.count("--attach has found no trainer, and the program's") == 1
         refused = re.findall(r"starts (.*), which .* --attach python train.py 'a b'", launch.shown)
         assert list(dict.fromkeys(refused)) == [
-            *("torchrun", "deepspeed", "accelerate launch", f"{sys.executable} in its own place"),
+            *("torchrun", "deepspeed", "accelerate launch", f"{sys.executable} through exec"),
             "acme_trainer's Trainer in a child process",
         ]
         assert [refused.count(name) for name in ("torchrun", "accelerate launch")] == [2, 2]
