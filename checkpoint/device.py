@@ -41,6 +41,12 @@ def cuda_in_use() -> bool:
     return bool(_cuda.is_initialized())
 
 
+def release_cached_memory() -> None:
+    """Give the GPU memory of freed tensors back to the driver."""
+    if cuda_in_use():
+        _cuda.empty_cache()
+
+
 def has_accelerator(kind: str) -> bool:
     """Whether this process can use devices of this type."""
     found = torch.accelerator.current_accelerator(check_available=True)

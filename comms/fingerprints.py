@@ -11,7 +11,7 @@ import math
 import mmap
 import os
 import struct
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 import msgspec
 
@@ -83,6 +83,10 @@ class FingerprintLog:
         self._map = mmap.mmap(telemetry_fd, FILE_BYTES - PAGE_BYTES, offset=PAGE_BYTES)
         self._writer, self._signature = writer, astuple(writer)
         self._serial = max(self._state_header(slot)[1][6] for slot in range(_STATES_KEPT))
+
+    def hide_until_restored(self) -> None:
+        """Its records may be wrong: they count only after a restore of this generation's state."""
+        self._signature = astuple(replace(self._writer, origin_epoch=-1))
 
     def close(self) -> None:
         """Unmap the records; they stay for the next rank."""

@@ -6,6 +6,8 @@ does nothing until :mod:`ftrain.runtime.session` is loaded, by the fork server o
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 from ftrain._compat import moved_names
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.errors import NumericsError
@@ -16,8 +18,13 @@ from ftrain.runtime.rank_process import Launcher, is_loaded, set_launcher
 from ftrain.runtime.stop_signals import STOPS
 
 
-def before_script(context: RankContext | None, link: Launcher | None = None) -> None:
-    """Monitor a script that has no Session yet, and protect its DataLoader workers."""
+def before_script(
+    context: RankContext | None, link: Launcher | None = None, rerun: ExitStack | None = None
+) -> None:
+    """Monitor a script that has no Session yet, and protect its DataLoader workers.
+
+    ``rerun``: the process has warmed up, and this is to be closed after the script's set-up.
+    """
     set_launcher(link)
     if link is not None:
         STOPS.before_script()
@@ -44,7 +51,7 @@ def before_script(context: RankContext | None, link: Launcher | None = None) -> 
         from ftrain.runtime.in_place.rank import install
 
         if not missing(IN_PLACE):  # else the Session warns
-            install(context, link)
+            install(context, link, rerun)
         elif context.formation.regroup:
             link.restart("its version of torch is not supported")
 

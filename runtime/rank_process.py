@@ -22,6 +22,7 @@ class Launcher(Protocol):
     def park(self, earliest_step: int) -> RankEnvironment: ...
     def refuse(self, why: str) -> None: ...
     def restart(self, why: str) -> NoReturn: ...
+    def distrust_warm_ranks(self, why: str) -> NoReturn: ...
     def fail(self, error: BaseException) -> NoReturn: ...
 
 
@@ -56,7 +57,7 @@ def has_session() -> bool:
     return _has_session
 
 
-def mark_session() -> None:
+def mark_session(exists: bool = True) -> None:
     """See :func:`has_session`."""
     global _has_session
-    _has_session = True
+    _has_session = exists

@@ -6,7 +6,7 @@ and the agent gives them the next generation or kills them.
 
 With ``recovery.in_place`` (see in_place/) ranks also park so that some can be replaced: for a
 planned move after a snapshot, and after a failure at the end of a discarded step.  A standby rank
-parks before its first restore.
+parks before its first restore, and a spare that warms up leaves its script.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -44,6 +44,7 @@ from ftrain.runtime.values.walker import Change
 
 _PLAIN = frozenset({bool, int, float, str, type(None)})
 _WARM_UP_STEP = 1  # scripts evaluate and save in step 0
+_WARM_UP_UPDATES = 3  # of an idle spare: Dynamo traces again when it sees other sizes
 
 
 class FrameworkLoop(Protocol):
@@ -61,6 +62,7 @@ class RankReplacement(Protocol):
     launcher: rank_process.Launcher
     warms_up: bool
     discarding: bool
+    after_warm_up: Callable[[Any], NoReturn] | None
 
     @property
     def in_set_up(self) -> bool: ...
@@ -290,6 +292,12 @@ class Rollback:
         """
         launcher, lifecycle = rank_process.launcher(), self._lifecycle
         assert launcher is not None
+        if self._in_place is not None and (leave := self._in_place.after_warm_up) is not None:
+            if last or (lifecycle.stepped and (self._run.updates or 0) >= _WARM_UP_UPDATES):
+                self.warming_up = False
+                lifecycle.close_generation()
+                leave(self._run)
+            return
         if not self._parks_here(launcher, last=last):
             return
         StreamEvents(gpus_of(self._parameters)).synchronize()  # its collectives are complete

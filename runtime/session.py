@@ -630,6 +630,14 @@ def was_created() -> bool:
     return _current is not None
 
 
+def forget_session() -> None:
+    """The script is about to run again in this process, as if for the first time."""
+    global _current
+    _current = None
+    _directories.clear()
+    mark_session(exists=False)
+
+
 def linger(error: BaseException | None, wait_s: float = 5.0) -> None:
     """Called when the script fails: complete the snapshot in progress first.
 

@@ -271,6 +271,15 @@ class StandbyState:
 
 
 @dataclass(frozen=True, slots=True)
+class WarmState:
+    """An idle spare's warm-up, for a job of ``world_size`` ranks.  A failed one is never ready."""
+
+    world_size: int
+    ready: bool = False
+    saves_s: float = 0.0  # against new processes on a node that has its snapshots
+
+
+@dataclass(frozen=True, slots=True)
 class HardwareFinding:
     """Something wrong with one of a node's GPUs or network ports."""
 
@@ -336,6 +345,8 @@ class NodeReport:
     standby: StandbyState | None = None
     updates: Updates = Updates()  # in `epoch`
     hardware: tuple[HardwareFinding, ...] = ()  # as of the newest reading
+    warm: WarmState | None = None
+    warm_failure: str = ""  # why the ranks of `epoch`, some of them warm ones, have to start anew
 
     @property
     def needs_reset(self) -> str:
@@ -468,6 +479,7 @@ class Formation:
     fallback: str = ""  # why it is not in place despite recovery.in_place
     launch: str = ""  # the `ftrain launch` that it belongs to
     hangs: EarlierHangs = EarlierHangs()  # they extend the hang timeouts
+    warm_up: bool = False  # with `standby`: `new_ranks` free all, and wait to become any ranks
 
     @property
     def world_size(self) -> int:
@@ -512,6 +524,7 @@ class Directive:
     park: Park = Park.NO  # PAUSE, STOP_AT, STOP: the ranks park instead of ending
     every_update: bool = False  # RUN, FLUSH: a node is about to leave, so snapshot every update
     standby: Formation | None = None  # STOP: a spare runs the set-up of its ranks in it
+    keep_warm: bool = False  # STOP: a spare keeps the processes of its warm-up
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from ftrain.comms.protocol.messages import (
     NodeState,
     RankFailure,
     StandbyState,
+    WarmState,
 )
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.agent.fork_server_client import ForkServerClient
@@ -63,6 +64,7 @@ from ftrain.launch.worker.agent_link import (
     RankParked,
     RankSpike,
     RankWaits,
+    WarmRankFailed,
 )
 from ftrain.launch.worker.messages import FDS_PER_RANK, Forked, ForkRequest, RankSpec
 from ftrain.launch.worker.rank_main import RankError
@@ -132,7 +134,9 @@ class RankRunner:
         self._gpu_memory = open_gpu_memory(job.config.detection.stop_timeout_s, self._notify)
         self._freeing: asyncio.Task[None] | None = None  # waits for the dead ranks' GPU memory
         self._freeing_lost: asyncio.Task[None] | None = None  # likewise, beside parked ranks
-        self._standby = StandbyRanks(self.fork_server, reaper, self._error_files, self._standby_is)
+        self._standby = StandbyRanks(
+            self.fork_server, reaper, self._error_files, self._standby_is, self._notify
+        )
         self.group: RankGroup | None = None
         self._killing = False
         self._killed_s = 0.0
@@ -164,8 +168,8 @@ class RankRunner:
         self._pages.close()
         self._links.close()
 
-    def _notify(self, kind: str, text: str) -> None:
-        self._coordinator.notify(kind, f"node {self._node}: {text}")
+    def _notify(self, kind: str, text: str, **data: object) -> None:
+        self._coordinator.notify(kind, f"node {self._node}: {text}", **data)
 
     # ------------------------------------------------------------------ forking
 
@@ -226,7 +230,7 @@ class RankRunner:
             )
             request = ForkRequest(formation.epoch, specs, environment, self._job.secret)
             self.fork_server.fork(request, fds)
-        else:
+        elif not formation.standby:
             self._started(group, time.monotonic_ns())
 
     def _open_outputs(self, rank: LocalRank, fds: list[int], *, shown: bool) -> None:
@@ -312,6 +316,9 @@ class RankRunner:
             self._coordinator.notify("audit", str(message.verdict), **asdict(message.verdict))
         elif isinstance(message, RankDataset):
             self._coordinator.notify("dataset", message.text)
+        elif isinstance(message, WarmRankFailed):
+            self._machine.warm_failed(group.epoch, message.why)
+            self._driver.pump()
         elif isinstance(message, RankCannotPark):
             if self._machine.report.can_park:
                 self._notify("info", f"rank {rank.rank} can't roll back in place: {message.why}")
@@ -367,27 +374,38 @@ class RankRunner:
         self._driver.pump()
 
     def keep_standby(self, effect: KeepStandby) -> None:
-        """Replace the standby ranks."""
-        self._standby.end(partial(self._fork_standby, effect.formation))
+        """Replace the standby ranks; a planned move uses the processes of a warm-up."""
+        formation = effect.formation
+        for_move = formation is not None and not formation.warm_up
+        warm = self._standby.take(formation, -1) if formation is not None and for_move else None
+        self._standby.end(partial(self._start_standby, formation, warm))
 
-    def _fork_standby(self, formation: Formation | None) -> None:
+    def _start_standby(self, formation: Formation | None, warm: RankGroup | None) -> None:
         if formation is None:
             return
         placements = rank_placements(self._job, formation, place_of(formation, self._node))
-        apart = [replace(one, directory=one.directory / "standby") for one in placements]
-        self._standby.group = RankGroup.plan(formation, apart, self._pages)
+        name = f"warm-up-{self._node}" if formation.warm_up else "standby"
+        apart = [replace(one, directory=one.directory / name) for one in placements]
+        group = RankGroup.plan(formation, apart, self._pages)
+        for rank, before in zip(group.ranks, warm.ranks if warm else (), strict=False):
+            rank.pid, rank.was_warm = before.pid, True
+        self._standby.follow(group)
         self._reaper.forget_strays()
-        self._notify("info", "its ranks run the script's set-up while the others train")
-        self._start_processes(self._standby.group)
+        if not formation.warm_up:
+            self._notify("info", "its ranks run the script's set-up while the others train")
+        self._start_processes(group)
 
-    def _standby_is(self, state: StandbyState) -> None:
-        self._machine.standby_changed(state)
+    def _standby_is(self, state: StandbyState | WarmState | None) -> None:
+        if isinstance(state, StandbyState):
+            self._machine.standby_changed(state)
+        else:
+            self._machine.warm_changed(state)
         self._driver.pump()
 
     def _adopt(self, group: RankGroup, parked: RankGroup) -> None:
         for rank, before in zip(group.ranks, parked.ranks, strict=True):
             if before.alive:
-                rank.pid = before.pid
+                rank.pid, rank.was_warm = before.pid, parked.formation.warm_up
                 self._reaper.watch(rank.pid, partial(self._rank_ended, group, rank))
 
     def _resume(self, ranks: list[LocalRank], environment: dict[str, str], fds: list[int]) -> bool:
@@ -396,7 +414,10 @@ class RankRunner:
         sent = True
         for rank, first in zip(ranks, range(0, len(fds), FDS_PER_RANK), strict=True):
             error_file = rank.placement.error_file
-            message = NextGeneration(changed | {"TORCHELASTIC_ERROR_FILE": error_file}, error_file)
+            variables = changed | {"TORCHELASTIC_ERROR_FILE": error_file}
+            if rank.was_warm:  # it becomes another rank
+                variables = environment | own_environment(rank.placement)
+            message = NextGeneration(variables, error_file)
             sent = sent and self._links.send(rank.pid, message, fds[first : first + 2])
         close_all(fds)
         return sent

@@ -61,6 +61,7 @@ class LocalRank:
     diagnosed: bool = False  # its error was read
     earliest_step: int = -1  # that it can restore in place, once it is parked
     lost: bool = False  # it has failed, and the others park without it
+    was_warm: bool = False  # its process comes from a warm-up
     start_protection_ns: int = 0  # is part of the time lost to the start or restart
     stderr: OutputTail = field(default_factory=OutputTail)
 

@@ -1,19 +1,31 @@
-"""A spare's standby ranks: they run the script's set-up while the ranks that they replace train."""
+"""A spare's standby ranks: they run the script's set-up while the ranks that they replace train.
+
+Those of a warm-up don't know yet which ranks that will be, and run the script again once they do.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import asdict, astuple
 from functools import partial
 
 from ftrain.comms.background import FileQueue
-from ftrain.comms.protocol.messages import Formation, StandbyState
+from ftrain.comms.protocol.messages import Formation, StandbyState, WarmState
 from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.ranks import LocalRank, RankGroup
 from ftrain.launch.agent.reaper import Reaper
-from ftrain.launch.worker.agent_link import RankCannotPark, RankParked
+from ftrain.launch.worker.agent_link import (
+    RankCannotPark,
+    RankParked,
+    RankWarm,
+    WarmRankFailed,
+    WarmUpOutdated,
+)
 from ftrain.launch.worker.messages import Forked
 from ftrain.launch.worker.rank_main import RankError
+
+_KILLS_MAX = 3
 
 
 class StandbyRanks:
@@ -24,23 +36,38 @@ class StandbyRanks:
         fork_server: ForkServerClient,
         reaper: Reaper,
         files: FileQueue,
-        on_state: Callable[[StandbyState], None],
+        on_state: Callable[[StandbyState | WarmState | None], None],
+        notify: Callable[..., None],
     ) -> None:
         self.group: RankGroup | None = None
         self._fork_server, self._reaper, self._files = fork_server, reaper, files
-        self._on_state = on_state
+        self._on_state, self._notify = on_state, notify
+        self._warm: dict[int, RankWarm] = {}  # by process id
+        self._kills = 0  # of warm-ups, from outside
         self._after_end: Callable[[], None] | None = None
 
     def take(self, formation: Formation, first_rank: int) -> RankGroup | None:
-        """Hand the ranks over, if they are parked and are those that ``formation`` needs."""
+        """Hand the ranks over, if they are parked and ``formation`` can use them."""
         group = self.group
         if group is None or self._after_end is not None or not (group.parked and group.intact):
             return None
-        made_for = group.epoch, group.formation.world_size, group.ranks[0].rank
-        if not formation.regroup or made_for != (formation.epoch, formation.world_size, first_rank):
+        made_for = group.formation
+        if not formation.regroup or made_for.world_size != formation.world_size:
+            return None
+        if not made_for.warm_up and (group.epoch, group.ranks[0].rank) != (
+            formation.epoch,
+            first_rank,
+        ):
             return None
         self.group = None
         return group
+
+    def follow(self, group: RankGroup) -> None:
+        """These are the standby ranks now.  Some may have the process of a warm-up already."""
+        self.group, self._warm = group, {}
+        for rank in group.ranks:
+            if rank.pid:
+                self._reaper.watch(rank.pid, partial(self._ended, group, rank))
 
     def end(self, then: Callable[[], None]) -> None:
         """Kill the ranks, and call ``then`` once none is left, instead of an earlier one."""
@@ -73,7 +100,18 @@ class StandbyRanks:
         if group is None or (rank := group.by_pid(pid)) is None:
             return
         if isinstance(message, RankCannotPark):
-            self._report(group, rank.refusal(message.why))
+            warms_up = group.formation.warm_up
+            self._report(group, message.why if warms_up else rank.refusal(message.why))
+        elif isinstance(message, WarmRankFailed):
+            self._report(group, message.why)
+        elif isinstance(message, WarmUpOutdated):
+            if group.formation.warm_up and self._after_end is None:
+                self.end(lambda: None)
+                self._on_state(None)
+        elif isinstance(message, RankWarm):
+            rank.earliest_step, self._warm[pid] = 0, message
+            if group.parked:
+                self._report(group, "")
         elif isinstance(message, RankParked):
             rank.earliest_step = message.earliest_step
             if group.parked:
@@ -85,12 +123,39 @@ class StandbyRanks:
         self._check_ended()
 
     def _failed(self, group: RankGroup, rank: LocalRank, error: RankError) -> None:
-        cause = group.failure(rank, time.monotonic_ns(), error).cause
-        self._report(group, f"the standby for rank {rank.rank} ended: {cause}")
+        failure = group.failure(rank, time.monotonic_ns(), error)
+        problem = f"the standby for rank {rank.rank} ended: {failure.cause}"
+        self._report(group, problem, killed=failure.cause == "SIGKILL")
 
-    def _report(self, group: RankGroup, problem: str) -> None:
-        if group is self.group and self._after_end is None:
+    def _report(self, group: RankGroup, problem: str, *, killed: bool = False) -> None:
+        if group is not self.group or self._after_end is not None:
+            return
+        if not group.formation.warm_up:
             self._on_state(StandbyState(group.epoch, group.ranks[0].rank, problem))
+        elif not problem:
+            self._report_warm(group)
+        else:
+            self._kills += killed
+            again = killed and self._kills <= _KILLS_MAX
+            self.end(lambda: None)
+            if not again:
+                self._notify(
+                    "warning",
+                    f"this spare can't warm up, because {problem}. It will start new processes "
+                    f"instead; the output is in {group.ranks[0].placement.directory}",
+                )
+            self._on_state(None if again else WarmState(group.formation.world_size))
+
+    def _report_warm(self, group: RankGroup) -> None:
+        slowest = RankWarm(*map(max, zip(*map(astuple, self._warm.values()), strict=True)))
+        text = (
+            f"this spare is warm: a start takes {slowest.warm_s:.1f} s, not {slowest.cold_s:.1f} s"
+        )
+        if slowest.repeated_traces:
+            text += f"; {slowest.repeated_traces} of {slowest.traces} traces are made again"
+        self._notify("spare_warm", text, **asdict(slowest))
+        saves_s = slowest.cold_s - slowest.warm_s - slowest.fetch_s
+        self._on_state(WarmState(group.formation.world_size, ready=True, saves_s=saves_s))
 
     def _check_ended(self) -> None:
         then, group = self._after_end, self.group

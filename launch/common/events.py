@@ -269,6 +269,22 @@ class QuarantineEvent(TextEvent, frozen=True, kw_only=True, tag="quarantine"):
     data: QuarantineData
 
 
+class SpareWarmData(Struct, frozen=True):
+    """Payload of :class:`SpareWarmEvent`, for the spare's slowest rank."""
+
+    cold_s: float  # from the script's start to the end of a few updates, in a new process
+    warm_s: float  # the same when it runs again
+    fetch_s: float  # estimated, for its state to come from another node
+    traces: int  # of Dynamo, in the first run
+    repeated_traces: int  # in the second
+
+
+class SpareWarmEvent(TextEvent, frozen=True, kw_only=True, tag="spare_warm"):
+    """An idle spare has run the script, and waits to run it again as a lost rank."""
+
+    data: SpareWarmData
+
+
 class HardwareData(Struct, frozen=True):
     """Payload of :class:`HardwareEvent`."""
 

@@ -137,6 +137,7 @@ from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.restore_policy import RestoreDecision, RestorePolicy
 from ftrain.recovery.protocol.rewind import RunExtent
+from ftrain.runtime.features.catalog import WARM_SPARES
 
 TICK_S = 0.05
 _RESEND_TICKS = 5
@@ -264,6 +265,7 @@ class Coordinator:
             skips=self._recovery.state.skips,
             rewinds=self._recovery.state.rewinds,
             in_place=config.recovery.in_place,
+            warm_spares=WARM_SPARES.key not in config.launch.disabled_features,
         )
 
     def _make_incidents(self, summary: LaunchSummary) -> CheckedIncidents:

@@ -7,13 +7,15 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from select import select
 from typing import Any, NoReturn
 
 from ftrain.comms import wire
 from ftrain.comms.environment import RankEnvironment, rank_environment, set_variable
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.handoff import SPARE_POLL_S
 from ftrain.comms.local import LocalSocket, close_all, connect_local
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.messages import TELEMETRY_FD
@@ -65,15 +67,38 @@ class RankParked:
 
 
 @dataclass(frozen=True, slots=True)
+class RankWarm:
+    """A spare's process has warmed up.  Answer: :class:`NextGeneration`, or SIGKILL."""
+
+    cold_s: float  # from the script's start to the end of a few updates, in the first run
+    warm_s: float  # in the second
+    fetch_s: float  # for a rank's state to come from another node
+    traces: int  # of Dynamo, in the first run
+    repeated_traces: int  # in the second
+
+
+@dataclass(frozen=True, slots=True)
+class WarmUpOutdated:
+    """The running ranks use other traces by now.  The process waits on."""
+
+
+@dataclass(frozen=True, slots=True)
+class WarmRankFailed:
+    """A rank that has run the script before may be wrong.  The sender waits to be killed."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
 class NextGeneration:
-    """To a parked rank.  Comes with the descriptors of its new stdout and stderr."""
+    """To a parked or warm rank.  Comes with the descriptors of its new stdout and stderr."""
 
     environment: dict[str, str]  # the variables that have changed
     error_file: str
 
 
 wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
-wire.register(RankDataset)
+wire.register(RankDataset, RankWarm, WarmUpOutdated, WarmRankFailed)
 
 
 class AgentLink:
@@ -93,6 +118,15 @@ class AgentLink:
         self._describe = describe
         self._socket: LocalSocket | None = None
         self._sending = threading.Lock()
+        self._was_warm = False
+
+    @property
+    def on_trial(self) -> bool:
+        """Whether this process has warmed up, and has not completed a step as a rank yet."""
+        if self._was_warm:
+            with closing(TelemetryPage(TELEMETRY_FD)) as page:
+                self._was_warm = not page[Word.FIRST_STEP_NS]
+        return self._was_warm
 
     def report(self, error: BaseException) -> bool:
         """Report a failure without exiting; returns whether the agent was told."""
@@ -113,7 +147,21 @@ class AgentLink:
 
     def park(self, earliest_step: int) -> RankEnvironment:
         """Wait for the next generation, and take over its variables and log files."""
-        message, fds = self._ask(RankParked(earliest_step))
+        self._was_warm = self.on_trial  # the agent clears the page
+        return self._take_over(*self._ask(RankParked(earliest_step)))
+
+    def become_rank(self, warm: RankWarm, is_outdated: Callable[[], bool]) -> None:
+        """After a warm-up: wait until this process is needed, as for a next generation."""
+        _flush_output()
+        sent = self._send(warm)
+        while (
+            sent and self._socket and not select([self._socket.fileno()], [], [], SPARE_POLL_S)[0]
+        ):
+            sent = not is_outdated() or self._send(WarmUpOutdated())
+        self._take_over(*self._answer(sent))
+        self._was_warm = True
+
+    def _take_over(self, message: object, fds: list[int]) -> RankEnvironment:
         assert isinstance(message, NextGeneration)
         for number, fd in enumerate(fds, start=1):
             os.dup2(fd, number)
@@ -132,7 +180,14 @@ class AgentLink:
 
     def restart(self, why: str) -> NoReturn:
         """Have all ranks restarted, and run no more of the script."""
+        if self.on_trial:
+            self.distrust_warm_ranks(f"warm rank {rank_environment().rank} reports that {why}")
         self._ask(RankCannotPark(why))
+        os._exit(1)
+
+    def distrust_warm_ranks(self, why: str) -> NoReturn:
+        """As :meth:`restart`, and have no spare warm up again."""
+        self._ask(WarmRankFailed(why))
         os._exit(1)
 
     def fail(self, error: BaseException) -> NoReturn:
@@ -152,8 +207,11 @@ class AgentLink:
 
     def _ask(self, message: object) -> tuple[Any, list[int]]:
         _flush_output()
+        return self._answer(self._send(message))
+
+    def _answer(self, sent: bool) -> tuple[Any, list[int]]:
         answer = None
-        if self._send(message) and self._socket is not None:
+        if sent and self._socket is not None:
             self._socket.settimeout(None)  # the agent answers, or kills this process
             with suppress(FtrainError, OSError):
                 answer = self._socket.receive()

@@ -63,6 +63,7 @@ from ftrain.launch.worker.messages import (
     StoreServed,
 )
 from ftrain.launch.worker.preloader import Preloader, UnsafeImportError
+from ftrain.launch.worker.program import Program, compile_script
 from ftrain.launch.worker.seeding import seed_rank
 from ftrain.launch.worker.tcp_store import serve_store
 from ftrain.runtime import entry
@@ -121,7 +122,7 @@ class ScriptCache:
             if stamp == self._stamp:
                 return False
             edited, self._stamp, self._code = self._stamp is not None, stamp, None
-            self._code = rank_main.compile_script(self.path)
+            self._code = compile_script(self.path)
         except (OSError, SyntaxError, ValueError):
             return False  # each rank meets the same error and reports it with its traceback
         return edited
@@ -143,7 +144,7 @@ class ForkServer:
         self._socket = socket
         self._copy_pid = 0  # of the copy that serves the current request
         self._agent_pid = socket.peer_pid
-        self._program = rank_main.Program((), module=False)
+        self._program = Program((), module=False)
         self._script: ScriptCache | None = None
         self._preloader: Preloader | None = None
 
@@ -196,7 +197,7 @@ class ForkServer:
 
     def _preload(self, order: Preload) -> None:
         began = time.monotonic()
-        self._program = rank_main.Program(order.argv, order.module)
+        self._program = Program(order.argv, order.module)
         if not order.module:
             sys.path.insert(0, os.path.dirname(os.path.realpath(order.argv[0])))
             self._script = ScriptCache(order.argv[0])
@@ -316,7 +317,7 @@ class ForkServer:
         _bind_to_agent(self._agent_pid, self._copy_pid)
         _mark_started()
         code = self._script.code if self._script is not None else None
-        program = rank_main.Program(self._program.argv, self._program.module, code)
+        program = Program(self._program.argv, self._program.module, code)
         rank_main.run(program, spec.error_file)
 
 

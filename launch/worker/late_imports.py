@@ -42,7 +42,7 @@ class _Record:
 def record_late_imports(directory: str, files: tuple[FileStamp, ...]) -> None:
     """In a rank, before its script runs.  ``files`` are the script's, as far as they are known."""
     context = launch_context()
-    if context is None or context.telemetry_fd < 0:
+    if context is None or context.telemetry_fd < 0 or context.formation.warm_up:
         return
     place = rank_environment()
     last = place.world_size - 1

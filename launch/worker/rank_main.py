@@ -7,25 +7,23 @@ ends by ``os._exit`` after everything that Python runs at exit.
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import faulthandler
 import gc
 import json
 import os
-import runpy
 import sys
 import time
 import traceback
 import types
 from dataclasses import dataclass, replace
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import NoReturn
 
 import msgspec
 
 import ftrain
+from ftrain._compat import moved_names
 from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.environment import launch_context, variable
 from ftrain.comms.errors import (
@@ -38,13 +36,13 @@ from ftrain.comms.errors import (
     SuspectError,
     UsageError,
 )
-from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
+from ftrain.comms.protocol.error_classes import ErrorClass, classify, classify_exception
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.launch.common.command_channel import LOCAL_RANK
-from ftrain.launch.common.devices import bind_to_numa_node
 from ftrain.launch.common.shared_segments import mark_segments
 from ftrain.launch.worker.agent_link import AgentLink
 from ftrain.launch.worker.debugger import connect_debugger
+from ftrain.launch.worker.program import BOOTSTRAP_FILES, Program, execute
 from ftrain.launch.worker.shutdown import exit_process
 from ftrain.launch.worker.start_errors import (
     describe_refusal,
@@ -52,6 +50,7 @@ from ftrain.launch.worker.start_errors import (
     restarts_worth_trying,
     show_caught_usage,
 )
+from ftrain.launch.worker.warm_up import warm_up
 from ftrain.runtime import entry
 from ftrain.runtime.failures import causes, cuda_error, record_errors
 from ftrain.runtime.trackers.hooks import follow_trackers
@@ -59,20 +58,11 @@ from ftrain.runtime.trackers.hooks import follow_trackers
 _OWN_FILES = os.path.dirname(ftrain.__file__ or "") + os.sep
 # What comes back however often the script is started: nothing but the user can mend it.
 _MISTAKES = (UsageError, StateError, RunDirectoryError, MemoryShortError)
-_BOOTSTRAP_FILES = (__file__, runpy.__file__, "<frozen runpy>")
+_BOOTSTRAP_FILES = (__file__, *BOOTSTRAP_FILES)
 _DEBUGGER_FILES = tuple(
     str(Path(contextlib.__file__).with_name(f"{name}.py")) for name in ("pdb", "bdb", "contextlib")
 )
 _CUDA_ERROR_EXIT_S = 2.0  # below the shortest hang timeout
-
-
-@dataclass(frozen=True, slots=True)
-class Program:
-    """What a rank runs. ``code`` is the compiled script, if there is one already."""
-
-    argv: tuple[str, ...]
-    module: bool
-    code: types.CodeType | None = None
 
 
 def run(program: Program, error_file: str) -> NoReturn:
@@ -83,17 +73,25 @@ def run(program: Program, error_file: str) -> NoReturn:
     record_errors()
     mark_segments(os.getppid())
     context = launch_context()
+    link = AgentLink(context.agent_socket if context else "", error_file, describe)
+    connect_debugger()
+    quiet_argparse()
+    rerun, attach = None, context is not None and context.config.launch.attach
+    if context is not None and context.formation.warm_up:
+        if attach:
+            _watch_trainers(program)
+        program, context, rerun = warm_up(program, context, link)
     if context is not None:
         obey_disk_faults(Path(context.run_dir, "state"))
         follow_trackers(context)
-    connect_debugger()
-    quiet_argparse()
-    link = AgentLink(context.agent_socket if context else "", error_file, describe)
-    entry.before_script(context, link if context and context.agent_socket else None)
-    if context is not None and context.config.launch.attach:
-        code = _run_attached(program, link)
-    else:
-        code = _run_guarded(program, link)
+    entry.before_script(context, link if context and context.agent_socket else None, rerun)
+    if attach and rerun is None:
+        _watch_trainers(program)
+    code = _run_attached(program, link) if attach else _run_guarded(program, link)
+    if code and link.on_trial:
+        error = read_error_file(link.error_file).line or f"exit code {code}"
+        if classify(error) is not ErrorClass.PEER:
+            link.restart(f"its script fails with {error}")
     if code == 0:
         entry.after_success()
     if context is not None and context.config.launch.preload:
@@ -102,15 +100,20 @@ def run(program: Program, error_file: str) -> NoReturn:
     exit_process(code)
 
 
-def _run_attached(program: Program, link: AgentLink) -> int:
-    from ftrain.launch.worker.launcher_guard import guard_launchers, refused_child  # imports torch
-    from ftrain.runtime.integrations.automatic import report_end, watch_trainers
+def _watch_trainers(program: Program) -> None:
+    from ftrain.runtime.integrations.automatic import watch_trainers  # imports torch
 
     name, path = program.argv[0], Path(program.argv[0]).resolve()
     directory = os.getcwd() if program.module else str(path.parent)
     sys.path.insert(0, directory)  # ftrain.attach() would find an adapter there too
     watch_trainers(name if program.module else Path(name).stem)
     sys.path.remove(directory)
+
+
+def _run_attached(program: Program, link: AgentLink) -> int:
+    from ftrain.launch.worker.launcher_guard import guard_launchers, refused_child  # imports torch
+    from ftrain.runtime.integrations.automatic import report_end
+
     guard_launchers(words := ["-m"] * program.module + list(program.argv))
     code = _run_guarded(program, link)
     if (error := refused_child(words)) is not None:
@@ -122,11 +125,7 @@ def _run_attached(program: Program, link: AgentLink) -> int:
 
 def _run_guarded(program: Program, link: AgentLink) -> int:
     try:
-        bind_to_numa_node()
-        if program.module:
-            _run_module(program)
-        else:
-            _run_script(program)
+        execute(program)
     except SystemExit as ended:
         code = _exit_code(ended)
         if code:
@@ -183,47 +182,6 @@ def _linger(error: BaseException) -> None:
     else:
         with contextlib.suppress(Exception):  # the script's own error is the one to report
             entry.after_error(error)
-
-
-def compile_script(path: str) -> types.CodeType:
-    """Compile a script file as the interpreter would; raises SyntaxError, OSError."""
-    code = compile(Path(path).read_bytes(), os.path.abspath(path), "exec", dont_inherit=True)
-    assert isinstance(code, types.CodeType)
-    return code
-
-
-def _fresh_main() -> types.ModuleType:
-    main = types.ModuleType("__main__")
-    vars(main).update(__builtins__=builtins, __annotations__={})
-    sys.modules["__main__"] = main
-    return main
-
-
-def _put_first_in_path(directory: str) -> None:
-    """Where the script's own modules are found; ``python -P`` left this entry out."""
-    if sys.flags.safe_path:
-        sys.path.insert(0, directory)
-    else:
-        sys.path[0] = directory
-
-
-def _run_script(program: Program) -> None:
-    path = os.path.abspath(program.argv[0])
-    sys.argv = list(program.argv)
-    _put_first_in_path(os.path.dirname(os.path.realpath(path)))
-    main = _fresh_main()
-    main.__file__ = path
-    main.__loader__ = SourceFileLoader("__main__", path)
-    vars(main)["__cached__"] = None
-    exec(program.code or compile_script(program.argv[0]), vars(main))
-
-
-def _run_module(program: Program) -> None:
-    sys.argv = list(program.argv)
-    _put_first_in_path(os.getcwd())
-    _fresh_main()
-    # what `python -m` itself calls; the public run_module would not run in the real __main__
-    runpy._run_module_as_main(program.argv[0])  # type: ignore[attr-defined]
 
 
 def _exit_code(ended: SystemExit) -> int:
@@ -336,3 +294,6 @@ def read_error_file(path: str) -> RankError:
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return RankError()
+
+
+__getattr__ = moved_names(__name__)

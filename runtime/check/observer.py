@@ -31,6 +31,7 @@ from ftrain.runtime.check.results import ValuesResult
 from ftrain.runtime.check.resume import ResumeObserver
 from ftrain.runtime.features.catalog import RESTART_CHECK
 from ftrain.runtime.features.switches import guarded, is_on
+from ftrain.runtime.in_place.rank import installed
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.state.sharding import GroupView
@@ -48,6 +49,9 @@ class RestartCheckObserver(ResumeObserver):
 
     Until the check has its result, new fingerprints stay in this process.  If it dies meanwhile,
     its successor therefore still compares with the first run.
+
+    A difference beside a rank from a warm spare is not reported.  All ranks then start anew from
+    the same snapshot, and are checked again.
     """
 
     def __init__(self, lifecycle: StepView, context: RankContext) -> None:
@@ -63,6 +67,8 @@ class RestartCheckObserver(ResumeObserver):
         self._steps: dict[int, StepFingerprint] = {}
         self._sample: StateSample | None = None  # the newest, during the comparison
         self._error: RestartDiffersError | None = None
+        self._can_start_anew = False  # beside a warm rank, until a snapshot is complete
+        self._anew = ""  # the reason, in place of ``_error``'s
         plan = context.formation.restore
         self._reports = self._result_due = plan.checks_values or not plan.unchecked
         self._of_steps: tuple[RestartCheck, bool] | None = None  # and whether any was compared
@@ -101,6 +107,9 @@ class RestartCheckObserver(ResumeObserver):
         self._finish_snapshot()
         now = StepFingerprint(step, lifecycle.skipping, batch_digest(lifecycle.batch))
         with self._lock:
+            if not self._steps and (rank := installed()) and rank.beside_warm and self._log:
+                self._can_start_anew = True
+                self._log.hide_until_restored()
             if not self._steps and self._result_due:
                 self._publish_provisional()
             self._steps[step] = now
@@ -221,6 +230,7 @@ class RestartCheckObserver(ResumeObserver):
         self._record_state(sampler, sampler.sample(step, writer), tensors=tensors_digest(writer))
         if self._error is not None:
             raise RestartDiffersError("it differs from the first run of its step")
+        self._can_start_anew = False
 
     def _record_state(
         self, sampler: SnapshotSampler, sample: StateSample, *, tensors: int = 0, sampled: int = 0
@@ -262,6 +272,10 @@ class RestartCheckObserver(ResumeObserver):
         self._comparison = None
         if self.values is not None:
             self._publish()
+        if self._anew:
+            self._log.close()
+            self._log = None
+            return
         for now in self._steps.values():
             self._log.put_step(now)
         if self._sample is not None:
@@ -286,6 +300,10 @@ class RestartCheckObserver(ResumeObserver):
             return
         (steps, compared), self._of_steps = self._of_steps, None
         check = self.values.with_steps(steps, compared=compared) if self.values else steps
+        if check.outcome == CheckOutcome.DIFFERS and self._can_start_anew:
+            self._anew = f"{check.reason} differs after a warm spare has joined"
+            self._error = RestartDiffersError(self._anew)
+            return
         self._log.put_result(check)
         self._result_due = False
         if check.outcome == CheckOutcome.DIFFERS and self._context.config.recovery.check == "stop":
@@ -295,6 +313,8 @@ class RestartCheckObserver(ResumeObserver):
             )
 
     def _raise_if_stopped(self) -> None:
+        if self._anew and (rank := installed()) is not None:
+            rank.launcher.distrust_warm_ranks(self._anew)
         if self._error is not None:
             raise self._error
 

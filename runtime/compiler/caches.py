@@ -35,16 +35,24 @@ _patches = Patches(COMPILE_CACHES)
 
 
 @guarded(COMPILE_CACHES)
-def share_compile_caches(handoff: Handoff, rank: int) -> None:
-    """In a rank, before its script runs.  Nothing is read or written until it compiles."""
+def share_compile_caches(handoff: Handoff, rank: int, *, copy: bool = True) -> None:
+    """In a rank, before its script runs.  Nothing is read or written until it compiles.
+
+    Without ``copy``, the process only uses the files of ``rank``.
+    """
 
     def wrap(codecache: Any) -> None:
         check([COMPILE_CACHES], notice)
         if not missing(COMPILE_CACHES):
             build_atomically(codecache.CppBuilder)
-            _RankCaches(handoff, rank, codecache).wrap_torch()
+            _RankCaches(handoff, rank, codecache, copy=copy).wrap_torch()
 
     _patches.when_imported("torch._inductor.codecache", wrap)
+
+
+def stop_sharing() -> None:
+    """Undo :func:`share_compile_caches`."""
+    _patches.close()
 
 
 def build_atomically(builder_class: Any) -> None:
@@ -72,8 +80,9 @@ def build_atomically(builder_class: Any) -> None:
 class _RankCaches:
     """Installs the rank's files at its first lookup, and copies those that it then uses."""
 
-    def __init__(self, handoff: Handoff, rank: int, codecache: Any) -> None:
+    def __init__(self, handoff: Handoff, rank: int, codecache: Any, *, copy: bool = True) -> None:
         self._handoff, self._rank, self._codecache = handoff, rank, codecache
+        self._copies = copy
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._files: CompiledFiles | None = None  # after that lookup, for the queue's thread only
@@ -142,7 +151,7 @@ class _RankCaches:
         return library
 
     def _copy(self, path: str, read: Callable[[], bytes]) -> None:
-        files = self._files
+        files = self._files if self._copies else None
         if files is None or os.getpid() != self._pid or path.startswith(os.pardir):
             return
         self._queued = number = self._queued + 1

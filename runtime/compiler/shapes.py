@@ -27,6 +27,7 @@ from ftrain.runtime.features.patches import Patches
 
 _Table = dict[str, dict[str, dict[str, Any]]]  # by function, kind of call and input: its sizes
 _DEPTH_MAX = 3
+HANDOFF_NAME = "dynamic-sizes"  # the last rank's table, for spares that warm up
 
 
 class DynamicShapes:
@@ -35,6 +36,7 @@ class DynamicShapes:
     def __init__(self) -> None:
         self._pgo: Any = None
         self._graph: tuple[int, str] = -1, ""  # that is being traced, and its kind of call
+        self._inherited = False  # the next Session runs the graphs of a warm-up
         self._begin({})
 
     def _begin(self, restored: _Table) -> None:
@@ -46,11 +48,22 @@ class DynamicShapes:
 
     def follow(self) -> None:
         """Record for a new Session.  Creating its optimizer has imported Dynamo."""
-        self._begin({})
+        if not self._inherited:
+            self._begin({})
+        self._inherited = False
         pgo: Any = sys.modules.get("torch._dynamo.pgo")
         if self._pgo is None and pgo is not None and not missing(DYNAMIC_SHAPES):
             self._pgo = pgo
             Patches(DYNAMIC_SHAPES).wrap(pgo, "update_automatic_dynamic", self._update)
+
+    def keep_for_next_session(self) -> None:
+        """Dynamo keeps its graphs, so the next restore has to know their sizes."""
+        self._inherited = True
+
+    def reset(self) -> None:
+        """Have Dynamo trace everything again."""
+        torch.compiler.reset()
+        self._begin(self._restored)
 
     def state(self) -> bytes:
         """The table; empty if nothing was compiled."""
@@ -64,18 +77,24 @@ class DynamicShapes:
 
     def load(self, state: bytes) -> None:
         """Continue from a snapshot.  Graphs that don't belong to its step are compiled again."""
-        self._restored, self._encoded = json.loads(zlib.decompress(state)) if state else {}, None
-        if any(self._is_stale(one, call) for one, calls in self._own.items() for call in calls):
-            torch.compiler.reset()
-            self._begin(self._restored)
+        stale = self.contradicts(state)
+        self._restored, self._encoded = _decode(state), None
+        if stale:
+            self.reset()
 
-    def _is_stale(self, function: str, call: str) -> bool:
-        restored = self._restored.get(function, {}).get(call)
-        if restored is None:
-            return (function, call) in self._dynamic
-        return any(
-            restored.get(name, one) != one for name, one in self._own[function][call].items()
-        )
+    def contradicts(self, state: bytes) -> bool:
+        """Whether this process has graphs that one with that table would not have."""
+        table = _decode(state)
+        for function, calls in self._own.items():
+            for call, own in calls.items():
+                other = table.get(function, {}).get(call)
+                if other is None and (function, call) in self._dynamic:
+                    return True
+                if other is not None and any(
+                    other.get(name, one) != one for name, one in own.items()
+                ):
+                    return True
+        return False
 
     def _update(self, update: Any, tx: Any, name: str, seen: Any, **options: Any) -> Any:
         """Called for each input that Dynamo meets; returns which of its sizes are symbolic."""
@@ -131,6 +150,11 @@ class DynamicShapes:
             return {None: self._pgo.auto_unset, "dynamic": self._pgo.auto_dynamic}.get(plain, plain)
 
         return self._pgo.FrameStateSizeEntry(*map(value, fields))
+
+
+def _decode(state: bytes) -> _Table:
+    table: _Table = json.loads(zlib.decompress(state)) if state else {}
+    return table
 
 
 def _function_name(tx: Any) -> str:

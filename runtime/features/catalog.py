@@ -233,6 +233,24 @@ IN_PLACE = Feature(
     "`_end_coalescing`, to reconnect groups. `_open_zipfile_writer`, `_save`, `serialize_file` and "
     "`_tensor_to_object`, so that a discarded step saves and sends nothing",
 )
+WARM_SPARES = Feature(
+    "warming up spares",
+    (
+        "torch._dynamo.utils:CleanupManager.instance",
+        "torch._dynamo.convert_frame:FRAME_COMPILE_COUNTER",
+        "torch._guards:CompileContext.try_get",
+        "torch.distributed.tensor.debug:_clear_sharding_prop_cache",
+        "torch.distributed.tensor._redistribute:clear_redistribute_planner_cache",
+        "torch.distributed.tensor._random:_rng_tracker",
+    ),
+    "a spare starts new processes, which trace compiled code again",
+    key="warm_spares",
+    changes="With `recovery.in_place`, while a spare warms up: `open`, the functions of `os` that "
+    "change files, `_open_zipfile_writer` and `serialize_file`, to keep its files private; "
+    "`os.environ`, `ProcessGroup.rank`, `DeviceMesh.get_coordinate`, `atexit.register` and the "
+    "import of modules, to see what it leaves behind. Until its first step as a rank, "
+    "`__build_class__` and the loading of your modules, to keep traces valid. An audit hook stays",
+)
 SPIKE_VALUES = Feature(
     "reading the unscaled loss and the gradient norm",
     (

@@ -9,9 +9,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -29,10 +29,13 @@ from ftrain.runtime.in_place.set_up import Player, Recorder, read_record
 _current: InPlaceRank | None = None
 
 
-def install(context: RankContext, launcher: rank_process.Launcher) -> None:
-    """In a rank, before its script runs."""
+def install(
+    context: RankContext, launcher: rank_process.Launcher, rerun: ExitStack | None = None
+) -> InPlaceRank:
+    """In a rank, before its script runs.  ``rerun``: see :func:`.entry.before_script`."""
     global _current
-    _current = InPlaceRank(context, launcher)
+    _current = InPlaceRank(context, launcher, rerun)
+    return _current
 
 
 def installed() -> InPlaceRank | None:
@@ -41,12 +44,18 @@ def installed() -> InPlaceRank | None:
 
 
 class InPlaceRank:
-    """Lives as long as the process."""
+    """Lives as long as the process, or as one run of a spare's warm-up."""
 
-    def __init__(self, context: RankContext, launcher: rank_process.Launcher) -> None:
+    def __init__(
+        self, context: RankContext, launcher: rank_process.Launcher, rerun: ExitStack | None = None
+    ) -> None:
         formation, rank = context.formation, rank_environment().rank
         self.launcher = launcher
         self.discarding = False  # the current step's values are wrong
+        self.during_set_up = rerun or ExitStack()
+        self.after_warm_up: Callable[[Any], NoReturn] | None = None  # takes the RunState
+        self.beside_warm = False  # a rank has joined this generation from a warm-up
+        self._was_warm = rerun is not None
         is_new = formation.regroup
         self._patches = patches = Patches(IN_PLACE)  # freeing it would remove the kernels
         self._set_up: Recorder | Player | None
@@ -58,14 +67,20 @@ class InPlaceRank:
             launcher.restart(record.problem)
         else:
             self._set_up = Player(context, record, launcher.restart)
-        self.warms_up = self._set_up.record.warms_up
+        self.warms_up = self._set_up.record.warms_up or formation.warm_up
         self._origin = self._set_up.record.epoch
         self._keys: list[str] = []
         self._unconnected = formation if is_new and not formation.standby else None
         self.groups, self.router = Groups(patches, alone=is_new), Router(patches, alone=is_new)
         self.router.set_up = self._set_up_collective
         patches.wrap(torch.distributed.utils, "_sync_params_and_buffers", self._first_broadcast)
-        self._guard_files(patches)
+        self._guard_files(patches, private=formation.warm_up)
+
+    def close(self) -> None:
+        """After a run of a warm-up."""
+        self.during_set_up.close()
+        self._patches.close()
+        self.router.errors = None  # it leads to the model
 
     def obstacle(self) -> str:
         """Why the process groups can't be replaced; "" if they can."""
@@ -111,6 +126,7 @@ class InPlaceRank:
         """Returns why no new rank could take this one's place, if that is known now."""
         set_up, self._set_up, self.router.set_up = self._set_up, None, None
         assert set_up is not None
+        self.during_set_up.close()
         record, self._keys = set_up.record, self.groups.keys()
         if isinstance(set_up, Recorder):
             record.groups, record.warms_up = self._keys, warms_up
@@ -129,6 +145,7 @@ class InPlaceRank:
 
     def expect(self, formation: Formation) -> None:
         """The parked rank has its next generation."""
+        self.beside_warm = False
         if formation.regroup:
             if not self.router.alone:
                 self.discard()
@@ -146,13 +163,18 @@ class InPlaceRank:
         store = open_store(formation)
         if int(store.compare_set("ftrain/origin", "", str(self._origin))) != self._origin:
             self.launcher.restart("the record of a rank's set-up is out of date")
+        if self._was_warm:
+            store.set("ftrain/warm", "")
         meet(store, "ftrain/ready", formation.world_size)
+        self.beside_warm, self._was_warm = store.check(["ftrain/warm"]), False
         self.groups.connect(store, formation.epoch)
         self.router.alone = False
 
     # ---- what a discarded step must not do
 
-    def _guard_files(self, patches: Patches) -> None:
+    def _guard_files(self, patches: Patches, *, private: bool) -> None:
+        """``private``: the files are a warm-up's own."""
+
         def before(what: str) -> Callable[..., Any]:
             def guarded(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
                 self._require_true_step(what)
@@ -168,10 +190,16 @@ class InPlaceRank:
             if hasattr(module, "serialize_file"):
                 patches.wrap(module, "serialize_file", before("saves a safetensors file"))
 
-        patches.wrap(torch.serialization, "_open_zipfile_writer", before("calls torch.save"))
-        patches.wrap(torch.serialization, "_save", before_end_of_file)
-        patches.wrap(dist.distributed_c10d, "_tensor_to_object", before("exchanges objects"))
-        patches.when_imported("safetensors.torch", guard_safetensors)
+        patches.wrap(dist.distributed_c10d, "_tensor_to_object", self._receive_object)
+        if not private:
+            patches.wrap(torch.serialization, "_open_zipfile_writer", before("calls torch.save"))
+            patches.wrap(torch.serialization, "_save", before_end_of_file)
+            patches.when_imported("safetensors.torch", guard_safetensors)
+
+    def _receive_object(self, decode: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self.in_set_up:  # which gets recorded ones
+            self._require_true_step("exchanges objects")
+        return decode(*args, **kwargs)
 
     def _require_true_step(self, what: str) -> None:
         if self.discarding and rank_process.launcher() is not None:

@@ -162,7 +162,7 @@ class Player:
     def _wait_for_node(self, group: Any) -> None:
         """One of a node's ranks may be writing files that the others read after this call."""
         ranks = tuple(sorted(self._new_here.intersection(dist.get_process_group_ranks(group))))
-        if len(ranks) > 1:
+        if len(ranks) > 1 and not self._context.formation.warm_up:  # whose files are private
             self._meetings[ranks] += 1
             node = f"ftrain/set-up/{self._context.node}/{self._context.start_ns}"
             meet(self._store, f"{node}/{ranks}/{self._meetings[ranks]}", len(ranks))

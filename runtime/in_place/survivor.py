@@ -8,16 +8,21 @@ from __future__ import annotations
 
 import threading
 import time
+from functools import partial
 from typing import NoReturn
 
+from ftrain.comms.background import FileQueue
+from ftrain.comms.handoff import launch_handoff
 from ftrain.comms.protocol.messages import Park
 from ftrain.comms.telemetry import Word
+from ftrain.runtime.compiler.shapes import HANDOFF_NAME, SHAPES
 from ftrain.runtime.in_place.rank import InPlaceRank, installed
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import peer_failed
 from ftrain.runtime.rollback import RollbackControl
 
 _ORDER_S = 5.0  # on top of the times for noticing a lost node and for completing snapshots
+_FILES = FileQueue("ftrain-dynamic-sizes")
 
 
 class Survivor(StepObserver):
@@ -30,6 +35,7 @@ class Survivor(StepObserver):
         self._rank = rank
         self._lock = threading.Lock()
         self._answered = False
+        self._sizes = b""
         self._deadline_s = 0.0  # for the order, after the first error
 
     def ready(self) -> None:
@@ -42,6 +48,14 @@ class Survivor(StepObserver):
         if regroup and any(module.static_graph for module in self._run.ddp.modules):
             return self._rank.obstacle() or "its DDP has static_graph"
         return self._rank.obstacle() if regroup else ""
+
+    def step_ended(self, now_ns: int, collectives: int) -> None:
+        """Tell the spares when Dynamo has made other sizes dynamic."""
+        environment = self._generation.environment
+        if environment.rank == environment.world_size - 1 and SHAPES.state() != self._sizes:
+            self._sizes = SHAPES.state()
+            write = launch_handoff(environment.config).write
+            _FILES.submit(partial(write, HANDOFF_NAME, self._sizes))
 
     def before_parking(self) -> None:
         """The order may have come since the last heartbeat."""

@@ -83,6 +83,12 @@ def attached_class() -> str:
     return _first
 
 
+def forget_attached() -> None:
+    """The script is about to run again in this process, as if for the first time."""
+    global _first
+    _first = ""
+
+
 def connect(trainer: Any, adapter: TrainerAdapter, attachment: Attachment) -> _Call:
     """The function ``run(train, ...)`` to call in place of the trainer's training method."""
     global _first

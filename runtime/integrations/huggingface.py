@@ -126,7 +126,7 @@ class HuggingFaceAdapter:
             scheduler=trainer.lr_scheduler,
             total_steps=state.max_steps,
         )
-        if driver.saved is not None and args.eval_on_start:
+        if (driver.saved is not None or driver.discarding) and args.eval_on_start:
             args.eval_on_start = False
             self._patches.callback(setattr, args, "eval_on_start", True)
         control = hook(args, state, control, **more)

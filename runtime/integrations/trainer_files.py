@@ -227,6 +227,8 @@ class TrainerFiles:
         self.count, environment = count or 0, self._environment
         if environment.rank != 0 or self._folders is None or not is_on(TRAINER_FILES):
             return
+        if lifecycle.discarding:  # a spare warms up
+            return
         with contained(TRAINER_FILES):
             journal = Journal(Path(self._directory, _FOLDER), launch_of(environment))
             self._open = journal, lifecycle

@@ -278,7 +278,7 @@ class AbortRanks:
 class KeepStandby:
     """Replace this spare's standby ranks with those of ``formation``; None: with none.
 
-    Answer: ``standby_changed``.
+    Answer: ``standby_changed``, or ``warm_changed`` for a warm-up.
     """
 
     formation: Formation | None

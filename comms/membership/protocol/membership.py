@@ -27,6 +27,7 @@ to a number that changes.
   gone, and the next epoch runs in them if its plan allows.  Any obstacle leads to an ordinary stop.
 * With ``in_place``, the survivors of a failure park too, and only the other ranks get new
   processes.  A swap or drain then begins as a :class:`Move`, while the ranks still train.
+  With ``warm_spares`` too, idle spares run the script beforehand (``warm_spares.py``).
 
 :class:`InPlace` owns the state of parking and moves, and :class:`FinalSave` that of the last
 checkpoint and of handovers.  Neither changes ``hard`` or the phase.
@@ -98,6 +99,7 @@ from ftrain.comms.membership.protocol.roster import (
     places_of,
 )
 from ftrain.comms.membership.protocol.transitions import Event, Phase, after
+from ftrain.comms.membership.protocol.warm_spares import for_idle_spare, warm_nodes
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
@@ -118,6 +120,7 @@ from ftrain.comms.protocol.waits import Wait
 
 _WRITE_PAUSE_TICKS = 10  # before the end of the run is tried to be written again
 _RUNS = (NodeState.RUNNING, NodeState.DONE)
+_Told = list[tuple[NodeReport, Directive]]
 _Awaited = tuple[str, float, str]  # what, the ticks until the deadline, and its setting
 
 
@@ -157,6 +160,7 @@ class Membership:
         skips: Collection[Skip] = (),
         rewinds: tuple[Rewind, ...] = (),
         in_place: bool = False,
+        warm_spares: bool = False,
     ) -> None:
         self._nodes = nodes
         self._max_restarts = max_restarts
@@ -188,7 +192,8 @@ class Membership:
         self._blames_nodes = spares > 0 and policy.failures_max > 0
         self._need_reset: set[int] = set()  # nodes whose newest report says so
         self._vacancies = self._vacant_ticks = 0  # node ranks for which no node is in sight
-        self._in_place = InPlace(policy, enabled=in_place, resumed=self._hard.formations > 0)
+        resumed = self._hard.formations > 0
+        self._in_place = InPlace(policy, enabled=in_place, resumed=resumed, warm_spares=warm_spares)
         formation = self._hard.formation
         self._phase = Phase.RECOVERING if formation else Phase.GATHERING
         self._places: tuple[NodePlace, ...] = formation.places if formation else ()
@@ -551,7 +556,12 @@ class Membership:
         self._final.reset()
         present, last = self._roster.present(), self._hard.seats
         epoch = max(self._hard.epoch, *(r.epoch for r in present)) + 1
-        seats = assign_node_ranks(last, self._nodes, self._quarantine.admitted(self._staying()))
+        admitted = self._roster.reports(self._quarantine.admitted(self._staying()))
+        seats = assign_node_ranks(
+            last, self._nodes, [r.node for r in admitted], warm=warm_nodes(admitted)
+        )
+        able = [r.node for r in admitted if self._may_donate(r)]
+        seats = self._in_place.with_warm_spares(seats, admitted, able)
         self._places = places_of(self._roster.reports(seats))
         if changes := describe_changes(last, seats):
             self._say("info", changes, {"epoch": epoch})
@@ -587,6 +597,8 @@ class Membership:
         """The ranks start; what fails here counts like any failure."""
         if trouble := self._trouble(started=False):
             self._break(trouble)
+        elif self._restart_after_warm_failure():
+            return
         elif all(r.epoch == self._hard.epoch and r.state in _RUNS for r in self.member_reports()):
             self._enter(Event.ALL_RUN, f"generation {self._hard.epoch} runs")
         elif self._hard.stop_cause:
@@ -605,6 +617,8 @@ class Membership:
         if trouble:
             self._final.final_step = self._kept if done and self._final.enabled else 0
             self._break(trouble)
+        elif self._restart_after_warm_failure():
+            return
         elif done:
             self._finish()  # also when a stop was asked for: there is nothing left to stop
         elif self._hard.stop_cause:
@@ -728,8 +742,13 @@ class Membership:
             self._in_place.plan_move(leaving, ticks_max)
 
     def _next_seats(self) -> tuple[int, ...]:
-        admitted = self._quarantine.admitted(self._staying())
-        return assign_node_ranks(self.members, self._nodes, admitted)
+        staying = self._staying()
+        admitted, move = self._quarantine.admitted(staying), self._in_place.move
+        # A spare that stands by no longer counts as warm, and must keep the seat that it expects.
+        chosen = [place.node for place in move.standby.places] if move and move.standby else []
+        return assign_node_ranks(
+            self.members, self._nodes, admitted, warm=chosen or warm_nodes(staying)
+        )
 
     def _watch_move(self) -> bool:
         """Whether the planned move has begun."""
@@ -746,6 +765,31 @@ class Membership:
                 if not why:
                     in_place.begin_move(move, formation)
         return self._phase is not Phase.RUNNING
+
+    def _restart_after_warm_failure(self) -> bool:
+        """It is ftrain's shortcut that has failed, so this counts against no limit and no node."""
+        found = self._in_place.hear_warm_failure(self._hard.epoch, self.member_reports())
+        if found is None:
+            return False
+        node, why = found
+        text = f"all ranks restart in new processes, and no spare warms up again, because {why}"
+        self._say("warning", text, {"epoch": self._hard.epoch})
+        if self._hard.incident is None:
+            self._begin_swap(Trouble(nodes=((node, "asked for new processes"),)), why)
+        else:
+            self._hard = end_on_purpose(self._hard, self._committed.newest)
+            self._enter(Event.BROKEN, why)
+        return True
+
+    def _warming(self, told: _Told) -> _Told:
+        """``told``, with a warm-up for each spare that could take a seat."""
+        usable = set(self._quarantine.spares(self._staying(), self.members))
+        trains = self._phase is Phase.RUNNING and self._hard.snapshots and self.counted_step < 0
+        running = self._hard.formation if trains and not self._any_done() else None
+        return [
+            (r, for_idle_spare(d, r, running, self._nodes) if r.node in usable else d)
+            for r, d in told
+        ]
 
     # ------------------------------------------------------------------ failures
 
@@ -1152,6 +1196,8 @@ class Membership:
         ]
         if (move := self._in_place.move) is not None:
             told = [(r, d if r.node in members else move.directive(r.node, d)) for r, d in told]
+        if self._in_place.warms_spares and len(reports) > len(members):
+            told = self._warming(told)
         if any(r.signals for r in reports):
             told = [(r, for_leavers(d) if self._may_leave(r) else d) for r, d in told]
         if self._quarantine.policy.health_checks:

@@ -12,7 +12,8 @@
   have them all park.  Parked ranks run an ``in_place`` formation; any other order kills them.
 * A stop with ``park`` kills only the ranks that have failed, once the captures are finished.  The
   others abort their collectives and park.  Any obstacle turns it into an ordinary stop.
-* A spare keeps standby ranks for as long as its directive names them.
+* A spare keeps standby ranks for as long as its directive names them, and those of a warm-up for
+  as long as it allows them.
 * The agent persists nothing.  Each start has a new incarnation, and ``sequence`` orders reports.
 
 Only :meth:`NodeMember._enter` changes the phase, along ``TRANSITIONS``.
@@ -56,12 +57,14 @@ from ftrain.comms.protocol.messages import (
     StandbyState,
     Updates,
     VersionId,
+    WarmState,
     WriteTask,
 )
 from ftrain.comms.protocol.ready import Address, Ready
 
 _WITHDRAWN_MAX = 8  # versions named in a report
 _PREPARED_KEPT = 8  # versions named in a report as written under the present fence
+_WARM_UP = (0, -1)  # in place of a standby's epoch and first rank
 
 
 class Phase(StrEnum):
@@ -176,6 +179,7 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "earliest_step": 0,
         "lost_ranks": (),
         "obstacle": "",
+        "warm_failure": "",
         "protection": ProtectionCost(),
         "updates": Updates(),
     }
@@ -343,7 +347,7 @@ class NodeMember:
         elif wanted.order is Order.STOP:
             self._stop()
             self._check_health(wanted.health_check)
-            self._keep_standby(wanted.standby)
+            self._keep_standby(wanted.standby, keep_warm=wanted.keep_warm)
         elif self._phase in _AT_WORK and wanted.epoch == self._epoch:
             if wanted.order in (Order.PAUSE, Order.STOP_AT) and not self._holding:
                 self._holding = True
@@ -381,12 +385,15 @@ class NodeMember:
     def _refuse_parking(self, why: str) -> None:
         self._tell_now(can_park=False, obstacle=self._report.obstacle or why)
 
-    def _keep_standby(self, formation: Formation | None) -> None:
+    def _keep_standby(self, formation: Formation | None, *, keep_warm: bool) -> None:
         usable = formation if self._phase in _AT_REST and self._is_mine(formation) else None
         wanted = None if usable is None else (usable.epoch, self._first_rank(usable))
+        warm = WarmState(usable.world_size) if usable is not None and usable.warm_up else None
+        if warm is not None or (usable is None and keep_warm and self._standby == _WARM_UP):
+            wanted = _WARM_UP
         if wanted != self._standby:
             self._standby = wanted
-            self._tell(standby=None)
+            self._tell(standby=None, warm=warm)
             self._effects.append(KeepStandby(usable))
 
     def _first_rank(self, formation: Formation) -> int:
@@ -411,7 +418,7 @@ class NodeMember:
         self._holding, self._stop_step = False, -1
         version = wanted.formation.restore.version
         step = 0 if version is None else version.step
-        self._tell(epoch=self._epoch, standby=None, **_NOTHING_YET)
+        self._tell(epoch=self._epoch, standby=None, warm=None, **_NOTHING_YET)
         # What the epoch before left is known; of many ranks it would be most of each report.
         self._tell(step=step, step_max=step, kept_max=step, held=(), parity=(), can_park=True)
         self._effects.append(ForkRanks(wanted.formation))
@@ -535,6 +542,17 @@ class NodeMember:
         """The standby ranks are ready, or have failed."""
         if (state.epoch, state.first_rank) == self._standby:
             self._tell_now(standby=state)
+
+    def warm_changed(self, state: WarmState | None) -> None:
+        """The warm-up has ended.  None: its processes were killed, and it may be repeated."""
+        if self._standby == _WARM_UP:
+            self._standby = None if state is None else _WARM_UP
+            self._tell_now(warm=state)
+
+    def warm_failed(self, epoch: int, why: str) -> None:
+        """A rank has found that a warm one may be wrong, and waits to be killed."""
+        if epoch == self._epoch:
+            self._tell_now(warm_failure=self._report.warm_failure or why)
 
     def captures_finished(
         self, epoch: int, held: Sequence[Held], parity: Sequence[HeldParity] = ()

@@ -7,7 +7,7 @@ not know of parked ranks orders an ordinary stop, which kills them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from ftrain.comms.membership.protocol.effects import Form, ParkedRanks
@@ -17,6 +17,7 @@ from ftrain.comms.membership.protocol.quarantine import Quarantined, QuarantineP
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.roster import Roster, Trouble, is_at_rest, places_of
 from ftrain.comms.membership.protocol.transitions import Event, Phase
+from ftrain.comms.membership.protocol.warm_spares import moved_to_warm_spares, warm_nodes
 from ftrain.comms.protocol.messages import (
     Directive,
     FailureKind,
@@ -132,13 +133,22 @@ class InPlace:
     A rollback parks all ranks by default.  Only if ``enabled`` do new ranks join parked ones.
     """
 
-    def __init__(self, policy: QuarantinePolicy, *, enabled: bool, resumed: bool) -> None:
+    def __init__(
+        self, policy: QuarantinePolicy, *, enabled: bool, resumed: bool, warm_spares: bool = False
+    ) -> None:
         self.enabled = enabled
+        self._warm_spares = warm_spares
         self.parking: Parking | None = None  # until the next epoch runs
         self.move: Move | None = None  # likewise
         self._fallback = _NEW_COORDINATOR if resumed else ""  # why this recovery is not in place
         self._refused = ""  # why no new rank can join parked ones, so that none tries again
         self._policy = policy
+
+    @property
+    def warms_spares(self) -> bool:
+        """Whether idle spares should warm up."""
+        usable = self.enabled and not (self._refused or self._policy.health_checks)
+        return usable and self._warm_spares
 
     def tick(self) -> None:
         """One unit of logical time has passed."""
@@ -225,6 +235,32 @@ class InPlace:
         if refusal:
             self._fallback = self._refused = refusal
         return refusal
+
+    def hear_warm_failure(
+        self, epoch: int, members: Sequence[NodeReport]
+    ) -> tuple[int, str] | None:
+        """A node that says why warm ranks may be wrong.  No spare warms up again then."""
+        for report in members:
+            if report.epoch == epoch and report.warm_failure:
+                self._warm_spares, self._fallback = False, report.warm_failure
+                return report.node, report.warm_failure
+        return None
+
+    def with_warm_spares(
+        self, seats: tuple[int, ...], admitted: Sequence[NodeReport], donors: Collection[int]
+    ) -> tuple[int, ...]:
+        """``seats`` after a failure, with warm spares where they are faster than new processes."""
+        parking = self.parking if isinstance(self.parking, SurvivorParking) else None
+        parked = parking.parked(admitted) if parking is not None else None
+        if parked is None or not self.warms_spares:
+            return seats
+        seated = [r for r in admitted if r.node in seats and not (r.warm and r.warm.ready)]
+        failed = [r for r in seated if r.node not in parked.nodes or r.lost_ranks]
+        if parked.nodes <= {report.node for report in failed}:
+            return seats  # no rank would be left to join
+        empty = [r.node for r in failed if not (r.held or r.parity or r.node in parked.nodes)]
+        movable = [report.node for report in failed if report.node in donors]
+        return moved_to_warm_spares(seats, warm_nodes(admitted), empty, movable)
 
     def plan_move(self, leaving: Trouble, ticks_max: int) -> None:
         """Replace these nodes too, once their spares are ready or after ``ticks_max``."""
