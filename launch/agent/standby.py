@@ -148,12 +148,11 @@ class StandbyRanks:
 
     def _report_warm(self, group: RankGroup) -> None:
         slowest = RankWarm(*map(max, zip(*map(astuple, self._warm.values()), strict=True)))
-        text = (
-            f"this spare is warm: a start takes {slowest.warm_s:.1f} s, not {slowest.cold_s:.1f} s"
-        )
+        text = f"this spare is warm, and starts in {slowest.warm_s:.1f} s"
+        text += f" instead of {slowest.cold_s:.1f} s"
         if slowest.repeated_traces:
             text += f"; {slowest.repeated_traces} of {slowest.traces} traces are made again"
-        self._notify("spare_warm", text, **asdict(slowest))
+        self._notify("spare_warm", text, node=group.formation.places[-1].node, **asdict(slowest))
         saves_s = slowest.cold_s - slowest.warm_s - slowest.fetch_s
         self._on_state(WarmState(group.formation.world_size, ready=True, saves_s=saves_s))
 

@@ -272,6 +272,7 @@ class QuarantineEvent(TextEvent, frozen=True, kw_only=True, tag="quarantine"):
 class SpareWarmData(Struct, frozen=True):
     """Payload of :class:`SpareWarmEvent`, for the spare's slowest rank."""
 
+    node: int
     cold_s: float  # from the script's start to the end of a few updates, in a new process
     warm_s: float  # the same when it runs again
     fetch_s: float  # estimated, for its state to come from another node

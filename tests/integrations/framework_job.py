@@ -16,12 +16,28 @@ RANK = int(os.environ["RANK"])
 LOADS = []
 WITH_FTRAIN = sys.argv[1:] != ["plain"]
 LEFT_OUT = () if WITH_FTRAIN else OPTIONS.get("left_out", ())  # what ftrain is expected to skip
+if OPTIONS.get("warm"):
+    print("process", os.getpid())
 
 
 def wait_until_running():
     """The coordinator falls back to a restart until it knows that every rank has stepped."""
     while re.findall(r'"phase":"(\w+)"', Path("run/events.jsonl").read_text())[-1] != "running":
         time.sleep(0.005)
+
+
+def wait_for_a_warm_spare():
+    """Each formation but the first has used one."""
+    import ftrain
+    from ftrain.comms.protocol.phases import Phase
+    from ftrain.runtime.session import _current
+
+    with _current().in_phase(Phase.DECLARED), ftrain.allow_idle():
+        while (log := Path("run/events.jsonl").read_text()).count(
+            '"kind":"spare_warm"'
+        ) < log.count('"kind":"formation"'):
+            assert "can't warm up" not in log
+            time.sleep(0.1)
 
 
 def drain():
@@ -57,10 +73,15 @@ def at(place, number):
     if [place, number] in OPTIONS.get("kills", ()):
         if OPTIONS.get("in_place"):
             wait_until_running()
+        if [place, number] in OPTIONS.get("warm", ()):
+            wait_for_a_warm_spare()
         marker.touch()
         if [place, number] == OPTIONS.get("drain"):
             drain()
             return
+        if [place, number] in OPTIONS.get("warm", ()):
+            os.kill(os.getppid(), signal.SIGKILL)
+            time.sleep(300)
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -1,6 +1,7 @@
 """Runs in_place_job.py and survivors_job.py under torchrun and under ``ftrain launch``."""
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from launching import launched, rows
 
 SOURCE = Path(__file__).with_name("in_place_job.py").read_text()
 SURVIVORS = Path(__file__).with_name("survivors_job.py").read_text()
+MODULE = Path(__file__).with_name("survivors_module.py")
 IN_PLACE = ("recovery.in_place=true", "detection.node_failures_max=0", "launch.drain=true")
 
 
@@ -26,6 +28,7 @@ def results(folder, ranks):
 def plain_pytorch(folder, ranks, source=SOURCE, **options):
     folder.mkdir(exist_ok=True)
     (folder / "options.json").write_text(json.dumps(options))
+    shutil.copy(MODULE, folder)
     (folder / "train.py").write_text(source)
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"]
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
@@ -38,6 +41,7 @@ def plain_pytorch(folder, ranks, source=SOURCE, **options):
 
 def disturbed(folder, *tokens, source=SOURCE, checks=None, **options):
     (folder / "options.json").write_text(json.dumps(options))
+    shutil.copy(MODULE, folder)
     update_steps = options.get("accumulate", 1)
     return launched(folder, source, *tokens, checks=checks, update_steps=update_steps)
 
@@ -65,3 +69,12 @@ def assert_undisturbed(launch, ranks, **options):
 
 def incidents(launch):
     return launch.events("incident")
+
+
+def from_warm_spares(launch, ranks):
+    """For each of a rank's processes: None, or if it has warmed up, the graphs that it traced."""
+    logs = launch.run_dir.glob("logs/*/*/*/warm-up-*/stdout.log")
+    warm = {int(word) for log in logs for word in log.read_text().split() if word.isdigit()}
+    traced = recorded(launch.folder, "traced", ranks)
+    by_process = ({row["pid"]: row["graphs"] for row in own} for own in traced)
+    return [[n if pid in warm else None for pid, n in own.items()] for own in by_process]

@@ -6,6 +6,7 @@ Without ``faults`` it is plain PyTorch, the reference.
 import gc
 import hashlib
 import json
+import logging
 import math
 import os
 import re
@@ -16,7 +17,9 @@ from datetime import timedelta
 from pathlib import Path
 
 import torch
+import torch._dynamo
 import torch.distributed as dist
+from survivors_module import RANK, Middle
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -24,7 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 OPTIONS = json.loads(Path("options.json").read_text())
-RANK, STEPS, BATCHES = int(os.environ["RANK"]), OPTIONS["steps"], 10
+STEPS, BATCHES = OPTIONS["steps"], 10
 GPU = OPTIONS.get("backend", "gloo") != "gloo"
 BUCKET_MB = None if OPTIONS.get("compiled") else 1e-4  # the compiler refuses small ones
 DEVICE = torch.device("cuda", RANK) if GPU else torch.device("cpu")
@@ -36,7 +39,7 @@ def record(what, **values):
 
 
 def network():
-    layers = nn.Linear(4, 8), nn.Dropout(), nn.Linear(8, 8), nn.Linear(8, 1)
+    layers = nn.Linear(4, 8), nn.Dropout(), Middle(8, 8), nn.Linear(8, 1)
     made = nn.Sequential(*layers).to(DEVICE)
     if OPTIONS.get("compiled"):
         made[2].compile(backend="aot_eager")
@@ -73,6 +76,27 @@ def wait_until_running():
         time.sleep(0.005)
 
 
+def graphs():
+    return torch._dynamo.utils.counters["stats"]["unique_graphs"]
+
+
+def wait_for_a_spare():
+    """Until one is warm, or has said why not."""
+    with session.phase("warm-up"), ftrain.allow_idle():
+        while True:
+            warm = set()
+            for event in map(json.loads, Path("run/events.jsonl").read_text().split("\n")[:-1]):
+                if event["kind"] == "spare_warm":
+                    warm.add(event["data"]["node"])
+                elif event["kind"] == "formation":
+                    warm -= {place["node"] for place in event["formation"]["places"]}
+                elif "can't warm up" in event.get("text", ""):
+                    return
+            if warm:
+                return
+            time.sleep(0.1)
+
+
 def wait_for_the_move(step):
     """A drained node has to train on to a snapshot first."""
     from ftrain.comms.environment import launch_context
@@ -96,6 +120,8 @@ def disturb(step, name):
     if fault.get("rank") != RANK or fault.get("in", "ddp") != name or not once(step):
         return
     wait_until_running()
+    if fault.get("warm"):
+        wait_for_a_spare()
     if fault.get("again"):
         Path("kill-the-next-set-up").touch()
     if fault["kind"] == "raise":
@@ -125,10 +151,14 @@ def train():
         if step in OPTIONS.get("saves", ()):
             torch.save(loss, f"loss-{step}-{RANK}.pt")
         record("discarded" if session.discarding else "loss", step=step, loss=loss)
+        record("traced", graphs=graphs() - earlier_graphs)
         if step in OPTIONS.get("measured", ()):
             record("resources", **resources())
 
 
+print("process", os.getpid())
+logging.getLogger("job").info("rank %d sets up", RANK)
+earlier_graphs = graphs()
 if GPU:
     torch.cuda.set_device(DEVICE)
 dist.init_process_group(OPTIONS.get("backend", "gloo"), device_id=DEVICE if GPU else None)
@@ -146,6 +176,8 @@ dist.broadcast_object_list(shared)
 dist.all_gather_object(pids, f"{os.getpid():010}")
 dist.barrier()
 scale = shared[0] + frozen_sum / 100
+if OPTIONS.get("hides_rank"):  # in a library that never asks for it
+    scale += vars(math).setdefault("rank", RANK)
 dataset = TensorDataset(torch.randn(2 * BATCHES * world, 4))
 sampler = DistributedSampler(dataset)
 loader = DataLoader(dataset, 2, sampler=sampler)

@@ -1,7 +1,15 @@
 """With recovery.in_place, only the ranks that have failed or moved get new processes."""
 
 import pytest
-from in_place_runs import assert_undisturbed, recorded, surviving
+from in_place_runs import (
+    SURVIVORS,
+    assert_undisturbed,
+    from_warm_spares,
+    plain_pytorch,
+    recorded,
+    results,
+    surviving,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -9,9 +17,9 @@ pytestmark = pytest.mark.slow
 def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
     """Each failure comes at least one update after a snapshot."""
     faults = {
-        8: {"rank": 1, "kind": "SIGKILL"},  # in the middle of an update
-        15: {"rank": 0, "kind": "SIGKILL", "in": "fsdp"},
-        17: {"rank": 2, "kind": "drain"},
+        8: {"rank": 1, "kind": "node", "warm": True},  # in the middle of an update
+        15: {"rank": 0, "kind": "SIGKILL", "in": "fsdp", "warm": True},
+        17: {"rank": 2, "kind": "drain", "warm": True},
         27: {"rank": 1, "kind": "SIGSTOP"},
         33: {"rank": 0, "kind": "node"},
         39: {"rank": 2, "kind": "raise", "in": "fsdp"},
@@ -28,9 +36,42 @@ def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
         assert found[2]["check_reason"].endswith("other values are the same")
         assert "did not save" not in launch.shown
     assert [len(own) for own in recorded(tmp_path, "set up", 3)] == [3, 3, 3]
+    graphs = from_warm_spares(launch, 3)
+    assert (graphs[1][1], graphs[2][1]) == (0, 0)
+    saves = launch.events("spare_warm")[1]["data"]
+    moves = saves["cold_s"] - saves["warm_s"] - saves["fetch_s"] >= 1
+    assert graphs[0][1] == (0 if moves else None)
     warm_up = [row["step"] for row in recorded(tmp_path, "discarded", 3)[2]]
     assert 1 in warm_up
     assert_undisturbed(launch, 3, **options)
+
+
+def test_a_warm_spare_replaces_either_node_and_writes_none_of_the_files(tmp_path):
+    faults = {
+        step: {"rank": rank, "kind": "node", "warm": True} for step, rank in ((5, 0), (11, 3))
+    }
+    tokens = "--local-nodes=2", "--nproc-per-node=2", "--spares=1"
+    with surviving(tmp_path, *tokens, faults=faults, checks="exact", steps=14) as launch:
+        assert launch.wait(280) == 0
+        assert [one["new_ranks"] for one in launch.events("incident")] == [[0, 1], [2, 3]]
+    assert from_warm_spares(launch, 4) == [[None, 0]] * 4
+    for rank in range(4):
+        assert (tmp_path / f"log{rank}.txt").read_text() == f"rank {rank} sets up\n" * 2
+    assert_undisturbed(launch, 4, steps=14)
+
+
+def test_a_warm_rank_that_computes_something_else_gets_a_new_process(tmp_path):
+    faults = {5: {"rank": 0, "kind": "node", "warm": True}, 11: {"rank": 1, "kind": "node"}}
+    options = {"steps": 14, "hides_rank": True}
+    tokens = "--local-nodes=2", "--spares=1"
+    with surviving(tmp_path, *tokens, faults=faults, checks="exact", **options) as launch:
+        assert launch.wait(280) == 0
+        *_, anew, later = launch.events("incident")
+        assert anew["fallback"].endswith("differs after a warm spare has joined")
+        assert later["new_ranks"] == [1]
+        assert "no spare warms up again" in launch.shown
+    assert from_warm_spares(launch, 2)[1][-1] is None
+    assert results(tmp_path, 2) == plain_pytorch(tmp_path / "plain", 2, SURVIVORS, **options)
 
 
 @pytest.mark.parametrize("kills", [8, pytest.param(20, marks=pytest.mark.soak)])

@@ -61,7 +61,6 @@ from ftrain.comms.membership.protocol.effects import (
 from ftrain.comms.membership.protocol.flush import CheckpointCommit, due
 from ftrain.comms.membership.protocol.handover import TRIES
 from ftrain.comms.membership.protocol.node_ranks import (
-    assign_node_ranks,
     describe_changes,
     vacant_node_ranks,
 )
@@ -99,7 +98,7 @@ from ftrain.comms.membership.protocol.roster import (
     places_of,
 )
 from ftrain.comms.membership.protocol.transitions import Event, Phase, after
-from ftrain.comms.membership.protocol.warm_spares import for_idle_spare, warm_nodes
+from ftrain.comms.membership.protocol.warm_spares import for_idle_spare
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
@@ -557,9 +556,7 @@ class Membership:
         present, last = self._roster.present(), self._hard.seats
         epoch = max(self._hard.epoch, *(r.epoch for r in present)) + 1
         admitted = self._roster.reports(self._quarantine.admitted(self._staying()))
-        seats = assign_node_ranks(
-            last, self._nodes, [r.node for r in admitted], warm=warm_nodes(admitted)
-        )
+        seats = self._in_place.assign(last, self._nodes, admitted)
         able = [r.node for r in admitted if self._may_donate(r)]
         seats = self._in_place.with_warm_spares(seats, admitted, able)
         self._places = places_of(self._roster.reports(seats))
@@ -742,13 +739,8 @@ class Membership:
             self._in_place.plan_move(leaving, ticks_max)
 
     def _next_seats(self) -> tuple[int, ...]:
-        staying = self._staying()
-        admitted, move = self._quarantine.admitted(staying), self._in_place.move
-        # A spare that stands by no longer counts as warm, and must keep the seat that it expects.
-        chosen = [place.node for place in move.standby.places] if move and move.standby else []
-        return assign_node_ranks(
-            self.members, self._nodes, admitted, warm=chosen or warm_nodes(staying)
-        )
+        admitted = self._roster.reports(self._quarantine.admitted(self._staying()))
+        return self._in_place.assign(self.members, self._nodes, admitted)
 
     def _watch_move(self) -> bool:
         """Whether the planned move has begun."""

@@ -16,17 +16,17 @@ def assign_node_ranks(
     seats: int,
     present: Collection[int],
     expected: Collection[int] = (),
-    warm: Collection[int] = (),
+    first: Collection[int] = (),
 ) -> tuple[int, ...]:
     """The node of each seat, in the order of ranks; ``NOBODY`` where there is none.
 
     ``last``: who had them in the last formation; empty before the first one, when the nodes with
     the lowest numbers have a right to them.  ``present``: nodes that can take one.  The seat of a
-    node that is ``expected`` to be present soon is kept free for it.  ``warm`` spares come first.
+    node that is ``expected`` to be present soon is kept free for it.  Spares among ``first`` are preferred.
     """
     owners = tuple(last) or tuple(range(seats))
     present, expected = set(present), set(expected)
-    spares = iter(sorted(present.difference(owners), key=lambda node: (node not in warm, node)))
+    spares = iter(sorted(present.difference(owners), key=lambda node: (node not in first, node)))
     taken = []
     for owner in owners:
         if owner not in present:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from ftrain.comms.membership.protocol.effects import Form, ParkedRanks
 from ftrain.comms.membership.protocol.moves import Move
-from ftrain.comms.membership.protocol.node_ranks import NOBODY
+from ftrain.comms.membership.protocol.node_ranks import NOBODY, assign_node_ranks
 from ftrain.comms.membership.protocol.quarantine import Quarantined, QuarantinePolicy
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.roster import Roster, Trouble, is_at_rest, places_of
@@ -245,6 +245,14 @@ class InPlace:
                 self._warm_spares, self._fallback = False, report.warm_failure
                 return report.node, report.warm_failure
         return None
+
+    def assign(
+        self, last: Sequence[int], seats: int, admitted: Sequence[NodeReport]
+    ) -> tuple[int, ...]:
+        """The node of each seat.  Spares that stand by come first, or else the warm ones."""
+        standby = self.move.standby if self.move is not None else None
+        first = [place.node for place in standby.places] if standby else warm_nodes(admitted)
+        return assign_node_ranks(last, seats, [report.node for report in admitted], first=first)
 
     def with_warm_spares(
         self, seats: tuple[int, ...], admitted: Sequence[NodeReport], donors: Collection[int]
