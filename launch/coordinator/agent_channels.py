@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, KeysView
+from collections import Counter
+from collections.abc import Callable, Iterator, KeysView
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
@@ -69,3 +70,26 @@ class AgentChannels:
         if known is None or (known[0] is not directive and known[0] != directive):
             known = self._encoded[large] = directive, wire.encode(directive)
         return known[1]
+
+
+class HostConnections:
+    """Notices a host that was killed as a whole, so that no supervisor reports its agent's end."""
+
+    def __init__(self, on_disconnected: Callable[[int], None]) -> None:
+        self._on_disconnected = on_disconnected
+        self._open: Counter[int] = Counter()
+        self._supervised: set[int] = set()  # nodes with a supervisor of their own
+
+    @contextmanager
+    def counted(self, channel: Channel) -> Iterator[None]:
+        """Around the life of an agent's or a supervisor's connection."""
+        node = channel.peer.node
+        self._open[node] += 1
+        if channel.peer.role == "front":
+            self._supervised.add(node)
+        try:
+            yield
+        finally:
+            self._open[node] -= 1
+            if not self._open[node] and node in self._supervised:
+                self._on_disconnected(node)

@@ -48,6 +48,7 @@ from ftrain.comms.membership.protocol.elastic import ElasticMembership
 from ftrain.comms.membership.protocol.leadership import LeaderGuard
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.records import EXIT_FORCED, MembershipHard
+from ftrain.comms.membership.protocol.roster import Disconnected
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.process import allow_many_descriptors, die_with_parent, ignore_stop_signals
 from ftrain.comms.protocol.messages import (
@@ -93,7 +94,7 @@ from ftrain.launch.common.joining import arguments_warning, join_request, leave_
 from ftrain.launch.common.notifications import EventNotifications, Run
 from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.common.upload_orders import UploadHeartbeat, UploadResult
-from ftrain.launch.coordinator.agent_channels import AgentChannels
+from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
 from ftrain.launch.coordinator.checked_incidents import CheckedIncidents
 from ftrain.launch.coordinator.checkpoint_interval import History, JobInterval, advise
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
@@ -202,7 +203,8 @@ class Coordinator:
         self._store_requests = StoreRequests(self._guard.send)
         self._diagnosis, self._repair, self._hardware = self._make_diagnosis()
         self._agents = AgentChannels()
-        self._inbox: list[NodeReport | NodeGone | StopRequest] = []
+        self._host_connections = HostConnections(self._host_disconnected)
+        self._inbox: list[NodeReport | NodeGone | StopRequest | Disconnected] = []
         self._lost_stages: dict[int, tuple[LostStage, ...]] = {}  # of each handover, by fence
         self._save_requested, self._publishing = False, asyncio.Lock()
         self._next_batch: asyncio.TimerHandle | None = None
@@ -680,14 +682,20 @@ class Coordinator:
     # ------------------------------------------------------------------ connections
 
     async def _handle(self, channel: Channel) -> None:
-        if channel.peer.role == "agent":
-            await self._handle_agent(channel)
-        elif channel.peer.role in ("front", "cli"):
+        if channel.peer.role in ("agent", "front"):
+            with self._host_connections.counted(channel):
+                is_agent = channel.peer.role == "agent"
+                await (self._handle_agent if is_agent else self._handle_watcher)(channel)
+        elif channel.peer.role == "cli":
             await self._handle_watcher(channel)
         elif channel.peer.role == "rendezvous":
             await self._hosts.assign(channel)
         else:
             raise RemoteProtocolError(f"a {channel.peer.role} has no business with the coordinator")
+
+    def _host_disconnected(self, node: int) -> None:
+        self._inbox.append(Disconnected(node))  # behind its last reports
+        self._schedule_batch()
 
     async def _handle_agent(self, channel: Channel) -> None:
         node = channel.peer.node

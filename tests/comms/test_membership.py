@@ -14,6 +14,7 @@ from ftrain.comms.membership.protocol.effects import (
     Publish,
 )
 from ftrain.comms.membership.protocol.records import MembershipHard
+from ftrain.comms.membership.protocol.roster import Disconnected
 from ftrain.comms.membership.protocol.transitions import Event, Phase
 from ftrain.comms.protocol.messages import (
     Formation,
@@ -81,6 +82,19 @@ def test_a_lost_node_explains_what_its_peers_said_first(how: str) -> None:
     why = "it is silent for longer than its lease" if how == "silent" else "SIGKILL"
     assert job.effects[0].cause == f"node 1 was lost: {why}"
     assert [f.cause for f in job.effects[0].failures] == [GLOO]  # kept, but not told
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_a_host_that_has_closed_its_connections_gets_a_short_lease(reconnects) -> None:
+    job, _ = running()
+    job.give(Disconnected(1))
+    if reconnects:
+        job.say(1)
+    for _ in range(LEASE // 2):
+        job.say(0)
+        job.tick()
+    lost = "node 1 was lost: its connections were closed"
+    assert (job.machine.phase is Phase.RUNNING) if reconnects else (job.machine.reason == lost)
 
 
 def test_a_signal_explains_what_its_peers_said_first() -> None:

@@ -263,7 +263,7 @@ class Cluster:
             case Form():
                 seats = tuple(p.node for p in effect.places)
                 self.checkers.epoch_granted(effect.epoch, set(seats))
-                self.checkers.seats_given(self.seats, seats, self.hardware.eligible(effect))
+                self.checkers.seats_given(self.seats, seats, self._keep_their_seats(effect))
                 slow = self.rng.randint(5, 40) if self.now < self.slow_disk_until else -1
                 self.delivered["slow disk"] += slow > 0
                 self.later(
@@ -530,6 +530,9 @@ class Cluster:
         if victims:
             self.delivered["rank raises"] += 1
             node.kill(victims[0].rank, "exception", "ValueError: bad shape")
+
+    def _keep_their_seats(self, form: Form) -> set[int]:
+        return self.hardware.eligible(form)
 
     def _fault_node_dies(self, fault: Fault, node: SimNode) -> None:
         if node.life.alive:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 from functools import partial
+from unittest import mock
 
 from sim_checkers import demand
 from sim_cluster import Machines
@@ -19,6 +20,7 @@ from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw_steering
 
 from ftrain.comms.membership.protocol.effects import AbortRanks, Form, Incident, KeepStandby
 from ftrain.comms.membership.protocol.elastic import ElasticMembership, ElasticPolicy
+from ftrain.comms.membership.protocol.roster import Disconnected
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
     FailureKind,
@@ -28,6 +30,7 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
     StandbyState,
     VersionId,
+    WarmState,
 )
 
 _SET_UP_TICKS = 6
@@ -50,6 +53,8 @@ class InPlaceNode(ParkingNode):
     setting_up: frozenset[int] = frozenset()  # new ranks that had no standby
     standby: Formation | None = None
     standby_ready = False
+    warm_up: Formation | None = None
+    warm = was_warm = False  # the latter: its present ranks
 
     @property
     def regroups(self) -> bool:
@@ -64,7 +69,12 @@ class InPlaceNode(ParkingNode):
                 for rank in failed:
                     if rank in self.ranks:
                         self.ranks[rank].killed = True
+            case KeepStandby(formation) if formation is not None and formation.warm_up:
+                demand(not (self.parked or self.alive_ranks()), f"node {self.number} is not idle")
+                self.standby, self.standby_ready = None, False
+                self._warm_up(formation)
             case KeepStandby(formation):
+                self.warm_up, self.warm = None, False
                 self.standby, self.standby_ready = formation, False
                 if formation is not None:
                     idle = not (self.parked or self.alive_ranks())
@@ -72,6 +82,18 @@ class InPlaceNode(ParkingNode):
                     self._set_up_standby(formation)
             case _:
                 super()._perform(effect)
+
+    def _warm_up(self, formation: Formation) -> None:
+        def end() -> None:
+            if self.warm_up is formation:
+                self.warm = True
+                self.cluster.delivered["warmed up"] += 1
+                self.member.warm_changed(
+                    WarmState(formation.world_size, True, self.cluster.saves_s)
+                )
+
+        self.warm_up, self.warm = formation, False
+        self.cluster.later(self.life, end, self.driver.pump, _SET_UP_TICKS)
 
     def _set_up_standby(self, formation: Formation) -> None:
         def end() -> None:
@@ -98,7 +120,11 @@ class InPlaceNode(ParkingNode):
         mine, node = self._ranks_in(formation), f"node {self.number}"
         demand(not self.alive_ranks(), f"{node} forks beside ranks of an earlier generation")
         warm = self.standby_ready and self._ranks_in(self.standby) == mine
-        self.standby, self.standby_ready = None, False
+        self.was_warm = self.warm and formation.regroup
+        if self.was_warm:
+            demand(self.warm_up.world_size == formation.world_size, f"{node} is warm for others")
+            self.cluster.delivered["warm spare adopted"] += 1
+        self.standby, self.standby_ready, self.warm_up, self.warm = None, False, None, False
         self.lost = self.setting_up = frozenset()
         if not formation.regroup:
             needs_groups = formation.in_place and self.told_to_park != Park.ROLLBACK
@@ -117,12 +143,14 @@ class InPlaceNode(ParkingNode):
             demand(step >= self.earliest_step, f"step {step} can't be restored in place")
         if warm:
             self.cluster.delivered["standby adopted"] += 1
-        else:
+        elif not self.was_warm:
             self.setting_up = frozenset(mine) - kept
 
     def _restore(self, rank: SimRank, formation: Formation) -> None:
         restore = partial(super()._restore, rank, formation)
-        if rank.rank not in self.setting_up:
+        if self.was_warm and self.cluster.take("warm_rank_differs"):
+            self.member.warm_failed(formation.epoch, "a warm rank differs")
+        elif rank.rank not in self.setting_up:
             restore()
         elif self.cluster.take("refuses_to_join"):
             self.member.cannot_park(formation.epoch, "its set-up calls other collectives")
@@ -164,10 +192,11 @@ class InPlaceCluster(ParkingCluster):
     node_class = InPlaceNode
 
     def __init__(self, schedule: Schedule, machines: Machines) -> None:
+        self.saves_s = schedule.options.warm_saves_s
         self.continued: dict[int, int] = {}  # generation -> that of its parked ranks
         self._pending: list[Fault] = []
         self._forms: dict[int, Form] = {}
-        in_place = partial(machines.membership, in_place=True)
+        in_place = partial(machines.membership, in_place=True, warm_spares=self.saves_s is not None)
         super().__init__(schedule, replace(machines, membership=in_place))
 
     @property
@@ -227,6 +256,18 @@ class InPlaceCluster(ParkingCluster):
             self._check_incident(effect)
         super()._perform(effect)
 
+    def _keep_their_seats(self, form: Form) -> set[int]:
+        """But for a node that needs new processes, and leaves all its snapshots to a warm spare."""
+        reports, parked = {report.node: report for report in form.reports}, form.parked
+        moved = {
+            old
+            for old, new in zip(self.seats, form.places, strict=False)
+            if form.regroup and old in reports and (warm := reports[new.node].warm) and warm.ready
+            if old not in parked.nodes or reports[old].lost_ranks
+            if not reports[old].held or (old in form.held and warm.saves_s >= 1)
+        }
+        return super()._keep_their_seats(form) - moved
+
     def _check_kept(self, form: Form) -> None:
         before = form.parked.formation
         reports = [report for report in form.reports if report.epoch == before.epoch]
@@ -274,11 +315,28 @@ class InPlaceCluster(ParkingCluster):
                 spare.report_standby("the standby ended")
                 spare.driver.pump()
 
+    def _fault_warm_dies(self, fault: Fault, node: InPlaceNode) -> None:
+        for spare in self.nodes:
+            if spare.life.alive and spare.warm_up is not None:
+                self.delivered["warm spare dies"] += 1
+                spare.warm_up, spare.warm = None, False
+                spare.member.warm_changed(None)
+                spare.driver.pump()
+
+    def _fault_host_dies(self, fault: Fault, node: InPlaceNode) -> None:
+        """With its supervisor, so only the closed connections tell."""
+        with mock.patch.object(self, "_tell_gone"):
+            self._fault_node_dies(fault, node)
+        self._fault_connections_reset(fault, node)
+
+    def _fault_connections_reset(self, fault: Fault, node: InPlaceNode) -> None:
+        self.network.send(self.now, "front", "coordinator", Disconnected(node.number))
+
     def _fault_slow_standby(self, fault: Fault, node: InPlaceNode) -> None:
         self.hardware.add(fault, 0)
 
     _fault_slow_abort = ParkingCluster._break_hardware
-    _fault_refuses_to_join = ParkingCluster._arm
+    _fault_refuses_to_join = _fault_warm_rank_differs = ParkingCluster._arm
 
 
 class _ElasticNode(ElasticNode, InPlaceNode):
@@ -299,6 +357,7 @@ _SECOND = (
     *_FIRST,
     *("parked_dies", "vetoes", "new_epoch_of_data", "bad_state", "replicas_differ", "stuck"),
     *("standby_dies", "slow_standby", "slow_abort", "refuses_to_join", "smp_dies", "cut_smp"),
+    *("warm_dies", "warm_rank_differs", "host_dies", "connections_reset"),
     *("coordinator_dies", "coordinator_dies", "stop", "delay", "replay", "form_fails", "stall"),
 )
 
@@ -310,6 +369,7 @@ def draw_in_place(seed: int) -> tuple[Schedule, ElasticPolicy | None]:
     policy = replace(drawn.options.quarantine, health_checks=rng.random() < 0.05)
     options = replace(drawn.options, quarantine=policy, spares=rng.choice((0, 1, 1, 2)))
     options = replace(options, drain_ticks=3, work_ticks_max=min(3, options.work_ticks_max))
+    options = replace(options, warm_saves_s=(None, 0.0, 5.0)[seed % 3])
     faults = [fault for fault in drawn.faults if rng.random() < 0.15]
 
     def fault(at: int, kind: str) -> Fault:

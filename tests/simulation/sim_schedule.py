@@ -31,6 +31,7 @@ class Options:
     evaluate_ticks: int = 0  # between a rank's last boundary and its end
     quarantine: QuarantinePolicy = field(default_factory=QuarantinePolicy)
     drain_ticks: int = -1
+    warm_saves_s: float | None = None  # what a move to a warm spare saves; None: none warms up
     fan_out: int = 0  # of the snapshot managers' tree; 0: all talk to each other
 
     @property

@@ -117,6 +117,44 @@ def test_a_restart_of_all_ranks_has_its_reason(schedule, reason):
     assert reason in incident.formation.fallback
 
 
+def warm(*faults, saves_s=5.0, **options):
+    return quiet(*faults, warm_saves_s=saves_s, **options)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "new_ranks", "adopted"),
+    [
+        pytest.param(warm(fault("node_dies", 1, 60)), (2, 3), 1, id="node loss"),
+        pytest.param(warm(fault("host_dies", 0, 60), saves_s=0), (0, 1), 1, id="host loss"),
+        pytest.param(warm(DIES), (2, 3), 1, id="a move is faster"),
+        pytest.param(warm(DIES, saves_s=0.5), (2,), 0, id="a move is not faster"),
+        pytest.param(warm(Fault(AT + 2, "warm_dies"), DIES), (2,), 0, id="not warm yet"),
+        pytest.param(warm(Fault(20, "warm_dies"), DIES), (2, 3), 1, id="warm again"),
+    ],
+)
+def test_a_warm_spare_is_used_where_it_saves_time(schedule, new_ranks, adopted):
+    cluster = simulate_in_place(schedule)
+    (incident,) = cluster.incidents
+    assert (incident.formation.regroup, incident.formation.new_ranks) == (True, new_ranks)
+    assert cluster.delivered["warm spare adopted"] == adopted
+
+
+def test_spares_stay_warm_through_other_failures_and_a_new_coordinator():
+    faults = Fault(25, "coordinator_dies", ticks=3), DIES, Fault(100, "replicas_differ")
+    assert simulate_in_place(warm(*faults, saves_s=0, spares=2)).delivered["warmed up"] == 2
+
+
+def test_the_spare_that_stands_by_gets_the_seat_although_another_is_warm():
+    assert simulate_in_place(warm(SLOW, spares=2)).delivered["standby adopted"] == 1
+
+
+def test_after_a_warm_rank_has_differed_no_spare_warms_up():
+    faults = fault("warm_rank_differs"), DIES, Fault(130, "rank_dies")
+    cluster = simulate_in_place(warm(*faults, max_restarts=1))
+    assert [one.formation.fallback for one in cluster.incidents] == ["a warm rank differs", ""]
+    assert cluster.delivered["warmed up"] == 1
+
+
 def test_no_rank_tries_to_join_after_one_has_refused():
     later = replace(REFUSAL, faults=(*REFUSAL.faults, Fault(130, "rank_dies")))
     fallbacks = [incident.formation.fallback for incident in simulate_in_place(later).incidents]

@@ -90,6 +90,7 @@ from ftrain.comms.membership.protocol.replay import (
 )
 from ftrain.comms.membership.protocol.roster import (
     AT_REST,
+    Disconnected,
     Roster,
     Trouble,
     is_at_rest,
@@ -269,6 +270,8 @@ class Membership:
                 self._hear(message)
             elif isinstance(message, NodeGone):
                 self._hear_gone(message)
+            elif isinstance(message, Disconnected):
+                self._roster.disconnected(message.node)
             elif isinstance(message, StopRequest):
                 self._ask_stop(message.cause)
         self._advance()

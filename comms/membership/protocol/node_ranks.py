@@ -22,7 +22,8 @@ def assign_node_ranks(
 
     ``last``: who had them in the last formation; empty before the first one, when the nodes with
     the lowest numbers have a right to them.  ``present``: nodes that can take one.  The seat of a
-    node that is ``expected`` to be present soon is kept free for it.  Spares among ``first`` are preferred.
+    node that is ``expected`` to be present soon is kept free for it.  Spares among ``first``
+    are preferred.
     """
     owners = tuple(last) or tuple(range(seats))
     present, expected = set(present), set(expected)

@@ -23,6 +23,7 @@ _UNHEARD = "was lost: it did not report to the new coordinator"
 _PATIENCE_LEASES = 5  # how long a graceful stop waits for a silent node's memory
 _FAILURES_OF_A_KIND_MAX = 32  # that an incident records, since it is persisted
 _NAMED_MAX = 16
+_RECONNECTS_PER_LEASE = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,12 +160,20 @@ def ranks_to_nodes(places: Iterable[NodePlace]) -> dict[int, int]:
     }
 
 
+@dataclass(frozen=True, slots=True)
+class Disconnected:
+    """The connections of a node's agent and of its supervisor have both ended."""
+
+    node: int
+
+
 @dataclass(slots=True)
 class _Entry:
     report: NodeReport | None = None
     silent_ticks: int = 0
     gone_incarnation: int = -1  # this incarnation and every earlier one is dead
     gone_cause: str = ""
+    disconnected: bool = False  # since its newest report
 
 
 @dataclass(slots=True)
@@ -198,8 +207,15 @@ class Roster:
         ):
             return False
         entry.report = report
-        entry.silent_ticks = 0
+        entry.silent_ticks, entry.disconnected = 0, False
         return True
+
+    def disconnected(self, node: int) -> None:
+        """Shorten its lease: a host that is alive reconnects at once."""
+        if 0 <= node < self.nodes and (entry := self._entries[node]).report is not None:
+            left_ticks = max(1, self.lease_ticks // _RECONNECTS_PER_LEASE)
+            entry.silent_ticks = max(entry.silent_ticks, self.lease_ticks - left_ticks)
+            entry.disconnected = True
 
     def amend(self, change: Callable[[NodeReport], NodeReport]) -> None:
         """Apply ``change`` to every stored report."""
@@ -233,6 +249,8 @@ class Roster:
             return f"was lost: {entry.gone_cause}" if entry.gone_cause else "has not reported yet"
         if entry.report.incarnation <= entry.gone_incarnation:
             return f"was lost: {entry.gone_cause}"
+        if entry.silent_ticks > self.lease_ticks and entry.disconnected:
+            return "was lost: its connections were closed"
         if entry.silent_ticks > self.lease_ticks:
             return "was lost: it is silent for longer than its lease"
         return ""
