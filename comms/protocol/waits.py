@@ -10,7 +10,7 @@ from dataclasses import dataclass
 class Wait:
     """One reason why nothing goes on at this moment."""
 
-    name: str  # the same for as long as the wait lasts; docs/waits.md lists them
+    name: str  # the same for as long as the wait lasts; docs/troubleshooting.md lists them
     what: str  # follows "waiting for"
     left_s: float = math.inf  # until the deadline
     key: str = ""  # the setting that gives the deadline, or would
