@@ -202,8 +202,7 @@ class Coordinator:
         self._rewinds = self._make_rewinds()
         self._store_requests = StoreRequests(self._guard.send)
         self._diagnosis, self._repair, self._hardware = self._make_diagnosis()
-        self._agents = AgentChannels()
-        self._host_connections = HostConnections(self._host_disconnected)
+        self._agents, self._connections = AgentChannels(), HostConnections(self._host_disconnected)
         self._inbox: list[NodeReport | NodeGone | StopRequest | Disconnected] = []
         self._lost_stages: dict[int, tuple[LostStage, ...]] = {}  # of each handover, by fence
         self._save_requested, self._publishing = False, asyncio.Lock()
@@ -683,7 +682,7 @@ class Coordinator:
 
     async def _handle(self, channel: Channel) -> None:
         if channel.peer.role in ("agent", "front"):
-            with self._host_connections.counted(channel):
+            with self._connections.counted(channel):
                 is_agent = channel.peer.role == "agent"
                 await (self._handle_agent if is_agent else self._handle_watcher)(channel)
         elif channel.peer.role == "cli":

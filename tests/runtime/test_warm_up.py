@@ -181,7 +181,7 @@ def test_the_usual_writes_go_to_private_copies(out):
     os.replace(file.name, "new/deeper/config.json")
     assert json.loads(Path("new/deeper/config.json").read_text()) == [1]
     torch.save(torch.ones(1), "old/weights.pt")
-    assert torch.load("old/weights.pt") == 1
+    assert torch.load("old/weights.pt", weights_only=True) == 1
     Path("done").touch()
     shutil.rmtree("old")
     with tempfile.TemporaryDirectory() as folder:
