@@ -203,7 +203,7 @@ class Rollback:
         """A change that no restore undoes rules out the earlier steps.  So does unfreezing, which
         tends to come with such changes: new hooks, a new wrapper, a longer list of schedules."""
         if self.in_loop and (flags := self._unsaved_flags()) != self._flags:
-            self._flags, self._earliest_step = flags, self._run.step
+            self._flags, self._earliest_step = flags, max(self._earliest_step, self._run.step)
 
     def _unsaved_flags(self) -> list[object]:
         settled = [order is not None for order in self._run.ddp.orders]
