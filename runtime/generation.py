@@ -97,6 +97,10 @@ class Generation:
         if self.environment.context is not None:
             self._heartbeat = Heartbeat(self.page, poll, *self.polls)
 
+    def is_due(self, step: int) -> bool:
+        """Whether boundary ``step`` has to be offered with :meth:`snapshot`.  Ask only once."""
+        return self.backend.is_due(step) or self.lapsed or bool(self.page[Word.WRITE_STEP])
+
     def snapshot(self, boundary: Boundary, *, last: bool, step_s: float = 0.0) -> bool:
         """Offer a step boundary to the backend; returns whether the backend saves it."""
         global _unsaved

@@ -20,7 +20,9 @@ from typing import Any
 import torch
 
 from ftrain._compat import moved_names
+from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.device import in_cuda_graph
+from ftrain.checkpoint.tensors import StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, SessionError
@@ -53,6 +55,8 @@ from ftrain.runtime.stop_signals import STOPS
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
 _ORIGIN_TIMEOUT_S = 3.0
+_FIRST_STEPS = 3  # are described in any case, so that state that can't be saved shows at once
+_ACCUMULATION_STEPS = 100  # after a step without an update, for which more of them are expected
 
 
 class Stage(Enum):
@@ -89,6 +93,9 @@ class StepLifecycle:
         self.skips = Skips(run.data)
         self.overlap_closures = False  # the loop runs forward and backward in step(closure=…)
         self.captures = True  # False: boundaries are neither described nor saved
+        # At a boundary: whether the loop may go on from it, and still end before the next update.
+        self.may_end_late: Callable[[], bool] = lambda: True
+        self.on_update: Callable[[], None] = lambda: None  # before an optimizer of a step writes
         self.flush_records = False  # each step waits until its record is written
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
         self.bookkeeping: list[Stall] | None = None  # gets the durations of ftrain's own work
@@ -119,6 +126,10 @@ class StepLifecycle:
         self._clock = StepClock()
         self._pending: Boundary | None = None
         self._pending_captured = False  # it has a snapshot, and is needed only in a lapse
+        # The newest boundary's step and collectives, until it is described or an optimizer steps.
+        self._undescribed: tuple[int, int] | None = None
+        self._gone_on = False  # the script has run since, so that it can't be described any more
+        self._accumulates_to = -1  # steps without an update are expected up to this boundary
         self._updated_to = -1  # the newest boundary after an update
         self._skipped_to = -1  # the newest boundary after a skipped update
         self._checked_loss: tuple[int, float] | None = None
@@ -190,7 +201,8 @@ class StepLifecycle:
         """
         if not self._generation_open:
             return
-        self._generation_open, self._pending = False, None
+        self._generation_open = False
+        self._drop_boundary()
         self.stage, self.batch = Stage.STOPPED, None
         self.strategy.close()
         self.generation.flush()
@@ -364,6 +376,8 @@ class StepLifecycle:
             self.batch = self._load(draw)
             self.strategy.before_forward()
         except StopIteration:
+            # A position at the start of an epoch is the same after a draw that has found no batch.
+            self._gone_on = self._gone_on or self.run.data.index > 0
             return False
         except StopRequested:
             self._stop()
@@ -372,7 +386,7 @@ class StepLifecycle:
             self._leave_ended_run(error)
             return False
         self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
-        self._update_counted = self._in_optimizer = False
+        self._update_counted, self._in_optimizer, self._gone_on = False, False, True
         self.run.training.release()
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
@@ -422,7 +436,6 @@ class StepLifecycle:
                 call()
             if self.stepped and self.in_lockstep:
                 run.ddp.settle()
-            self.rollback.step_ended()
             self._record(now)
         before_snapshot()
         self.strategy.at_boundary()
@@ -441,6 +454,8 @@ class StepLifecycle:
         for call in self._on.before_snapshot:
             call()
         collectives = collectives_enqueued() if self.in_lockstep else -1
+        if not (self.stepped or self._skipping):
+            self._accumulates_to = run.step + _ACCUMULATION_STEPS
         if self.stepped and self.in_lockstep:
             self._updated_to = run.step
             self._capture(collectives)  # before the agent can see that the boundary was reached
@@ -484,14 +499,26 @@ class StepLifecycle:
 
     def keep_last(self) -> None:
         """No step follows: snapshot the newest boundary, if that was skipped and still can be."""
+        self.described()
         if not any(defers(self._keep_deferred) for defers in self._on.defers_last_snapshot):
             self._keep_pending()
 
     def keep_update(self) -> None:
         """On all ranks, before code that may write to the state, such as an evaluation, and after
         which the run may end: snapshot the newest update, if that was not due."""
-        if self._lacks_snapshot and self._pending and self._pending.step != self._skipped_to:
+        is_update = self._undescribed or (self._pending and self._pending.step != self._skipped_to)
+        if self._lacks_snapshot and is_update:
             self.keep_last()
+
+    def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None:
+        """The state at the boundary that has just been reached; None if it can't be saved."""
+        if self._undescribed is not None and not (self._gone_on or self.rollback.requested):
+            self._try_describing(self._undescribed[1])
+        return self.run.described
+
+    def loop_left(self) -> None:
+        """The script's own code follows, and any loop after it."""
+        self.may_end_late, self.on_update, self._gone_on = lambda: True, lambda: None, True
 
     def break_off(self) -> None:
         """The script has left its loop with ``break``, and may never close the Session."""
@@ -524,13 +551,25 @@ class StepLifecycle:
 
     def stop_snapshots(self) -> None:
         """The ranks no longer take the same steps, so no later boundary can be saved."""
-        self.in_lockstep, self._pending = False, None
+        self.in_lockstep = False
+        self._drop_boundary()
+
+    def _drop_boundary(self) -> None:
+        self._pending = self._undescribed = self.run.described = None
 
     def _before_writing(self) -> None:
-        self._pending = self.run.described = None
+        self._drop_boundary()
         self.generation.backend.drain()
 
     def _keep_pending(self) -> None:
+        self.described()
+        missed, self._undescribed = self._undescribed, None
+        if missed is not None and not self.rollback.requested:
+            self.warn(
+                f"step {missed[0]} gets no snapshot, because the loop has gone on and then ended "
+                "without an update: the run continues from an earlier one. snapshot.every_steps=1 "
+                "avoids that"
+            )
         pending, self._pending = None if self.rollback.requested else self._pending, None
         if pending is None or (self._pending_captured and not self.generation.lapsed):
             return
@@ -557,26 +596,57 @@ class StepLifecycle:
             self.generation.snapshot(pending, last=True)
 
     def _describe(self, collectives: int) -> Boundary:
-        run, strategy = self.run, self.strategy
+        run, strategy, self._undescribed = self.run, self.strategy, None
+        self._look_for_changes()
         described = run.describe(strategy.state())
         self._pending = Boundary.now(run.step, *described, collectives, strategy.connected)
         self._pending_captured = False
         return self._pending
 
-    def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
-        if self.rollback.requested or not self.captures:
-            return
+    def _look_for_changes(self) -> None:
+        """That no restore undoes.  Only boundaries that may be saved or parked at need it."""
+        if self._steps_done and not self.discarding:
+            self.rollback.step_ended()
+
+    def _try_describing(self, collectives: int) -> Boundary | None:
         try:
-            run, strategy, boundary = self.run, self.strategy, self._describe(collectives)
+            return self._describe(collectives)
         except TensorGoneError as error:
             in_memory = isinstance(self.generation.backend, SnapshotBackend)
             if not (in_memory and self._steps_done) or self.strategy.connected:
                 raise
             self.warn(f"some steps get no snapshot, because {error}")
+            return None
+
+    def _describes_in_advance(self) -> bool:
+        """Whether this boundary may have to be saved after the script has gone on from it.
+
+        Otherwise it is described only when a snapshot is due, or once the ranks have agreed to
+        stop at it.  The answer is the same on all ranks, since saving may be a collective.
+        """
+        run = self.run
+        if self._steps_done <= _FIRST_STEPS or run.step <= self._accumulates_to:
+            return True
+        if run.step + 1 == run.total_steps:  # the last step may have no update
+            return True
+        return self.strategy.connected or run.ddp.joining or self.may_end_late()
+
+    def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
+        if self.rollback.requested or not self.captures:
+            return
+        run, strategy, last = self.run, self.strategy, self.run.finished or force
+        if last or self._describes_in_advance():
+            boundary = self._try_describing(collectives)
+        elif self.generation.is_due(run.step):
+            with timed(self.generation.backend.stalls):
+                boundary = self._try_describing(collectives)
+        else:
+            self._pending, self._undescribed, self._gone_on = None, (run.step, collectives), False
+            return
+        if boundary is None:
             return
         copied = strategy.has_live_copy and self._steps_done > 1
         step_s = self.generation.records.median_s if copied else 0.0
-        last = run.finished or force
         self._pending_captured = self.generation.snapshot(boundary, last=last, step_s=step_s)
 
     # ---- ending
@@ -590,12 +660,14 @@ class StepLifecycle:
     def may_continue(self) -> bool:
         """Whether another step may follow.  Waits while the ranks agree on the step to stop at."""
         if self.stage is Stage.BETWEEN_STEPS and self.rollback.pending:
+            self._look_for_changes()
             self.rollback.at_boundary(last=self.run.finished)
         generation, step = self.generation, self.run.step
         if self.stage is not Stage.BETWEEN_STEPS or self.run.finished:
             return False
         if generation.backend.stop_here(step):
-            self.exit_code, self._pending = generation.backend.stop(step), None
+            self.exit_code = generation.backend.stop(step)
+            self._drop_boundary()
             self._stop()
             return False
         if generation.pause_requested and not self.rollback.pending:
@@ -639,7 +711,7 @@ class StepLifecycle:
             return
         self.rollback.leave()
         if self.stage is Stage.IN_STEP:  # the step may have changed anything
-            self._pending = None
+            self._drop_boundary()
             self.abandon_step()
         self.strategy.close()
         self.generation.flush()
@@ -739,7 +811,7 @@ class StepLifecycle:
         if self._keeps_weights:  # they stay those that were saved
             optimizer.zero_grad(set_to_none=True)
             return
-        self._pending = self.run.described = None
+        self._drop_boundary()
         self.graphed = self.graphed or in_cuda_graph()
         for call in self.observers.snapshot_wait_began:
             call()
@@ -749,6 +821,7 @@ class StepLifecycle:
             for call in self.observers.snapshot_wait_ended:
                 call()
         if self.stage is Stage.IN_STEP:
+            self.on_update()
             for call in self._on.before_optimizer:
                 call()
         elif not self.graphed:

@@ -39,6 +39,7 @@ from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
 from ftrain.runtime.session_features import features_of
 from ftrain.runtime.state.fsdp1 import fsdp1_units
+from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.training_state import TrainingState, named
@@ -187,6 +188,9 @@ class Session:
             raise SessionError("session.steps() is already being iterated: use one loop")
         self._check_loop_can_start("steps")
         self._iterating, lifecycle.on_stop = True, self._exit
+        exits = LoopExits()
+        lifecycle.may_end_late = lambda: exits.before_update or self._data_may_end()
+        lifecycle.on_update = exits.updating
         try:
             with lifecycle.rollback.loop(in_epoch=self._epochs is not None):
                 while not lifecycle.closed and self._next_step():
@@ -203,6 +207,7 @@ class Session:
             raise
         finally:
             self._iterating, lifecycle.on_stop = False, None
+            lifecycle.loop_left()
 
     def epochs(self, count: int | None = None) -> Iterator[int]:
         """Yield epoch numbers from where the run stands to ``count``, or until ``total_steps``.
@@ -423,6 +428,12 @@ class Session:
     def _position(self) -> RunState:
         self._lifecycle.rollback.position_read = True
         return self._run
+
+    def _data_may_end(self) -> bool:
+        """Whether the next draw may end the loop in the middle of the data's epoch."""
+        if self._run.has_limit and self._epochs is None:  # the next epoch follows
+            return False
+        return not self._run.data.surely_has(self._batches.count if self._batches else 1)
 
     def _next_step(self) -> bool:
         rollback = self._lifecycle.rollback

@@ -59,9 +59,11 @@ class Backend(Protocol):
     unsaved: str  # why the run's last version is not durable, if this rank knows
     scans_snapshots: bool  # each boundary that capture() keeps is checked for non-finite values
     complete_small: Callable[[int, SmallState], SmallState]  # for each boundary that is saved
+    stalls: list[Stall] | None  # gets each wait for a snapshot
 
     def restore(self, state: TrainingState) -> dict[str, Any] | None: ...
     def start_at(self, step: int) -> None: ...
+    def is_due(self, step: int) -> bool: ...
     def capture(
         self,
         step: int,
@@ -125,7 +127,8 @@ class SnapshotBackend:
         self._note = note
         self.complete_small: Callable[[int, SmallState], SmallState] = lambda step, small: small
         self.snapshots = 0  # that were due
-        self.stalls: list[Stall] | None = None  # gets each wait for a snapshot
+        self.stalls: list[Stall] | None = None
+        self._decided = -1, False  # the step and the answer of is_due(), until capture()
         self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
         self._finite: FiniteCheck | None = None
         self._written_step, self._write_failed = -1, False  # by write_file()
@@ -274,6 +277,16 @@ class SnapshotBackend:
         """Training starts or resumes at boundary ``step``."""
         self.pacer.start_at(step)
 
+    def is_due(self, step: int) -> bool:
+        """Whether :meth:`capture` would take boundary ``step``.  If not, it need not be called."""
+        self._decided = step, self._decide(step)
+        return self._decided[1]
+
+    def _decide(self, step: int, *, last: bool = False, copied_step_s: float = 0.0) -> bool:
+        if self._engine.busy and not self._config.fixed:
+            self._client.refresh()
+        return self.pacer.at_boundary(step, last=last, copied_step_s=copied_step_s)
+
     def capture(
         self,
         step: int,
@@ -290,9 +303,10 @@ class SnapshotBackend:
         give it to who is lost; then only as many boundaries are captured as one has to go back to
         when all are lost at once.
         """
-        if self._engine.busy and not self._config.fixed:
-            self._client.refresh()
-        if not self.pacer.at_boundary(step, last=last, copied_step_s=copied_step_s):
+        (decided_step, due), self._decided = self._decided, (-1, False)
+        if last or decided_step != step:
+            due = self._decide(step, last=last, copied_step_s=copied_step_s)
+        if not due:
             if tensors is not self._newest:  # as after the first step of an optimizer
                 self._newest = tensors
                 self._engine.expect(tensors)

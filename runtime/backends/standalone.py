@@ -49,6 +49,7 @@ from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.process import available_memory_bytes
 from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.configs.schema import CheckpointConfig
+from ftrain.runtime.budget.stalls import Stall
 from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.imported import IMPORTED
@@ -220,6 +221,8 @@ class StandaloneBackend:
         self._save_asked = False
         self._saved_step = -1
         self._previous = 0  # the newest boundary that could have a checkpoint
+        self._decided = -1, False  # the step and the answer of is_due(), until capture()
+        self.stalls: list[Stall] | None = None  # no budget applies
         self._refusal = ""  # why this rank's part of the newest attempt failed
         self.unsaved = ""
         self._stopped_step = -1  # where a version was to be written because of a stop
@@ -358,6 +361,15 @@ class StandaloneBackend:
         """Training starts or resumes at boundary ``step``."""
         self._previous = step
 
+    def is_due(self, step: int) -> bool:
+        """Whether :meth:`capture` would write boundary ``step``.  If not, it need not be called."""
+        self._decided = step, self._config.enabled and self._decide(step)
+        return self._decided[1]
+
+    def _decide(self, step: int) -> bool:
+        previous, self._previous = min(self._previous, step - 1), step
+        return self._due(step) or crossed(self._config.durable_every_steps, previous, step)
+
     def capture(
         self,
         step: int,
@@ -371,8 +383,8 @@ class StandaloneBackend:
         """Write the version at boundary ``step`` if one is due; whether it is written."""
         if not self._config.enabled or step == 0:
             return True
-        previous, self._previous = min(self._previous, step - 1), step
-        if self._due(step) or last or crossed(self._config.durable_every_steps, previous, step):
+        (decided_step, due), self._decided = self._decided, (-1, False)
+        if (due if decided_step == step else self._decide(step)) or last:
             self._refusal = ""
             with self._writing():
                 saved_step, began_s = self._saved_step, time.monotonic()

@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 
 import torch
 
+from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.device import in_cuda_graph, use_in_thread
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan
@@ -19,6 +20,7 @@ from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerpri
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import SnapshotBackend
+from ftrain.runtime.budget.stalls import timed
 from ftrain.runtime.check.comparison import DETERMINISTIC, NONDETERMINISTIC, Comparison
 from ftrain.runtime.check.digests import (
     SnapshotSampler,
@@ -133,7 +135,7 @@ class RestartCheckObserver(ResumeObserver):
     def step_ended(self, now_ns: int, collectives: int) -> None:
         """Sample the live state, if this run or an earlier one has no snapshot of it."""
         step, kept, backend = self._run.step, self._page[Word.KEPT_STEP], self._generation.backend
-        if not self._lifecycle.stepped or (described := self._run.described) is None:
+        if not self._lifecycle.stepped:
             return
         with self._lock:
             one = self._comparison
@@ -141,12 +143,18 @@ class RestartCheckObserver(ResumeObserver):
         due = needed or kept not in (step, self._sampled_after)
         if not due or not isinstance(backend, SnapshotBackend) or in_cuda_graph():
             return
-        self._sampled_after = self._sampled_after if kept == step else kept
-        tensors, small = described
+        with timed(backend.stalls):  # it is needed once for each snapshot
+            if (described := self._lifecycle.described()) is not None:
+                self._sampled_after = self._sampled_after if kept == step else kept
+                self._sample_live(step, *described, wait=needed)
+
+    def _sample_live(
+        self, step: int, tensors: tuple[StateTensor, ...], small: SmallState, *, wait: bool
+    ) -> None:
         with suppress(RuntimeError, StateError):  # an unusual tensor: the loss is still compared
             if self._live is None or self._live.tensors is not tensors:
                 self._live = LiveSampler(self._plan(tensors), tensors)
-            self._collect(self._live.start(step, small), wait=needed)
+            self._collect(self._live.start(step, small), wait=wait)
 
     def before_finish(self) -> None:
         """No further step will be compared."""

@@ -91,6 +91,7 @@ class DataPosition:
         self._old_stateful = False
         self._old_random: dict[str, Any] | None = None
         self._group = 0  # the replica group
+        self._length = -1, 0  # an epoch, and its _known_length()
         self._told_of_workers = False
         if not rank and (notice := library_notice(self._parts)):
             warnings.warn(notice, stacklevel=4)  # where Session is made
@@ -249,6 +250,18 @@ class DataPosition:
     def offset(self) -> int:
         """Batches of this epoch that are done.  Unlike ``index``, it follows a resharding."""
         return self._consumed() // (self._stretch.world * self._stretch.batch)
+
+    def surely_has(self, batches: int) -> bool:
+        """Whether this epoch is known to have that many more batches."""
+        if self.data is None:
+            return True
+        if self._length[0] != self.epoch:
+            self._length = self.epoch, self._known_length()
+        return self.offset + batches < self._length[1]  # one to spare, for a resharded epoch
+
+    def _known_length(self) -> int:
+        """Of an epoch in batches; 0 unless it can be asked without running the script's code."""
+        return len(self.data) if type(self.data) in (list, tuple, range) else 0
 
     def next(self, draw: Callable[[], Any] | None = None) -> Any:
         """The next batch, across epochs; ``draw`` takes the place of :meth:`next_in_epoch`.
@@ -685,6 +698,9 @@ class LoaderPosition(DataPosition):
         batch = super()._draw()
         self._note_order()
         return batch
+
+    def _known_length(self) -> int:
+        return self._sampler.known_length()
 
     def _note_order(self) -> None:
         if not self.index and self._sampler.drawn_order is not None:

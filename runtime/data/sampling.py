@@ -28,6 +28,8 @@ from torch.utils.data import (
 
 from ftrain.runtime.state.random_state import mix
 
+_EXACT_LENGTHS = {"builtins", "torch", "torchdata", "accelerate", "transformers", "lightning"}
+
 
 @dataclass(frozen=True, slots=True)
 class BatchIndices:
@@ -231,6 +233,15 @@ class ResumableSampler:
 
     def __len__(self) -> int:
         return len(self.inner)
+
+    def known_length(self) -> int:
+        """0 with a sampler of the script's own, whose ``len()`` may be a guess, or have effects."""
+        samplers = (*self.chain, *_chain(getattr(self.inner, "batch_sampler", None)))
+        libraries = {type(one).__module__.partition(".")[0] for one in samplers}
+        try:
+            return len(self) if libraries <= _EXACT_LENGTHS else 0
+        except TypeError:  # it has none
+            return 0
 
     @property
     def seat(self) -> tuple[int, int] | None:

@@ -120,6 +120,9 @@ class WrappedPosition(DataPosition):
         self._at_first_draw, self._gap = saved.get("first_draw"), 0
         return self._replay(_Replay(self, self._parts, self._may_skip()), saved)
 
+    def _known_length(self) -> int:
+        return self._sampler.known_length() if self._sampler is not None else 0
+
     def _may_skip(self) -> bool:
         return self._sampler is not None and not self._parts.stateful
 

@@ -112,6 +112,7 @@ class StepDriver:
         self._loss: Any = None
         self.batches = 0  # that the current step has drawn
         self._earlier_batches: deque[tuple[int, int]] = deque(maxlen=_STEPS_KEPT)  # by step
+        self.ends_in_steps = False  # a hook may end training between a batch and its update
         self._skipped = False  # the current step is left out, and has had all its batches
         self._checked = 0  # optimizer steps at the last check of the state
         self._bad_state: NumericsError | None = None
@@ -196,7 +197,7 @@ class StepDriver:
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)
-        lifecycle.enters_skips = True
+        lifecycle.enters_skips, lifecycle.may_end_late = True, self._may_end_late
         if notice := lifecycle.run.training.end_set_up():  # the trainer's hooks are training
             lifecycle.warn(notice)
         lifecycle.skips.batches_of = self._batches_of
@@ -456,6 +457,15 @@ class StepDriver:
         if not lifecycle.begin_step(self._draw):
             raise StopIteration
         return lifecycle.batch
+
+    def _may_end_late(self) -> bool:
+        """A trainer can be stopped between the batches of a step, and after an epoch's last one."""
+        position = self.position
+        if position is None or self.ends_in_steps or not position.surely_has(1):
+            return True
+        if self.attributes is not None and self.attributes.needs_every_step:
+            return True
+        return position.multiple > 1 or any(count > 1 for _, count in self._earlier_batches)
 
     @property
     def _step_done(self) -> bool:

@@ -139,6 +139,8 @@ class LightningAdapter:
             **averages,
         )
         driver.lifecycle.overlap_closures = True
+        hook = getattr(trainer.lightning_module.on_train_batch_start, "__qualname__", "")
+        driver.ends_in_steps = hook != "ModelHooks.on_train_batch_start"  # it may return -1
 
     def _register_signal_handlers(self, register: _Call) -> None:
         """Except under torchrun, SIGTERM is left to ftrain and the script.  Lightning's handler

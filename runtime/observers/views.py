@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from ftrain.checkpoint.capture.late_tree import SmallState
+from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.budget.stalls import Stall
 from ftrain.runtime.data.skips import Skips
@@ -42,6 +44,7 @@ class StepView(Protocol):
     def graphed(self) -> bool: ...
     @property
     def in_lockstep(self) -> bool: ...
+    def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None: ...
     def in_phase(self, phase: Phase) -> AbstractContextManager[None]: ...
     def warn(self, text: str) -> None: ...
 

@@ -42,7 +42,7 @@ class ReplicaObserver(StepObserver):
 
     _unfrozen: object = None  # the changes of requires_grad that were looked at
 
-    def step_counted(self) -> None:
+    def step_ended(self, now_ns: int, collectives: int) -> None:
         """Warn if the script has unfrozen a parameter that DDP leaves out."""
         changed = self._run.training.trainable.changed
         if changed is self._unfrozen:

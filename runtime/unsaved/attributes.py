@@ -85,6 +85,7 @@ class TrainerAttributes:
         self._stop_flags: set[str] = set()  # names of the trainer's attributes
         STOPS.around_handler = weakref.WeakMethod(self._in_signal_handler)
         self._is_new = True  # nothing was loaded
+        self._updates, self._thorough = 0, True  # at the newest save(); whenever they have doubled
         self._synced = self._find_synced()
         # An optimizer may write without a trace, and a GPU's sample would come a step late.
         optimized = {id(one) for one in _parts(p.value for p in places if p.kind is Kind.STATEFUL)}
@@ -97,6 +98,12 @@ class TrainerAttributes:
     def changing(self) -> frozenset[str]:
         """The paths that the newest :meth:`save` has included."""
         return frozenset(self._changing)
+
+    @property
+    def needs_every_step(self) -> bool:
+        """A write on a GPU may show only in the next :meth:`save`, which must not be much later."""
+        watches = (one for path, one in self._watches.items() if path not in self._changing)
+        return any(part.is_cuda for one in watches for part in one.sample)
 
     def covered(self) -> Iterator[tuple[Any, Any, Any]]:
         """What needs no other warning: each holder and name, and what is restored in place."""
@@ -149,6 +156,8 @@ class TrainerAttributes:
     def save(self, updates: int, *, replicas_equal: bool) -> dict[str, Any]:
         """The state at a step boundary, after ``updates`` in this process."""
         self._places = self._search.places(before_training=not updates)
+        self._thorough = updates <= 1 or updates.bit_length() != self._updates.bit_length()
+        self._updates = updates
         state: dict[str, Any] = {"tensors": {}, "objects": {}, "values": {}, "samples": {}}
         room = float(_SMALL_BYTES_MAX)
         for place in self._places:
@@ -191,7 +200,7 @@ class TrainerAttributes:
 
     def _has_changed(self, place: Place, content: Any, updates: int) -> bool:
         path, watch = place.path, self._watches.get(place.path)
-        if watch is not None and not watch.changed(content, thorough=not updates & (updates - 1)):
+        if watch is not None and not watch.changed(content, thorough=self._thorough):
             return False
         # Such a flag usually guards what a new process has to do again, like adding a hook.
         is_set_up = updates <= 1 and (self._is_new or path in self._set_up_flags)
