@@ -9,8 +9,8 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.protocol.costs import Cost, Costs
 from ftrain.snapshot.protocol.schedule import NEVER
 
-_AIM = 0.9  # of the budget: the rest is for errors, and saves changing the intervals all the time
-_SHORTEN_BELOW = 0.85
+_AIM = 0.85  # of the budget: the rest is for errors, and saves changing the intervals all the time
+_SHORTEN_BELOW, _LENGTHEN_BELOW = 0.85, 0.92  # ratios of the wanted and the current interval
 _PARITY_SHARE = 1 / 3  # ranks fail more often than nodes, so snapshots get more
 _SHARE_MIN = 1 / 3  # of the budget is for snapshots, even if the steps' bookkeeping takes it all
 _TRIAL_UPDATES, _TRIAL_DURATIONS = 8, 3  # a trial interval, and in durations of the work
@@ -46,6 +46,8 @@ class Budget:
             parity_every = max(parity_every, _TRIAL_DURATIONS * _round(costs).steps)
         elif every <= max(update, spared):  # other groups' copies space the snapshots anyway
             every = 1
+        if self._needs_gaps(costs, needs, max(every, parity_every, update)):
+            parity_every = max(parity_every, _round(costs).steps + update)
         if parity_every <= every:
             parity_every = 1  # for each snapshot
         self.every = _steady(self.every, every, update)
@@ -67,6 +69,13 @@ class Budget:
             return False
         at_most = replace(snapshot, seconds=snapshot.seconds + snapshot.background_s)
         return self._affordable(replace(costs, snapshot=at_most), needs)[0] > shortest
+
+    def _needs_gaps(self, costs: Costs, needs: Needs, parity_every: float) -> bool:
+        """Whether parity rounds may cost too much to run without steps to compare them with."""
+        if not needs.parity or (one := costs.parity) is None:
+            return False
+        at_most = replace(one, seconds=one.seconds + one.background_s)
+        return self._affordable(replace(costs, parity=at_most), needs)[1] > parity_every
 
     def _affordable(self, costs: Costs, needs: Needs) -> tuple[float, float]:
         share = self._config.snapshot.overhead_max
@@ -113,4 +122,4 @@ def _steady(current: int, wanted: float, update: int) -> int:
         return 1
     rounded = min(NEVER, math.ceil(wanted / update) * update)
     too_long = wanted < _SHORTEN_BELOW * (current - update)
-    return rounded if too_long or current < _AIM * wanted else current
+    return rounded if too_long or current < _LENGTHEN_BELOW * wanted else current

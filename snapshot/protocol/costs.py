@@ -7,8 +7,9 @@ such, so there are two estimates of it:
 * how much longer the training thread waited for a core, but at most the background work's time.
 
 The first covers every cause, but needs steps to compare with and is as noisy as they are.  The
-second is used as far as that noise allows.  With a snapshot at every step there is nothing to
-compare with, so what the first had found beyond the second is assumed to remain.
+second is used as far as that noise allows, together with what the first has found beyond it over
+many snapshots or rounds, in which the noise cancels.  With a snapshot at every step there is
+nothing to compare with, so that difference is assumed to remain.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ _BASELINE_UPDATES = 32
 _BASELINE_UPDATES_MIN = 3
 _BASELINE_SNAPSHOTS = 8  # a baseline without a new entry for so many snapshots is outdated
 _SAMPLES = 9
+_POOLED = 64  # snapshots or rounds
 _CONTENTION_MAX = 2.0  # times the duration of a snapshot's own work; more is the script's
 _OUTLIER = 4.0  # times the median; longer bookkeeping happens once, as in the first steps
+_ERRORS = 3.0  # standard errors; a smaller difference may be chance
 _DEVIATION_PER_MAD = 1.48
 
 
@@ -52,7 +55,7 @@ class Cost:
     seconds: float
     steps: int  # during which it is under way
     compared: bool  # with steps that had no such work
-    background_s: float = 0.0  # of a snapshot: the most that a comparison is likely to add
+    background_s: float = 0.0  # the most that a comparison is likely to add
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,11 +117,22 @@ class _Episode:
     def for_cores_s(self) -> float:
         return max(0.0, min(self.delay_s, self.background_s))
 
-    @property
-    def contention_s(self) -> float:
-        noise_s = math.sqrt(self.variance)
-        least_s, most_s = self.excess_s - noise_s, self.excess_s + noise_s
-        return max(0.0, min(max(self.for_cores_s, least_s), most_s))
+
+class _Contention:
+    """Of one kind of episodes.  Alone, each hides as much of it as its steps' noise."""
+
+    def __init__(self) -> None:
+        self._unexplained: deque[float] = deque(maxlen=_POOLED)  # in standard deviations
+
+    def estimate_s(self, episode: _Episode) -> float:
+        expected_s, noise_s = episode.for_cores_s, math.sqrt(episode.variance)
+        if 0 < noise_s < math.inf:
+            pooled = self._unexplained
+            pooled.append((episode.excess_s - expected_s) / noise_s)
+            typical, error = median(pooled), _ERRORS / math.sqrt(len(pooled))
+            expected_s += noise_s * typical * (typical > error)
+        least_s, most_s = episode.excess_s - noise_s, episode.excess_s + noise_s
+        return max(0.0, min(max(expected_s, least_s), most_s))
 
 
 class CostMeter:
@@ -132,6 +146,8 @@ class CostMeter:
         self._recent: deque[Update] = deque(maxlen=_BASELINE_UPDATES)
         self._snapshot: _Episode | None = None
         self._round = _Episode()
+        self._of_snapshots, self._of_rounds = _Contention(), _Contention()
+        self._afterwards_s = 0.0  # blocked for a snapshot that was complete: by the restart check
         self._unseen: deque[float] = deque(maxlen=_SAMPLES)  # contention that was not for cores
         self._snapshot_costs: deque[Cost] = deque(maxlen=_SAMPLES)
         self._round_costs: deque[Cost] = deque(maxlen=_SAMPLES)
@@ -154,10 +170,16 @@ class CostMeter:
         if (episode := self._snapshot) is not None:
             episode.blocked_s += update.blocked_s
             episode.background_s += update.background_s
-            if update.parity:  # the round is charged with what this step's comparison shows
-                episode.steps += update.steps
-            else:
+            if not update.parity:
                 episode.add(update.steps, rest_s, delay_s, self._quiet)
+            elif update.capturing and self._capturing:  # the round is charged with the rest only
+                usual_s, _, usual_delay_s = self._capturing.typical()
+                steps = update.steps
+                episode.add(steps, steps * usual_s, steps * usual_delay_s, self._quiet)
+            else:  # the round is charged with all that this step's comparison shows
+                episode.steps += update.steps
+        else:
+            self._afterwards_s += update.blocked_s
         same = self._capturing if update.capturing else self._quiet
         if update.parity:
             self._round.blocked_s += update.parity_wait_s
@@ -188,22 +210,25 @@ class CostMeter:
         if episode is None:
             return
         work_s = episode.blocked_s + episode.background_s
-        contention_s = min(episode.contention_s, _CONTENTION_MAX * work_s)
+        contention_s = min(self._of_snapshots.estimate_s(episode), _CONTENTION_MAX * work_s)
         if self._quiet and episode.variance < math.inf:
             self._unseen.append(max(0.0, contention_s - episode.for_cores_s))
         elif self._unseen:
             contention_s += median_low(self._unseen)
         self.lost_s += contention_s
         self.snapshots += 1
-        seconds, compared = episode.blocked_s + contention_s, bool(self._unseen)
+        seconds = episode.blocked_s + contention_s + self._afterwards_s
+        self._afterwards_s, compared = 0.0, bool(self._unseen)
         self._snapshot_costs.append(Cost(seconds, episode.steps, compared, episode.background_s))
 
     def _end_rounds(self, update: Update) -> None:
         episode, self._round = self._round, _Episode()
         episode.background_s = update.parity_rounds * update.parity_cpu_s
-        self.lost_s += episode.contention_s
-        seconds = (episode.blocked_s + episode.contention_s) / update.parity_rounds
-        self._round_costs.append(Cost(seconds, episode.steps, episode.variance < math.inf))
+        contention_s = self._of_rounds.estimate_s(episode)
+        self.lost_s += contention_s
+        seconds = (episode.blocked_s + contention_s) / update.parity_rounds
+        compared = episode.variance < math.inf
+        self._round_costs.append(Cost(seconds, episode.steps, compared, update.parity_cpu_s))
 
 
 def _rest_s(update: Update) -> float:

@@ -21,6 +21,8 @@ class Job:
     memory_s: float = 0.0  # likewise by contention that no counter shows
     parity_steps: int = 0
     parity_s: float = 0.0  # that each of those loses
+    parity_memory_s: float = 0.0  # likewise, without waiting for a core
+    sample_s: float = 0.0  # for the restart check, one update after a snapshot
     lean: bool = False
 
 
@@ -40,12 +42,14 @@ class Run:
                 self.since_parity = 0
         update = Update(1, bookkeeping_s=0.0003, snapshot=snapshot, parity_cpu_s=1.0)
         update.blocked_s = job.blocked_s * snapshot * (4 if self.meter.snapshots < 3 else 1)
+        update.blocked_s += job.sample_s * (self.since_snapshot == 1)
         update.capturing = self.since_snapshot < job.capture_steps
         update.parity = self.since_parity < job.parity_steps
         update.parity_rounds = int(self.since_parity == job.parity_steps - 1)
         update.delay_s = job.cores_s * update.capturing + job.parity_s * update.parity
         update.background_s = job.step_s * update.capturing
         lost_s = 0.0003 + update.blocked_s + update.delay_s + job.memory_s * update.capturing
+        lost_s += job.parity_memory_s * update.parity
         update.seconds = job.step_s * self.draw.lognormvariate(0, job.noise) + lost_s
         self.meter.add(update)
         self.since_snapshot += 1
@@ -76,6 +80,12 @@ class Run:
         Job(parity_steps=15, parity_s=0.03),
         Job(parity_steps=4, parity_s=0.002),
         Job(parity_steps=15, parity_s=0.01, lean=True),
+        Job(blocked_s=0.004, capture_steps=1, sample_s=0.004),
+        # Contention that is about as large as the steps' noise, and that no counter shows.
+        Job(blocked_s=0.003, capture_steps=1, memory_s=0.002),
+        Job(blocked_s=0.003, capture_steps=1, parity_steps=2, parity_memory_s=0.002),
+        # Only some snapshots have parity, and those still slow their steps down.
+        Job(blocked_s=0.002, capture_steps=2, cores_s=0.01, parity_steps=3, parity_s=0.01),
     ],
 )
 def test_the_budget_is_kept_and_used_and_the_cost_is_reported(job):
