@@ -18,6 +18,7 @@ import os
 import signal
 import struct
 from enum import IntEnum, unique
+from typing import TYPE_CHECKING
 
 from ftrain.comms.protocol.phases import Phase as Phase
 from ftrain.comms.protocol.phases import Where as Where
@@ -149,13 +150,16 @@ class TelemetryPage:
     shorter than a page.
     """
 
-    __slots__ = ("_map", "_words")
+    # Each step reads and writes dozens of words, so indexing is the memoryview's own method.
+    __slots__ = ("__getitem__", "__setitem__", "_map", "_words")
 
     def __init__(self, fd: int) -> None:
         if fd >= 0 and os.fstat(fd).st_size < PAGE_BYTES:
             raise ValueError(f"telemetry page is shorter than {PAGE_BYTES} bytes")
         self._map = mmap.mmap(fd, PAGE_BYTES)
         self._words = memoryview(self._map).cast("q")
+        for name in ("__getitem__", "__setitem__"):
+            setattr(self, name, getattr(self._words, name))
 
     @staticmethod
     def create() -> int:
@@ -183,11 +187,10 @@ class TelemetryPage:
         """The whole page, as 64-bit words."""
         return self._words
 
-    def __getitem__(self, word: Word) -> int:
-        return self._words[word]
+    if TYPE_CHECKING:
 
-    def __setitem__(self, word: Word, value: int) -> None:
-        self._words[word] = value
+        def __getitem__(self, word: Word) -> int: ...
+        def __setitem__(self, word: Word, value: int) -> None: ...
 
     @property
     def loss(self) -> float:

@@ -16,6 +16,7 @@ from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend, open_backend
 from ftrain.runtime.backends.standalone import Writing
 from ftrain.runtime.monitor.heartbeat import Heartbeat, telemetry_page
+from ftrain.runtime.monitor.labels import labelled
 from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
 from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.monitor.records import StepRecords
@@ -66,7 +67,7 @@ class Generation:
         """Without snapshots, the cost of protection is the pause for each checkpoint."""
         began_ns = time.monotonic_ns()
         try:
-            with writing():
+            with writing(), labelled("checkpoint"):
                 yield
         finally:
             self.page[Word.PROTECTION_NS] += time.monotonic_ns() - began_ns

@@ -38,6 +38,7 @@ from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.features.switches import failed
 from ftrain.runtime.generation import Generation, note
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.monitor.labels import labelled
 from ftrain.runtime.monitor.records import StepRecords
 from ftrain.runtime.monitor.step_clock import StepClock
 from ftrain.runtime.observers.base import Events, standard_observers
@@ -99,6 +100,7 @@ class StepLifecycle:
         self.flush_records = False  # each step waits until its record is written
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
         self.bookkeeping: list[Stall] | None = None  # gets the durations of ftrain's own work
+        self.hooks_ns = 0  # CPU time of its work outside those, in all
         self._warned: set[str] = set()
         self._batch_settings, self._replicas = batch, replicas
         self.rollback: Rollback = Rollback(self, in_place)
@@ -169,7 +171,7 @@ class StepLifecycle:
         run = self.run
         for call in self._on.before_restore:
             call()
-        with self.rollback.restoring():
+        with self.rollback.restoring(), labelled("restore"):
             small = self.generation.restore(
                 run, lambda: self.in_phase(Phase.UNTRACKED), self._on.tensors_restored
             )
@@ -360,19 +362,21 @@ class StepLifecycle:
         return self.stage is Stage.IN_STEP and not self._in_optimizer
 
     def _begin_step(self, draw: Callable[[], Any]) -> bool:
-        self.start()
+        if self.stage is Stage.NEW:
+            self.start()
         if failed:
             self.observers.close(only_failed=True)
         self.rollback.before_step()
         if not self.may_continue():
             return False
         try:
-            if self.strategy.connected:  # a stop may be requested while it waits for other groups
+            if waits := self.strategy.connected:  # for other groups, and a stop may come meanwhile
                 self.generation.report_waiting(self.run.step)
             self.strategy.begin_step()
-            self.generation.report_waiting(None)
-            if not self.may_continue():
-                return False
+            if waits:
+                self.generation.report_waiting(None)
+                if not self.may_continue():
+                    return False
             self.batch = self._load(draw)
             self.strategy.before_forward()
         except StopIteration:
@@ -385,12 +389,14 @@ class StepLifecycle:
         except RunEndedError as error:
             self._leave_ended_run(error)
             return False
+        began_ns = time.thread_time_ns()
         self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
         self._update_counted, self._in_optimizer, self._gone_on = False, False, True
         self.run.training.release()
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
             call(now_ns)
+        self.hooks_ns += time.thread_time_ns() - began_ns
         return True
 
     def _load(self, draw: Callable[[], Any]) -> Any:
@@ -411,6 +417,7 @@ class StepLifecycle:
         """Count and record the step, and start its snapshot if an optimizer has stepped."""
         if self.stage in (Stage.STOPPED, Stage.NEW):  # in the step, or by a new generation
             return
+        began_ns = time.thread_time_ns()
         self.skips.close_step()
         if self.discarding:
             self.stage, self.batch = Stage.BETWEEN_STEPS, None
@@ -423,15 +430,16 @@ class StepLifecycle:
         self.stage, self.batch, run.described = Stage.BETWEEN_STEPS, None, None
         for call in on.body_ended:
             call()
+        self.hooks_ns += time.thread_time_ns() - began_ns
         if not self.strategy.end_step():
             return
-        if any(call() for call in on.repeats_update):
+        if on.repeats_update and any(call() for call in on.repeats_update):
             self.logged = {}
             return
         run.step += 1
         self._steps_done += not self._skipping
         self.skips.counted(run.step, stepped=self.stepped, skipped=self._skipping)
-        with timed(self.bookkeeping):
+        with timed(self.bookkeeping), labelled("record_step"):
             for call in on.step_counted:
                 call()
             if self.stepped and self.in_lockstep:
@@ -443,7 +451,7 @@ class StepLifecycle:
             self._groups = self.strategy.groups
             for callback in self.on_membership_change:
                 callback()
-        with timed(self.bookkeeping):
+        with timed(self.bookkeeping), labelled("step_boundary"):
             goes_on = self._at_boundary(now)
         if goes_on:
             self._clock.charge(now)
@@ -598,7 +606,8 @@ class StepLifecycle:
     def _describe(self, collectives: int) -> Boundary:
         run, strategy, self._undescribed = self.run, self.strategy, None
         self._look_for_changes()
-        described = run.describe(strategy.state())
+        with labelled("describe_state"):
+            described = run.describe(strategy.state())
         self._pending = Boundary.now(run.step, *described, collectives, strategy.connected)
         self._pending_captured = False
         return self._pending
@@ -811,15 +820,12 @@ class StepLifecycle:
         if self._keeps_weights:  # they stay those that were saved
             optimizer.zero_grad(set_to_none=True)
             return
+        began_ns = time.thread_time_ns()
         self._drop_boundary()
         self.graphed = self.graphed or in_cuda_graph()
-        for call in self.observers.snapshot_wait_began:
-            call()
-        try:
-            self.generation.backend.barrier(self.run.step)
-        finally:
-            for call in self.observers.snapshot_wait_ended:
-                call()
+        if self.graphed or not self.generation.backend.is_quiet():
+            self._wait_for_snapshot()
+            began_ns = time.thread_time_ns()
         if self.stage is Stage.IN_STEP:
             self.on_update()
             for call in self._on.before_optimizer:
@@ -830,6 +836,17 @@ class StepLifecycle:
                 "counts nor saves it: train inside `for step, batch in session.steps()`, or "
                 "between session.begin_step() and session.end_step()"
             )
+        self.hooks_ns += time.thread_time_ns() - began_ns
+
+    def _wait_for_snapshot(self) -> None:
+        for call in self.observers.snapshot_wait_began:
+            call()
+        try:
+            with labelled("wait_for_snapshot"):
+                self.generation.backend.barrier(self.run.step)
+        finally:
+            for call in self.observers.snapshot_wait_ended:
+                call()
 
     def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         self.stepped, self._in_optimizer = True, False

@@ -193,6 +193,12 @@ class CaptureEngine:
         reserving = self._expected is not None or self._changing.locked()
         return self._job is not None or self._filling or reserving or self._preparer.busy
 
+    @property
+    def idle(self) -> bool:
+        """Whether :meth:`barrier` has nothing to wait for or to note.  For the training thread."""
+        launched = self._launched
+        return not self.busy and self._live is None and (launched is None or launched.query())
+
     def gpu_progress(self) -> int:
         """A number that changes while a copy from a GPU advances."""
         return self._copier.gpu_progress

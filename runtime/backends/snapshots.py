@@ -34,6 +34,7 @@ from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.runtime.backends.standalone import StandaloneBackend, Writing
 from ftrain.runtime.budget.pacer import Pacer
 from ftrain.runtime.budget.stalls import Stall, timed
+from ftrain.runtime.monitor.labels import labelled
 from ftrain.runtime.pipeline.repartition import saved_layout
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.from_files import FileRestoration
@@ -60,6 +61,7 @@ class Backend(Protocol):
     scans_snapshots: bool  # each boundary that capture() keeps is checked for non-finite values
     complete_small: Callable[[int, SmallState], SmallState]  # for each boundary that is saved
     stalls: list[Stall] | None  # gets each wait for a snapshot
+    quiet: bool  # the newest answer of is_quiet()
 
     def restore(self, state: TrainingState) -> dict[str, Any] | None: ...
     def start_at(self, step: int) -> None: ...
@@ -76,6 +78,7 @@ class Backend(Protocol):
     ) -> bool: ...
     def expect(self, tensors: tuple[StateTensor, ...]) -> None: ...
     def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None: ...
+    def is_quiet(self) -> bool: ...
     def barrier(self, step: int | None = None) -> None: ...
     def drain(self) -> None: ...
     def finish(self) -> None: ...
@@ -128,6 +131,7 @@ class SnapshotBackend:
         self.complete_small: Callable[[int, SmallState], SmallState] = lambda step, small: small
         self.snapshots = 0  # that were due
         self.stalls: list[Stall] | None = None
+        self.quiet = self._was_idle = False  # at the newest update
         self._decided = -1, False  # the step and the answer of is_due(), until capture()
         self._newest: tuple[StateTensor, ...] = ()  # of the boundary before
         self._finite: FiniteCheck | None = None
@@ -315,8 +319,9 @@ class SnapshotBackend:
         wait_s = _LAST_S_MAX if last and step != self._written_step else None
         version = VersionId(self.epoch, step)
         self.snapshots += 1
+        self.quiet = self._was_idle = False
         try:
-            with timed(self.stalls):
+            with timed(self.stalls), labelled("snapshot"):
                 self._engine.start(
                     version,
                     tensors,
@@ -381,6 +386,13 @@ class SnapshotBackend:
         """See :attr:`CaptureEngine.on_complete`."""
         self._engine.on_complete = on_complete
 
+    def is_quiet(self) -> bool:
+        """Before an update: whether it needs no :meth:`barrier`, and :meth:`statistics` are as they
+        were at the update before."""
+        was_idle, self._was_idle = self._was_idle, self._engine.idle
+        self.quiet = was_idle and self._was_idle and not self.pacer.may_wait
+        return self.quiet
+
     def barrier(self, step: int | None = None) -> None:
         """To be called before the state is written to: by the update of ``step``, if given."""
         if step is not None:
@@ -390,7 +402,9 @@ class SnapshotBackend:
 
     def drain(self) -> None:
         """Wait for the capture under way."""
-        self._engine.drain(self._config.barrier_s_max)
+        if self._engine.busy:
+            with labelled("wait_for_snapshot"):
+                self._engine.drain(self._config.barrier_s_max)
 
     def finish(self) -> None:
         """The loop is over."""

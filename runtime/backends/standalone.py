@@ -223,6 +223,7 @@ class StandaloneBackend:
         self._previous = 0  # the newest boundary that could have a checkpoint
         self._decided = -1, False  # the step and the answer of is_due(), until capture()
         self.stalls: list[Stall] | None = None  # no budget applies
+        self.quiet = False
         self._refusal = ""  # why this rank's part of the newest attempt failed
         self.unsaved = ""
         self._stopped_step = -1  # where a version was to be written because of a stop
@@ -402,6 +403,10 @@ class StandaloneBackend:
     def require_finite(self, check: FiniteCheck, verify: Callable[[], None]) -> None:
         """All ranks call ``verify`` before they write a checkpoint; it raises NumericsError."""
         self._verify = verify
+
+    def is_quiet(self) -> bool:
+        """Any boundary may have changed the statistics."""
+        return False
 
     def barrier(self, step: int | None = None) -> None:
         """Nothing is captured behind the step."""

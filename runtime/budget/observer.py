@@ -16,8 +16,8 @@ from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
 from ftrain.snapshot.protocol.costs import CostMeter, Costs, Update
 from ftrain.snapshot.protocol.schedule import Wish
 
-_REVIEW_EVERY_S = 0.2
-_REPEAT_WISH_S = 1.0
+_REVIEW_EVERY_S = 0.2  # while snapshots are taken, or the schedule is not settled
+_REPEAT_WISH_S = 1.0  # and the time between other reviews
 _LEAD_S, _LEAD_UPDATES = 0.5, 3  # for a new schedule to reach every rank
 _UPDATE_STEPS_MAX = 4096  # bounds the memory for a loop that calls no optimizer
 _SNAPSHOTS_MIN = 2  # measured before the first wish
@@ -32,6 +32,7 @@ class _PendingUpdate:
     stalls: list[Stall] = field(default_factory=list)  # by snapshots
     bookkeeping: list[Stall] = field(default_factory=list)
     nested: list[Stall] = field(default_factory=list)  # the stalls inside of that
+    host_s: float = 0.0  # ftrain's work outside all those
     end_step: int = 0
 
 
@@ -52,7 +53,8 @@ class BudgetObserver(StepObserver):
         self._background_s = self._parity_wait_s = 0.0
         self._waited_s = math.inf
         self._snapshots = self._rounds = self._stalls = 0
-        self._review_s = self._wished_s = 0.0
+        self._reviewed_s = self._wished_s = -math.inf
+        self._host_ns = 0
         self._wish: Wish | None = None
         self._changed_step = 0  # from which the newest wish may be in force
         self._windows: deque[tuple[float, float, int]] = deque(maxlen=_WINDOWS)
@@ -61,6 +63,7 @@ class BudgetObserver(StepObserver):
         """Begin to measure, if there are snapshots."""
         if isinstance(backend := self._generation.backend, SnapshotBackend):
             self._backend, self._run_queue = backend, RunQueue()
+            self._host_ns = self._other_work_ns()
             self._begin_update(backend, Update())
             self._generation.records.on_duration = self._durations.append
 
@@ -70,24 +73,33 @@ class BudgetObserver(StepObserver):
             return
         update = self._open.update
         update.steps += 1
-        update.delay_s += max(0.0, self._run_queue.waited_s() - self._waited_s)
+        before_s, self._waited_s = self._waited_s, self._run_queue.waited_s()
+        update.delay_s += max(0.0, self._waited_s - before_s)
         if self._lifecycle.stepped or update.steps >= _UPDATE_STEPS_MAX:
             self._end_update(backend)
         self._stalls = len(self._open.stalls)
 
     def step_ended(self, now_ns: int, collectives: int) -> None:
-        """Take in the updates that are timed, and review the intervals now and then."""
+        """Now and then, take in the updates that are timed, and review the intervals."""
         if (backend := self._backend) is None:
             return
         update = self._open.update
         if backend.snapshots > self._snapshots:
             self._snapshots, update.snapshot, update.capturing = backend.snapshots, True, True
-        self._measure()
-        if now_ns / 1e9 >= self._review_s:
-            self._review_s = now_ns / 1e9 + _REVIEW_EVERY_S
-            self._review(backend, now_ns / 1e9)
-        self._waited_s = self._run_queue.waited_s()
-        self._open.nested += self._open.stalls[self._stalls :]
+        since_s = now_ns / 1e9 - self._reviewed_s
+        if update.snapshot or since_s >= _REPEAT_WISH_S or not self._page[Word.OVERHEAD_PPM]:
+            self._measure()
+            if since_s >= _REVIEW_EVERY_S:
+                self._reviewed_s = now_ns / 1e9
+                self._review(backend, self._reviewed_s)
+        if nested := self._open.stalls[self._stalls :]:
+            self._open.nested += nested
+            self._waited_s = self._run_queue.waited_s()  # their waits are part of their time
+
+    def before_finish(self) -> None:
+        """Report the last updates too."""
+        if self._backend is not None:
+            self._measure()
 
     def close(self) -> None:
         """Stop measuring."""
@@ -97,23 +109,27 @@ class BudgetObserver(StepObserver):
             self._run_queue.close()
 
     def _end_update(self, backend: SnapshotBackend) -> None:
-        ended, statistics, status = (
-            self._open,
-            backend.statistics(),
-            backend.pacer.client.schedule_status,
-        )
+        ended, status = self._open, backend.pacer.client.schedule_status
         update, ended.end_step = ended.update, self._run.step
-        background_s = (statistics.copy_ns + statistics.hash_ns) / 1e9
-        blocked_s = sum(stall.host_s for stall in ended.stalls)
-        update.background_s = max(0.0, background_s - self._background_s - blocked_s)
+        before_ns, self._host_ns = self._host_ns, self._other_work_ns()
+        ended.host_s = (self._host_ns - before_ns) / 1e9
+        if not backend.quiet:
+            statistics, before_s = backend.statistics(), self._background_s
+            self._background_s = (statistics.copy_ns + statistics.hash_ns) / 1e9
+            blocked_s = sum(stall.host_s for stall in ended.stalls)
+            update.background_s = max(0.0, self._background_s - before_s - blocked_s)
         update.parity_wait_s = backend.pacer.parity_wait_s - self._parity_wait_s
         update.parity_rounds = max(0, status.parity_rounds - self._rounds)
         update.parity_cpu_s = status.parity_cpu_s
         update.parity = update.parity or status.parity_open or update.parity_rounds > 0
-        self._background_s, self._rounds = background_s, status.parity_rounds
-        self._parity_wait_s = backend.pacer.parity_wait_s
+        self._rounds, self._parity_wait_s = status.parity_rounds, backend.pacer.parity_wait_s
         self._ended.append(ended)
-        self._begin_update(backend, Update(capturing=backend.capturing, parity=status.parity_open))
+        capturing = not backend.quiet and backend.capturing
+        self._begin_update(backend, Update(capturing=capturing, parity=status.parity_open))
+
+    def _other_work_ns(self) -> int:
+        """The host's time so far for the fixed costs of steps, besides those of the boundaries."""
+        return self._lifecycle.hooks_ns
 
     def _begin_update(self, backend: SnapshotBackend, update: Update) -> None:
         self._open = _PendingUpdate(update)
@@ -126,8 +142,7 @@ class BudgetObserver(StepObserver):
             first.update.seconds += seconds
             if self._ended and step + 1 >= first.end_step:
                 first.update.blocked_s = _seconds(first.stalls)
-                own_s = _seconds(first.bookkeeping) - _seconds(first.nested)
-                first.update.bookkeeping_s = max(0.0, own_s)
+                first.update.bookkeeping_s = _fixed_cost_s(first)
                 self._meter.add(self._ended.popleft().update)
         self._page[Word.PROTECTION_NS] = int(self._meter.lost_s * 1e9)
 
@@ -179,6 +194,15 @@ class BudgetObserver(StepObserver):
         windows.append((meter.seconds, meter.lost_s, meter.snapshots))
         seconds, lost_s, _ = windows[0]
         return (meter.lost_s - lost_s) / (meter.seconds - seconds) if len(windows) > 1 else 0.0
+
+
+def _fixed_cost_s(ended: _PendingUpdate) -> float:
+    """What an update has cost whatever the intervals are."""
+    at_boundaries_s = max(0.0, _seconds(ended.bookkeeping) - _seconds(ended.nested))
+    on_host_s = sum(s.host_s for s in ended.bookkeeping) - sum(s.host_s for s in ended.nested)
+    # A GPU waits for the rest of the host's work as much as it does for that at the boundaries.
+    exposed = at_boundaries_s / on_host_s if on_host_s > at_boundaries_s else 1.0
+    return at_boundaries_s + exposed * ended.host_s
 
 
 def _seconds(stalls: list[Stall]) -> float:

@@ -34,13 +34,19 @@ class Pacer:
         """The parity interval in force, in steps."""
         return self.schedule.parity_every if self.schedule else 1
 
+    @property
+    def may_wait(self) -> bool:
+        """Whether :meth:`wait_for_parity` may do so."""
+        return self.client.lean or (self._config.fixed and self.client.needs_parity)
+
     def start_at(self, step: int) -> None:
         """Training starts or resumes at boundary ``step``."""
         self._previous = step
 
     def at_boundary(self, step: int, *, last: bool, copied_step_s: float) -> bool:
         """Whether boundary ``step`` gets a snapshot; the arguments are those of ``capture``."""
-        self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
+        if self.may_wait:
+            self.wait_for_parity(step - 1)  # for a step that did not call the optimizer
         while self.client.schedules:
             self.timetable.add(self.client.schedules.popleft())
         self._lag_unchecked = not (last or copied_step_s)

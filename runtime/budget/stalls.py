@@ -4,46 +4,51 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 import torch
 
 from ftrain.checkpoint.device import Event, has_passed, seconds_between, timing_event, training_gpu
 
+_UNTIMED = nullcontext()
 
-@dataclass(frozen=True, slots=True)
+
 class Stall:
-    """A piece of ftrain's work in the training thread."""
+    """Times a piece of ftrain's work in the training thread, and then adds itself to ``stalls``."""
 
-    host_s: float
-    begin: Event | None  # in the training's stream
-    end: Event | None
+    __slots__ = ("_began_s", "_begin", "_end", "_gpu", "_stalls", "host_s")
+
+    def __init__(self, stalls: list[Stall]) -> None:
+        self._stalls = stalls
+
+    def __enter__(self) -> None:
+        self._gpu, self._began_s = training_gpu(), time.monotonic()
+        self._begin = self._gpu and _event(self._gpu)  # in the training's stream
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        if kind is None:
+            self.host_s = time.monotonic() - self._began_s
+            self._end = self._gpu and _event(self._gpu)
+            self._stalls.append(self)
+        del self._stalls  # they would form a cycle
 
     def seconds(self) -> float:
         """Call it after the GPU has run the step.  It never waits."""
-        with suppress(RuntimeError):  # a CUDA error, which the script gets too
-            if self.begin is not None and self.end is not None and has_passed(self.end):
-                return seconds_between(self.begin, self.end)
+        if self._begin is not None and self._end is not None:
+            with suppress(RuntimeError):  # a CUDA error, which the script gets too
+                if has_passed(self._end):
+                    return seconds_between(self._begin, self._end)
         return self.host_s
 
 
-@contextmanager
-def timed(stalls: list[Stall] | None) -> Iterator[None]:
+def timed(stalls: list[Stall] | None) -> AbstractContextManager[None]:
     """Append the block's duration to ``stalls``, unless that is None."""
-    if stalls is None:
-        yield
-        return
-    gpu, began_s = training_gpu(), time.monotonic()
-    begin = _event(gpu)
-    yield
-    stalls.append(Stall(time.monotonic() - began_s, begin, _event(gpu)))
+    return _UNTIMED if stalls is None else Stall(stalls)
 
 
-def _event(gpu: torch.device | None) -> Event | None:
+def _event(gpu: torch.device) -> Event | None:
     try:
-        return timing_event(gpu) if gpu else None
+        return timing_event(gpu)
     except RuntimeError:  # the script's next CUDA call raises it too
         return None
 

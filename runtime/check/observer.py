@@ -24,7 +24,6 @@ from ftrain.runtime.budget.stalls import timed
 from ftrain.runtime.check.comparison import DETERMINISTIC, NONDETERMINISTIC, Comparison
 from ftrain.runtime.check.digests import (
     SnapshotSampler,
-    batch_digest,
     sample_digest,
     tensors_digest,
 )
@@ -34,9 +33,11 @@ from ftrain.runtime.check.resume import ResumeObserver
 from ftrain.runtime.features.catalog import RESTART_CHECK
 from ftrain.runtime.features.switches import guarded, is_on
 from ftrain.runtime.in_place.rank import installed
+from ftrain.runtime.monitor.labels import labelled
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.values.digests import step_digest
 
 _OPEN_STEPS = 8  # whose loss or snapshot may still arrive
 
@@ -107,7 +108,7 @@ class RestartCheckObserver(ResumeObserver):
         super().step_began(now_ns)
         lifecycle, step = self._lifecycle, self._run.step
         self._finish_snapshot()
-        now = StepFingerprint(step, lifecycle.skipping, batch_digest(lifecycle.batch))
+        now = StepFingerprint(step, lifecycle.skipping, step_digest(lifecycle.batch))
         with self._lock:
             if not self._steps and (rank := installed()) and rank.beside_warm and self._log:
                 self._can_start_anew = True
@@ -143,7 +144,7 @@ class RestartCheckObserver(ResumeObserver):
         due = needed or kept not in (step, self._sampled_after)
         if not due or not isinstance(backend, SnapshotBackend) or in_cuda_graph():
             return
-        with timed(backend.stalls):  # it is needed once for each snapshot
+        with timed(backend.stalls), labelled("restart_check"):  # once for each snapshot
             if (described := self._lifecycle.described()) is not None:
                 self._sampled_after = self._sampled_after if kept == step else kept
                 self._sample_live(step, *described, wait=needed)

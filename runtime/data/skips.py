@@ -35,7 +35,8 @@ class Skips:
 
     def due(self, step: int) -> bool:
         """Whether ``step`` is left out."""
-        return any(one.step <= step < one.step + one.count for one in self.planned)
+        planned = self.planned
+        return bool(planned) and any(one.step <= step < one.step + one.count for one in planned)
 
     def notice(self, step: int) -> str:
         """What to tell the user about a step that is :meth:`due`; equal for a whole range."""

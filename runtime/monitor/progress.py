@@ -46,10 +46,13 @@ class _ProgressObserver(StepObserver):
         self._lifecycle.set_phase(Phase.OPTIMIZER)
 
     def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
-        page, statistics = self._page, self._generation.backend.statistics()
+        page, backend = self._page, self._generation.backend
         page[Word.OPTIMIZER_STEPS] = self._lifecycle.optimizer_steps
         if in_step:
             self._lifecycle.set_phase(Phase.STEP)
+        if backend.quiet:
+            return
+        statistics = backend.statistics()
         page[Word.BARRIER_NS] = statistics.barrier_ns
         page[Word.CAPTURE_NS] = statistics.copy_ns + statistics.hash_ns
         page[Word.CAPTURE_BYTES] = statistics.bytes_copied

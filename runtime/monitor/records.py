@@ -6,7 +6,6 @@ import atexit
 import time
 from collections.abc import Callable
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import numpy as np
@@ -19,6 +18,8 @@ from ftrain.runtime.monitor.late_records import LateRecords, recover_pending
 from ftrain.runtime.monitor.step_clock import GpuDuration
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 
+_NUMBER = int, float
+_TIMED_STEPS = 50
 _EXIT_TIMEOUT_S = 120.0  # for records that a stalled file system has not taken yet
 
 
@@ -60,6 +61,7 @@ class StepRecords:
         self.loss: tuple[int, float] | None = None  # the newest that was read: boundary, value
         self._epoch = epoch
         self._durations_s: list[float] = []
+        self.median_s = 0.0  # of the newest steps, without the first of the process; 0 before it
 
     def step(
         self,
@@ -79,15 +81,22 @@ class StepRecords:
             "step_s": step_s,
             "batch": batch,
         }
-        logged = {name: _local(value) for name, value in logged.items() if name != "kind"}
-        on_gpu = {name: value for name, value in logged.items() if is_on_gpu(value)}
-        known = {name: plain(value) for name, value in logged.items() if name not in on_gpu}
+        known, on_gpu = {}, {}
+        for name, value in logged.items():
+            if name == "kind":
+                continue
+            if type(value) is float:
+                known[name] = value
+            elif is_on_gpu(local := _local(value)):
+                on_gpu[name] = local
+            else:
+                known[name] = plain(local)
         self._take_loss(step, known.get("loss"))
         if not on_gpu and gpu_duration is None:
             self.flush()
             self._write(known | own)
             return
-        self._late = self._late or LateRecords(self._path, self._write, self._queue)
+        self._late = self._late or LateRecords(self._path, self._write_late, self._queue)
         self._late.submit(known | own, on_gpu, gpu_duration)
         self._values_in_flight = bool(on_gpu)
 
@@ -101,23 +110,31 @@ class StepRecords:
         if self._late is not None:
             self._late.wait(timeout_s)
 
-    def _write(self, record: dict[str, Any]) -> None:
+    def _write_late(self, record: dict[str, Any]) -> None:
         if self.discarding:
             return
         if isinstance(value := record.get("loss"), torch.Tensor):  # else `step` has read it
             self._take_loss(record["step"], plain(value))
-        record = {name: plain(value) for name, value in record.items()}
+        self._write({name: plain(value) for name, value in record.items()})
+
+    def _write(self, record: dict[str, Any]) -> None:
+        if self.discarding:
+            return
         self._append("step", **record)
         self.on_duration((record["step"], record["step_s"]))
         if record["batch"].get("skipped"):  # it says nothing about how long a step takes
             return
-        self._durations_s = [*self._durations_s[-49:], record["step_s"]]
+        durations_s = self._durations_s
+        durations_s.append(record["step_s"])
+        del durations_s[:-_TIMED_STEPS]
+        ordered = sorted(durations_s[1:] or durations_s)
+        self.median_s = (ordered[len(ordered) // 2] + ordered[~(len(ordered) // 2)]) / 2
         self.on_timed(self.median_s)
-        if isinstance(loss := record.get("loss"), int | float):
+        if isinstance(loss := record.get("loss"), _NUMBER):
             self.on_loss(float(loss))
 
     def _take_loss(self, step: int, loss: Any) -> None:
-        if isinstance(loss, int | float):
+        if isinstance(loss, _NUMBER):
             self.loss = step + 1, float(loss)
             self.on_step_loss(step, float(loss))
 
@@ -129,11 +146,6 @@ class StepRecords:
         self._log.write(kind, **fields)
         if self._queue is not None:
             self._queue.wait_briefly()
-
-    @property
-    def median_s(self) -> float:
-        """Median of the newest fifty steps, without the first of the process; 0 before it."""
-        return median(self._durations_s[1:] or self._durations_s or [0.0])
 
     def close(self) -> None:
         """Close the file."""

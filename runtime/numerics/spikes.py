@@ -124,7 +124,9 @@ class SpikeObserver(StepObserver):
                 self._add(BACKWARD_LOSS, unscaled(root))
 
     def _add(self, name: str, value: Any) -> None:
-        if isinstance(value, torch.Tensor):
+        if type(value) is float:
+            pass
+        elif isinstance(value, torch.Tensor):
             if not has_values(value):
                 return
             value = local_part(value.detach())

@@ -33,6 +33,8 @@ class SuspectUpdates:
                     on_gpus.setdefault(local.device, []).append(local.reshape(()))
                 elif local.numel() == 1 and local.is_cpu:
                     known.append(local.item())
+        if not on_gpus and all(map(math.isfinite, known)):
+            return
         known += [copy_to_host(torch.stack(found)) for found in on_gpus.values()]
         self._waiting.append((boundary, known, StreamEvents(on_gpus)))
 

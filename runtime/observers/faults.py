@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch.optim import Optimizer
 
 from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
 from ftrain.recovery.injection.step_holds import HoldReader
@@ -28,23 +29,30 @@ class _FaultObserver(StepObserver):
                 self._holds.load()
 
     def before_batch(self) -> None:
-        poll_loader_fault(self._page, self._run.step)
+        if self._page[Word.FAULT_KIND] or self._page[Word.SLOW_LOADER_UNTIL_NS]:
+            poll_loader_fault(self._page, self._run.step)
 
     def step_began(self, now_ns: int) -> None:
         if self._holds is not None:
             self._holds.wait(self._page)
-        if poll_fault(self._page, self._run.step, Phase.STEP) is not None:
+        page = self._page
+        armed = page[Word.FAULT_KIND] or page[Word.SLOW_STEP_UNTIL_NS]
+        if not (armed or page[Word.BAD_NODE_UNTIL_NS]):
+            return
+        if poll_fault(page, self._run.step, Phase.STEP) is not None:
             self._run.ddp.skip_average()
 
     def before_optimizer(self) -> None:
-        poll_fault(self._page, self._run.step, Phase.OPTIMIZER)
+        if self._page[Word.FAULT_KIND]:
+            poll_fault(self._page, self._run.step, Phase.OPTIMIZER)
 
     def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
-        if in_step:
+        if in_step and self._page[Word.FAULT_KIND]:
             poll_bit_flip(self._page, self._run.step, self._run.training.named_parameters)
 
     def body_ended(self) -> None:
-        poll_fault(self._page, self._run.step, Phase.BOUNDARY)
+        if self._page[Word.FAULT_KIND]:
+            poll_fault(self._page, self._run.step, Phase.BOUNDARY)
         self._run.ddp.average_again()
 
     def close(self) -> None:

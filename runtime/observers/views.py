@@ -55,6 +55,7 @@ class StepControl(StepView, Protocol):
     captures: bool
     flush_records: bool
     bookkeeping: list[Stall] | None
+    hooks_ns: int
     closed: bool
 
     @property

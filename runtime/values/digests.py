@@ -11,13 +11,16 @@ import torch
 import xxhash
 
 from ftrain.checkpoint.formats.codec import Item, is_plain
+from ftrain.checkpoint.scatter import memory_at
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.runtime.state.sharding import local_part
 from ftrain.runtime.values.objects import attributes
+from ftrain.runtime.values.samples import has_memory
 from ftrain.runtime.values.walker import Budget, Holds, Walker, holds_state
 
 _BATCH = Budget(items=64, nbytes=1 << 12, elements=1024)
 _READABLE = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT | Holds.ARRAYS
+_TENSORS_MAX, _WHOLE_BYTES_MAX = 16, 1 << 17
 _DEPTH_MAX = 12  # objects may refer to each other
 
 
@@ -28,6 +31,33 @@ def batch_digest(batch: Any) -> int:
     """
     reading = Walker((), _BATCH, ignored=_is_unreadable, by_identity=False).of(batch)
     return (reading.digest or 1) if reading.holds & _READABLE else 0
+
+
+def step_digest(batch: Any) -> int:
+    """As :func:`batch_digest`, but for comparisons within a launch only.
+
+    The usual batch is a few small tensors, whose bytes are hashed faster than they are sampled.
+    """
+    kind, digest = type(batch), 0
+    if batch is None:
+        return 0
+    names = list(batch) if kind is dict else []
+    values = batch.values() if kind is dict else batch if kind in (list, tuple) else (batch,)
+    if len(values) > _TENSORS_MAX or not all(type(name) is str for name in names):
+        return batch_digest(batch)
+    with torch._C.DisableTorchFunction():
+        for one in values:
+            if type(one) is not torch.Tensor or not _is_small_and_dense(one):
+                return batch_digest(batch)
+            digest = xxhash.xxh3_64_intdigest(memory_at(one.data_ptr(), one.nbytes), digest)
+            names.append(tuple(one.shape))
+    return (xxhash.xxh3_64_intdigest(repr(names).encode(), digest) or 1) if names else 0
+
+
+def _is_small_and_dense(tensor: torch.Tensor) -> bool:
+    if _is_unreadable(tensor) or tensor.is_mkldnn or not tensor.is_contiguous():
+        return False
+    return tensor.nbytes <= _WHOLE_BYTES_MAX and has_memory(tensor)
 
 
 def _is_unreadable(tensor: torch.Tensor) -> bool:

@@ -30,7 +30,7 @@ IN_STEPS = {
     4: "runtime.diagnosis.recorder:CollectiveRecorder.submitted",
     5: "runtime.trackers.history:History.step_ended",
     6: "runtime.budget.observer:BudgetObserver._measure",
-    7: "runtime.check.observer:batch_digest",
+    7: "runtime.check.observer:step_digest",
 }
 
 
