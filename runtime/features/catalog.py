@@ -185,6 +185,11 @@ COLLECTIVE_COUNT = Feature(
     changes="`ProcessGroup.send`, `recv`, `recv_anysource` and `_end_coalescing`, to leave "
     "transfers out: a snapshot is kept only if all ranks have made the same collectives",
 )
+PROFILER_LABELS = Feature(
+    "labels for the profiler",
+    ("torch.autograd.profiler:_is_profiler_enabled",),
+    "a profile does not name ftrain's work",
+)
 BACKWARD_FRAME = Feature(
     "recognizing a wait in backward",
     ("torch.autograd.graph:_engine_run_backward",),
