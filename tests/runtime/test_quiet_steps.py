@@ -1,0 +1,185 @@
+"""A step without a snapshot describes nothing, and every end of a loop still saves its step."""
+
+import json
+
+import pytest
+from forked_script import imported, python
+from launching import run_launch
+
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.runtime.state.loop_exits import LoopExits
+
+COUNTED = """
+import json, os, signal, sys, time, tracemalloc, torch, ftrain
+import torch.distributed as dist
+from torch.profiler import ProfilerActivity, profile
+
+def layers(count):
+    made = torch.nn.ModuleList(torch.nn.Linear(2, 1, bias=False) for _ in range(count))
+    for layer in made:
+        layer.register_buffer("mask", torch.ones(count))
+        layer.weight.grad = torch.ones(1, 2)
+    return made
+
+def begin(*_):
+    if step in (*range(10, 18), *range(30, 38)):
+        tracemalloc.start()
+        sys.setprofile(lambda frame, event, argument: work.__setitem__(0, work[0] + 1))
+
+def end(*_):
+    sys.setprofile(None)
+    work[1] = max(work[1], tracemalloc.get_traced_memory()[1])
+    tracemalloc.stop()
+
+dist.init_process_group("gloo")
+model, step, work, found = layers(2), -1, [0, 0], {}
+optimizer = torch.optim.AdamW(model.parameters())
+optimizer.register_step_pre_hook(begin), optimizer.register_step_post_hook(begin)
+with profile(activities=[ProfilerActivity.CPU]) as first:
+    session = ftrain.Session(model=model, optimizer=optimizer, data=[torch.ones(4)] * 7,
+                             total_steps=10**6)
+optimizer.register_step_pre_hook(end), optimizer.register_step_post_hook(end)
+second = profile(activities=[ProfilerActivity.CPU])
+for step, batch in session.steps():
+    end()
+    found[step - 1], work = work, [0, 0]
+    if step == 20:
+        model.append(more := layers(250))
+        optimizer.add_param_group({"params": more.parameters()})
+    if step == 49:
+        second.start()
+    if step == 51:
+        second.stop()
+        names = {event.name for one in (first, second) for event in one.events()}
+        labels = sorted(name for name in names if name.startswith("ftrain::"))
+        open(f"found{dist.get_rank()}", "w").write(json.dumps([found, labels]))
+    dist.barrier()
+    if step == 55 and not dist.get_rank():
+        os.kill(os.getppid(), signal.SIGUSR1)
+    time.sleep(0.2 if step > 55 else 0)
+    optimizer.step()
+    optimizer.zero_grad()
+    session.log(loss=1.0)
+    open(f"step{dist.get_rank()}", "w").write(str(step))
+    if step < 0:
+        break  # after the update, so it saves no later boundary
+    begin()
+"""
+
+
+@pytest.mark.slow
+def test_the_work_does_not_grow_with_the_state_and_a_stop_saves_its_step(tmp_path):
+    (tmp_path / "train.py").write_text(COUNTED)
+    launch = run_launch(tmp_path, "--nproc-per-node=2", "snapshot.every_steps=25", code=75)
+    found, labels = json.loads((tmp_path / "found0").read_text())
+    # Calls show loops in Python, and memory those in C.  The least leaves out periodic reviews.
+    (calls, memory), (more_calls, more_memory) = (
+        map(min, zip(*(found[str(step)] for step in range(first, first + 8)), strict=True))
+        for first in (10, 30)
+    )
+    assert 100 < more_calls < calls + 100  # with 1,000 more tensors
+    assert 0 < more_memory < memory + 1000
+    parts = "describe_state record_step restart_check restore snapshot step_boundary"
+    assert labels == [f"ftrain::{part}" for part in (*parts.split(), "wait_for_snapshot")]
+    saved = [one.step for one in DurableStore(tmp_path / "run" / "checkpoints").versions()]
+    assert saved == [int((tmp_path / "step0").read_text()) + 1]
+    assert "gets no snapshot" not in launch.shown
+
+
+HEAD = """
+import os, signal, torch, ftrain
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Dropout(0.2))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+batches = list(torch.randn(20, 3, 4))
+first = not os.path.exists("started")
+open("started", "w").close()
+def make(data=batches, **more):
+    session = ftrain.Session(model=model, optimizer=optimizer, data=data, **more)
+    print(session.step)
+    return session
+def forward(batch):
+    model(batch).square().mean().backward()
+def update():
+    optimizer.step(); optimizer.zero_grad()
+"""
+SHOW = "\nprint([one.tolist() for one in model.state_dict().values()])"
+LOOP = "for step, batch in make({}).steps():\n    forward(batch); update()\n"
+ENDS = {
+    "stop": (
+        LOOP.format("total_steps=20") + "    if step == 8 and first: signal.raise_signal(15)",
+        9,
+    ),
+    "data": (LOOP.format(""), 20),
+    "loader": (LOOP.format("torch.utils.data.DataLoader(batches, batch_size=None)"), 20),
+    "generator": (LOOP.format("(one for one in batches), total_steps=99"), 20),
+    "stream": (LOOP.format("(one for one in batches)"), 20),
+    "no update": (
+        "for step, batch in make(batches * 2, total_steps=21).steps():\n"
+        "    if step < 20: forward(batch); update()",
+        20,
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    (folder / "job.py").write_text(f"{HEAD}for batch in batches: forward(batch); update(){SHOW}")
+    with imported():
+        yield python(folder, str(folder / "job.py")).stdout
+
+
+@pytest.mark.parametrize("end", ENDS)
+def test_the_newest_step_is_saved_and_resumes_exactly(tmp_path, plain, end):
+    body, step = ENDS[end]
+    if end == "loader":  # its iterator draws a seed
+        body = "seed = torch.get_rng_state()\n" + body.replace(
+            "forward", "step or torch.set_rng_state(seed); forward"
+        )
+    (tmp_path / "job.py").write_text(HEAD + body + SHOW)
+    ended, resumed = (python(tmp_path, str(tmp_path / "job.py")) for _ in range(2))
+    assert "no snapshot" not in ended.stderr
+    assert resumed.stdout == f"{step}\n{plain}" != f"{step}\n", resumed.stderr
+
+
+def steps(found):
+    found.append(exits := LoopExits())
+    yield exits.updating
+
+
+def wrapped(items):
+    yield from items
+
+
+@pytest.mark.parametrize(
+    ("body", "before_update"),
+    [
+        ("update()", False),
+        ("update()\nif no: break", False),
+        ("if update():\n    return", False),
+        ("with context:\n    loss = update()\nif no: break", False),
+        ("for _ in range(2): break\nlambda: None\ndef inner(): return\nupdate()", False),
+        ("if no: break\nupdate()", True),
+        ("while no: return\nupdate()", True),
+        ("for _ in [0]: break\nelse: break\nupdate()", True),
+        ("if not no:\n    update()\nelse:\n    break", True),
+        ("if not no: update()\nif no: break", True),
+        ("try:\n    update()\nexcept OSError:\n    break", True),
+    ],
+)
+@pytest.mark.parametrize("items", ["steps(found)", "wrapped(\n steps(found))"])
+def test_a_break_before_the_update_is_foreseen(tmp_path, body, before_update, items):
+    lines = "".join(f"\n  {line}" for line in body.splitlines())
+    source = f"def train(no=False):\n for update in {items}:{lines}\ntrain()"
+    (path := tmp_path / "loop.py").write_text(source)
+    for name, expected in ((str(path), before_update), ("<no source>", True)):
+        names = {"steps": steps, "wrapped": wrapped, "found": [], "context": memoryview(b"")}
+        exec(compile(source, name, "exec"), names)
+        assert names["found"][0].before_update is expected
+
+
+def test_a_generator_that_is_advanced_by_hand_may_end_anywhere():
+    for _ in range(1):
+        next(steps(found := []))()
+    assert found[0].before_update
