@@ -2,11 +2,12 @@
 
 ::
 
-    python benchmarks/overhead.py [--rates 0.1 10 20] [--hosts sleeping computing] [--nodes 1 3]
+    python benchmarks/overhead.py [--rates 0.1 2 10] [--hosts sleeping computing] [--nodes 1 3]
 
 A rate is GB of state, on all ranks together, per second of step.  One node has two ranks; three
 nodes have one rank each, and parity.  The other two arms run under torchrun, DCP at the interval
 that ftrain chose.  *At risk* is the most training that a failure would have repeated.
+It ends within ``--minutes``, and leaves out a row whose intervals are too long for that.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ import importlib.util
 import itertools
 import json
 import tempfile
+import time
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 
@@ -33,6 +36,7 @@ from common import (
 
 JOB = ROOT / "benchmarks" / "overhead_job.py"
 BUDGET_PERCENT = 3.0
+_ENDING_S = 25.0  # for a launch to save and exit, or for the next one to start
 COLUMNS = (
     ("host", lambda r: r["host"]),
     ("nodes", lambda r: str(r["nodes"])),
@@ -91,22 +95,29 @@ def summary(ranks: list[Record], plain_s: float) -> Record:
     }
 
 
-def measure(args: argparse.Namespace, host: str, nodes: int) -> list[Record]:
-    """All rates for one kind of job.  Without protection, the size of the state does not matter."""
-    seconds, short = f"--seconds={args.seconds}", f"--seconds={args.seconds / 3}"
-    plain_s = run(args, host, nodes, min(args.rates), seconds)[0]["step_s"]
-    records = []
-    for rate in args.rates:
-        record = summary(run(args, host, nodes, rate, seconds, "--protected"), plain_s)
-        dcp_s = float("nan")
-        if args.dcp:
-            dcp_s = run(args, host, nodes, rate, short, f"--dcp-every={record['every']}")[0][
-                "step_s"
-            ]
-        job = {"host": host, "nodes": nodes, "rate": rate, "plain_step_s": plain_s}
-        records.append(job | record | {"dcp_percent": 100 * (dcp_s / plain_s - 1)})
-        print_records("measured", COLUMNS, records[-1:])
-    return records
+def measure(args: argparse.Namespace) -> Iterator[Record]:
+    """The small states first.  A row may take twice its share of the time that is left."""
+    end_s, seconds = time.monotonic() + 60 * args.minutes, f"--seconds={args.seconds}"
+    jobs = list(itertools.product(args.hosts, args.nodes))
+    # Without protection, the size of the state does not matter.
+    plain_s = {job: run(args, *job, min(args.rates), seconds)[0]["step_s"] for job in jobs}
+    rows = list(itertools.product(sorted(args.rates), jobs))
+    for number, (rate, job) in enumerate(rows):
+        left_s = end_s - (now_s := time.monotonic())
+        until_s = now_s + 2 * left_s / (len(rows) - number + 1)
+        limit = f"--until-s={until_s - _ENDING_S}"
+        ranks = run(args, *job, rate, seconds, "--protected", limit)
+        if not any(rank["done"] for rank in ranks):
+            print(f"left out: {job[0]} host, {job[1]} nodes, rate {rate:g} needs more --minutes")
+            continue
+        record, dcp_s = summary(ranks, plain_s[job]), float("nan")
+        if args.dcp and time.monotonic() + _ENDING_S + 2 * record["every"] * args.step_s < end_s:
+            arm = f"--seconds={args.seconds / 3}", f"--dcp-every={record['every']}"
+            dcp_s = run(args, *job, rate, *arm)[0]["step_s"]
+        record |= {"host": job[0], "nodes": job[1], "rate": rate, "plain_step_s": plain_s[job]}
+        record["dcp_percent"] = 100 * (dcp_s / plain_s[job] - 1)
+        print_records("measured", COLUMNS, [record])
+        yield record
 
 
 def plot(records: list[Record], path: Path) -> None:
@@ -132,24 +143,24 @@ def plot(records: list[Record], path: Path) -> None:
 
 
 def main() -> None:
-    """Measure, and merge the figures with the stored ones."""
+    """Measure.  A part of the table is merged with the stored figures."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rates", nargs="+", type=float, default=[0.1, 10, 20])
+    parser.add_argument("--rates", nargs="+", type=float, default=[0.1, 2, 10])
     parser.add_argument("--hosts", nargs="+", default=["sleeping", "computing"])
     parser.add_argument("--nodes", nargs="+", type=int, default=[1, 3])
     parser.add_argument("--step-s", type=float, default=0.1)
     parser.add_argument("--seconds", type=float, default=9, help="measured in a launch, at least")
+    parser.add_argument("--minutes", type=float, default=20, help="for the whole table, at most")
     parser.add_argument("--overrides", nargs="+", default=[], help="for ftrain launch")
     parser.add_argument("--no-dcp", dest="dcp", action="store_false")
     parser.add_argument("--verbose", action="store_true", help="show the launches' output")
     parser.add_argument("--timeout-s", type=float, default=600, help="for one launch")
     parser.add_argument("--dir", help="for run directories; default: the temporary folder")
     args = parser.parse_args()
-    records = []
-    for host, nodes in itertools.product(args.hosts, args.nodes):
-        records += measure(args, host, nodes)
+    records = sorted(measure(args), key=lambda r: (args.hosts.index(r["host"]), r["nodes"]))
     if args.dcp and not args.overrides:
-        records = merged("overhead", records, "host", "nodes", "rate")
+        if any(getattr(args, n) != parser.get_default(n) for n in ("rates", "hosts", "nodes")):
+            records = merged("overhead", records, "host", "nodes", "rate")
         write_results("overhead", {"records": records})
         if importlib.util.find_spec("matplotlib"):
             plot(records, RESULTS / "overhead.png")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import time
 from concurrent.futures import Future
@@ -103,7 +104,8 @@ def unprotected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def protected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
-    """Measures from a snapshot after the schedule was announced, for whole intervals."""
+    """Measures from a snapshot after the schedule was announced, for whole intervals if the time
+    limit allows."""
     import ftrain
     from ftrain.comms.telemetry import Word
 
@@ -121,12 +123,12 @@ def protected(training: Training, args: argparse.Namespace) -> dict[str, Any]:
                 page[Word.PARITY_EVERY], 2 * page[Word.SNAPSHOT_EVERY]
             )
             done = kept and whole and now_s >= rows[0]["left_s"] + args.seconds
-        if training.step(done):
+        if training.step(done or now_s > args.until_s):
             break
         left_s = time.monotonic()
     every, parity_every = page[Word.SNAPSHOT_EVERY], page[Word.PARITY_EVERY]
     schedule = {"every": every, "parity_every": parity_every, "ppm": page[Word.OVERHEAD_PPM]}
-    return {"rows": rows, "copy_s": copy_s, **schedule}
+    return {"rows": rows, "done": done, "copy_s": copy_s, **schedule}
 
 
 def main() -> None:
@@ -136,6 +138,7 @@ def main() -> None:
     parser.add_argument("--step-s", type=float, required=True)
     parser.add_argument("--host", choices=("sleeping", "computing"), required=True)
     parser.add_argument("--seconds", type=float, required=True, help="to measure, at least")
+    parser.add_argument("--until-s", type=float, default=math.inf, help="by the monotonic clock")
     parser.add_argument("--protected", action="store_true")
     parser.add_argument("--dcp-every", type=int, default=0)
     parser.add_argument("--out", type=Path, required=True)
