@@ -19,7 +19,12 @@ from ftrain.runtime.data.kept_attributes import KeptAttributes
 from ftrain.runtime.data.libraries import library_state
 from ftrain.runtime.data.libraries.base import LibraryState
 from ftrain.runtime.data.sampling import from_torchdata
-from ftrain.runtime.state.random_state import mix, random_state, set_random_state
+from ftrain.runtime.state.random_state import (
+    encoded_random_state,
+    mix,
+    random_state,
+    set_random_state,
+)
 
 Encoded = dict[str, bytes]
 """Values by name.  Encoding copies them and makes them comparable."""
@@ -201,7 +206,7 @@ class DataParts:
 
     def random(self) -> Encoded:
         """The state of the global generators and of the parts' own."""
-        return {name: encode_tree(one) for name, one in random_state().items()} | self.generators()
+        return encoded_random_state() | self.generators()
 
     def set_random(self, states: Encoded) -> None:
         """Load any subset of :meth:`random`."""

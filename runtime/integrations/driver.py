@@ -465,7 +465,7 @@ class StepDriver:
             return True
         if self.attributes is not None and self.attributes.needs_every_step:
             return True
-        return position.multiple > 1 or any(count > 1 for _, count in self._earlier_batches)
+        return position.multiple > 1 or max(dict(self._earlier_batches).values(), default=0) > 1
 
     @property
     def _step_done(self) -> bool:

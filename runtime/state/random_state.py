@@ -16,6 +16,7 @@ from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.comms.errors import StateError
 
 _MT19937_BYTES = 624 * 4 + 4  # the generator's words and its position in them
+_encoded: dict[str, tuple[object, bytes]] = {}  # by generator: its newest state, and the encoding
 
 
 def random_state() -> dict[str, Any]:
@@ -24,14 +25,31 @@ def random_state() -> dict[str, Any]:
     CUDA generators are read only when CUDA was already initialised, so that asking never is what
     initialises it.
     """
-    state: dict[str, Any] = {
+    return {
         "python": _plain_python(random.getstate()),
         "numpy": _numpy.read(),
         "torch": torch.get_rng_state(),
+        **_gpu_state(),
     }
-    if device.cuda_in_use():
-        state["cuda"], state["gpu"] = device.gpu_rng_states(), device.rank_gpu().index
-    return state
+
+
+def encoded_random_state() -> dict[str, bytes]:
+    """Each value of :func:`random_state`, encoded again only if its generator was used."""
+    python, numpy, cpu = random.getstate(), _numpy.read(), torch.get_rng_state()
+    if _encoded.get("python", (None,))[0] != python:
+        _encoded["python"] = python, encode_tree(_plain_python(python))
+    if _encoded.get("numpy", (None,))[0] is not numpy:
+        _encoded["numpy"] = numpy, encode_tree(numpy)
+    if _encoded.get("torch", (None,))[0] != (memory := cpu.numpy().tobytes()):
+        _encoded["torch"] = memory, encode_tree(cpu)
+    found = {name: _encoded[name][1] for name in ("python", "numpy", "torch")}
+    return found | {name: encode_tree(one) for name, one in _gpu_state().items()}
+
+
+def _gpu_state() -> dict[str, Any]:
+    if not device.cuda_in_use():
+        return {}
+    return {"cuda": device.gpu_rng_states(), "gpu": device.rank_gpu().index}
 
 
 def newcomer_random_state(state: dict[str, Any], rank: int) -> dict[str, Any]:
