@@ -680,6 +680,7 @@ class StepLifecycle:
             self._stop()
             return False
         if generation.pause_requested and not self.rollback.pending:
+            self.described()  # the script's signal handlers may run during the wait
             self.set_phase(Phase.HOLDING)
             if generation.wait_for_stop(step):
                 if self._rolled_back(last=True, stopping=True):
