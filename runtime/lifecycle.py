@@ -470,6 +470,9 @@ class StepLifecycle:
         elif self._skipping and self.in_lockstep and self.skips.between_updates(run.step):
             # No snapshot yet: the skip is taken back if the next batches fail too.
             self._skipped_to = self._describe(collectives).step
+        elif (missed := self._undescribed) and self._pending is None and not self._skipping:
+            self._try_describing(collectives)  # if no update follows, this one has the last weights
+            self._undescribed = missed
         if self._rolled_back(last=run.finished):
             return False
         if self._steps_done == _UNSTEPPED_WARNING:
@@ -516,6 +519,7 @@ class StepLifecycle:
         which the run may end: snapshot the newest update, if that was not due."""
         is_update = self._undescribed or (self._pending and self._pending.step != self._skipped_to)
         if self._lacks_snapshot and is_update:
+            self._drop_substitute()
             self.keep_last()
 
     def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None:
@@ -565,6 +569,11 @@ class StepLifecycle:
     def _drop_boundary(self) -> None:
         self._pending = self._undescribed = self.run.described = None
 
+    def _drop_substitute(self) -> None:
+        """A later boundary stands in for an update's only at the end: it lacks the gradients."""
+        if self._undescribed is not None:
+            self._pending = None
+
     def _before_writing(self) -> None:
         self._drop_boundary()
         self.generation.backend.drain()
@@ -573,10 +582,12 @@ class StepLifecycle:
         self.described()
         missed, self._undescribed = self._undescribed, None
         if missed is not None and not self.rollback.requested:
+            instead = "the run continues from an earlier one"
+            if self._pending is not None:
+                instead = f"step {self._pending.step} takes its place, without any gradients"
             self.warn(
                 f"step {missed[0]} gets no snapshot, because the loop has gone on and then ended "
-                "without an update: the run continues from an earlier one. snapshot.every_steps=1 "
-                "avoids that"
+                f"without an update: {instead}. snapshot.every_steps=1 avoids that"
             )
         pending, self._pending = None if self.rollback.requested else self._pending, None
         if pending is None or (self._pending_captured and not self.generation.lapsed):
@@ -741,6 +752,7 @@ class StepLifecycle:
 
     def _stop(self) -> None:
         """Stop with the state of the newest boundary."""
+        self._drop_substitute()
         self._keep_pending()
         self._end_early(Phase.STOPPED)
 

@@ -23,12 +23,12 @@ class Stall:
 
     def __enter__(self) -> None:
         self._gpu, self._began_s = training_gpu(), time.monotonic()
-        self._begin = self._gpu and _event(self._gpu)  # in the training's stream
+        self._begin = _event(self._gpu) if self._gpu else None  # in the training's stream
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if kind is None:
             self.host_s = time.monotonic() - self._began_s
-            self._end = self._gpu and _event(self._gpu)
+            self._end = _event(self._gpu) if self._gpu else None
             self._stalls.append(self)
         del self._stalls  # they would form a cycle
 

@@ -119,6 +119,10 @@ ENDS = {
         "    if step < 20: forward(batch); update()",
         20,
     ),
+    "no more updates": (
+        "for step, batch in make(batches * 2).steps():\n    if step < 20: forward(batch); update()",
+        21,
+    ),
 }
 
 
@@ -139,7 +143,9 @@ def test_the_newest_step_is_saved_and_resumes_exactly(tmp_path, plain, end):
         )
     (tmp_path / "job.py").write_text(HEAD + body + SHOW)
     ended, resumed = (python(tmp_path, str(tmp_path / "job.py")) for _ in range(2))
-    assert "no snapshot" not in ended.stderr
+    assert (
+        ("step 21 takes its place" in ended.stderr) == ("snapshot" in ended.stderr) == (step > 20)
+    )
     assert resumed.stdout == f"{step}\n{plain}" != f"{step}\n", resumed.stderr
 
 
