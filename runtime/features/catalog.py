@@ -218,7 +218,8 @@ DIAGNOSIS = Feature(
     key="diagnosis",
     changes="With several ranks: kernels on the `c10d` operators and `wait_tensor`, `Work.wait`, "
     "`get_future`, `ProcessGroup._start_coalescing`, `_end_coalescing` and `Stream.wait_event`, to "
-    "record and time collectives. Threads follow the GPU and sample the main thread's stack",
+    "record and time collectives. Two `ftrain_diagnosis` operators measure what that costs. "
+    "Threads follow the GPU and sample the main thread's stack",
 )
 IN_PLACE = Feature(
     "recovery.in_place",
