@@ -29,6 +29,7 @@ _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 _cuda: Any = torch.cuda  # much of it has no type annotations
 _model_gpu: torch.device | None = None
 _told_of_refusal = False
+_shared_streams: dict[torch.Stream, Stream] = {}
 _live_pinned: dict[weakref.ref[torch.Tensor], torch.UntypedStorage] = {}  # see defer_free
 _dropped_pinned: list[torch.UntypedStorage] = []
 
@@ -164,6 +165,14 @@ def new_stream(gpu: torch.device) -> Stream:
 def current_stream(gpu: torch.device) -> Stream:
     """The calling thread's stream on ``gpu``."""
     return torch.cuda.current_stream(gpu)
+
+
+def shared_current_stream(gpu: torch.device) -> Stream:
+    """:func:`current_stream` in a sixth of the time, and the same object for the same stream."""
+    key = torch.accelerator.current_stream(gpu.index)
+    if (stream := _shared_streams.get(key)) is None:
+        stream = _shared_streams.setdefault(key, current_stream(gpu))
+    return stream
 
 
 def on_stream(stream: Stream) -> AbstractContextManager[object]:
