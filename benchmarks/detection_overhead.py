@@ -1,42 +1,73 @@
-"""What recording costs the training thread: blocks of steps with and without it take turns."""
+"""What diagnosis costs the training thread: blocks with and without it take turns.
+
+``python benchmarks/detection_overhead.py`` prints the CPU time that it adds to a collective and to
+a step, beside that of a Python kernel that only passes the call on, and what ftrain itself counts.
+"""
 
 from __future__ import annotations
 
+import argparse
 import tempfile
 import time
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
-from statistics import mean, median, stdev
+from functools import partial
+from statistics import median, stdev
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from common import Record
+from common import Record, print_table
 
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage
+from ftrain.runtime.collective_kernels import Kernel, Operator, intercepting, keys_below
+from ftrain.runtime.diagnosis.cost import recording_ns
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 
-STEP_S, BLOCK_STEPS = 0.02, 25
+STEP_S, BLOCK_STEPS, WARM_UP_STEPS = 0.02, 25, 4
+LOOP_COLLECTIVES = 20
 
 
-def block(model: torch.nn.Module, telemetry: RankTelemetry | None) -> float:
-    """The median CPU time of a step, with the calls that the step lifecycle makes."""
-    times, batch = [], torch.ones(8, 192)
-    for step in range(BLOCK_STEPS):
-        began_s = time.thread_time()
+def block(
+    body: Callable[[], None], pause_s: float, telemetry: RankTelemetry | None = None
+) -> tuple[float, float]:
+    """A step's median CPU time with the lifecycle's calls, and what ftrain counts of it."""
+    times, counted, batch = [], [], torch.ones(8, 192)
+    for step in range(WARM_UP_STEPS + BLOCK_STEPS):
+        before_ns, began_s = recording_ns(), time.thread_time()
         if telemetry is not None:
             telemetry.set_phase(Phase.BOUNDARY)
             telemetry.begin_step(batch)
             telemetry.set_phase(Phase.STEP)
-        model(batch).sum().backward()
+        body()
         if telemetry is not None:
             for phase in (Phase.OPTIMIZER, Phase.STEP, Phase.BOUNDARY):
                 telemetry.set_phase(phase)
-            telemetry.end_step(step + 1, replicas_equal=True)
+            telemetry.end_step(step + 1, replicas_equal=False)
         times.append(time.thread_time() - began_s)
-        time.sleep(STEP_S)
-    return median(times)
+        counted.append((recording_ns() - before_ns) / 1e9)
+        time.sleep(pause_s)
+    return median(times[WARM_UP_STEPS:]), median(counted[WARM_UP_STEPS:])
+
+
+def empty_kernel(operator: Operator, below: Kernel) -> Kernel:
+    """The least that a layer of collective kernels can do."""
+    lower_keys = keys_below()
+    return lambda keys, *args, **kwargs: below(keys & lower_keys, *args, **kwargs)
+
+
+def all_reduces(tensor: torch.Tensor) -> None:
+    """Small collectives in a row, so with warm caches."""
+    for _ in range(LOOP_COLLECTIVES):
+        dist.all_reduce(tensor)
+
+
+def train(model: torch.nn.Module) -> None:
+    """Forward and backward."""
+    model(torch.ones(8, 192)).sum().backward()
 
 
 def rank_main(rank: int, store: str, pairs: int, results: Any) -> None:
@@ -46,29 +77,51 @@ def rank_main(rank: int, store: str, pairs: int, results: Any) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
     environment = replace(rank_environment(), rank=rank, world_size=2)
-    for workload in ("ddp", "fsdp2"):
-        model, added = build(workload, rank), []
+    workloads = {  # the body of a step, the pause after it, and the divisor of the results
+        "all-reduce in a loop": (partial(all_reduces, torch.zeros(8)), 0.0, LOOP_COLLECTIVES),
+        "step without collectives": (lambda: None, STEP_S, 1),
+        "DDP step": (partial(train, build("ddp", rank)), STEP_S, 1),
+        "FSDP2 step": (partial(train, build("fsdp2", rank)), STEP_S, 1),
+    }
+    records = []
+    for workload, (body, pause_s, count) in workloads.items():
+        added, empty, counted = [], [], []
         for _ in range(pairs):
-            telemetry = RankTelemetry(TelemetryPage(-1), environment, {"model": model})
-            with_s = block(model, telemetry)
-            telemetry.close()
-            added.append(with_s - block(model, None))
-        if rank == 0:
-            error_s = stdev(added) / pairs**0.5 if pairs > 1 else 0.0
-            results.put(
-                {
-                    "workload": workload,
-                    "added_us": 1e6 * mean(added),
-                    "standard_error_us": 1e6 * error_s,
-                    "percent_of_20_ms": 100 * mean(added) / STEP_S,
-                }
-            )
+            with closing(RankTelemetry(TelemetryPage(-1), environment, {})) as telemetry:
+                with_s, counted_s = block(body, pause_s, telemetry)
+            plain_s, _ = block(body, pause_s)
+            with intercepting(empty_kernel):
+                empty.append(block(body, pause_s)[0] - plain_s)
+            added.append(with_s - plain_s)
+            counted.append(counted_s)
+        figures = {
+            "added_us": median(added),
+            "deviation_us": stdev(added) if pairs > 1 else 0.0,
+            "empty_kernel_us": median(empty),
+            "counted_us": median(counted),
+        }
+        records.append({"workload": workload} | {k: 1e6 * v / count for k, v in figures.items()})
+    if rank == 0:
+        results.put(records)
     dist.destroy_process_group()
 
 
 def measure_overhead(pairs: int) -> list[Record]:
-    """One record for DDP and one for FSDP2."""
+    """One record for each workload."""
     results = torch.multiprocessing.get_context("spawn").SimpleQueue()
     with tempfile.TemporaryDirectory() as folder:
         torch.multiprocessing.spawn(rank_main, (f"{folder}/store", pairs, results), nprocs=2)
-    return [results.get(), results.get()]
+    records: list[Record] = results.get()
+    return records
+
+
+def main() -> None:
+    """Measure and print.  detection.py stores the figures."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--pairs", type=int, default=20, help=f"of blocks of {BLOCK_STEPS} steps")
+    cost = measure_overhead(parser.parse_args().pairs)
+    print_table("Cost of recording", list(cost[0]), [list(line.values()) for line in cost])
+
+
+if __name__ == "__main__":
+    main()

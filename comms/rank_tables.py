@@ -46,6 +46,7 @@ class Status(IntEnum):
 
 # Every collective writes these, and looking up an enum's member costs more than the write.
 _COMPLETED, _COMPLETED_COUNT = int(Status.COMPLETED), int(Word.COLLECTIVES_COMPLETED)
+_RECORDED_COUNT = int(Word.COLLECTIVES_RECORDED)
 
 
 class _Table:
@@ -57,7 +58,7 @@ class _Table:
         self._row = struct.Struct(f"={row}")
         self._size = self._row.size
         self.end = offset + rows * self._size
-        self.first_words = range(offset // 8, self.end // 8, self._size // 8)  # of each row
+        self.first_words = list(range(offset // 8, self.end // 8, self._size // 8))  # of each row
 
     def __len__(self) -> int:
         return self._words[self._count]
@@ -104,7 +105,7 @@ class RankTables:
         return self._groups.append(group, first, stride, size, 0, 0, 0, 0, 0)
 
     def enqueue(
-        self, row: int, sequence: int, operation: int, nbytes: int, status: Status, now_ns: int
+        self, row: int, sequence: int, operation: int, nbytes: int, status: int, now_ns: int
     ) -> int:
         """Record an operation of the group in ``row``; returns its index."""
         self._words[self._groups.first_words[row] + 4] = sequence
@@ -127,16 +128,19 @@ class RankTables:
         """The highest throughput that the group has shown."""
         self._groups.set(row, 8, bytes_per_s)
 
-    def set_status(self, index: int, status: Status) -> None:
+    def set_status(self, index: int, status: int) -> None:
         """Change what is known of an operation."""
-        self._collectives.set(index, 4, status)
+        if self._words[_RECORDED_COUNT] - index <= COLLECTIVES_KEPT:
+            self._words[self._collectives.first_words[index % COLLECTIVES_KEPT] + 4] = status
 
     def complete(self, index: int, row: int, completed: int, now_ns: int) -> None:
         """An operation was seen to be complete, and with it ``completed`` of its group."""
-        self._collectives.set(index, 6, now_ns)
-        self._collectives.set(index, 4, _COMPLETED)
-        self._words[self._groups.first_words[row] + 5] = completed
-        self._words[_COMPLETED_COUNT] += 1
+        words = self._words
+        if words[_RECORDED_COUNT] - index <= COLLECTIVES_KEPT:
+            first = self._collectives.first_words[index % COLLECTIVES_KEPT]
+            words[first + 6], words[first + 4] = now_ns, _COMPLETED
+        words[self._groups.first_words[row] + 5] = completed
+        words[_COMPLETED_COUNT] += 1
 
     def add_step(self, fields: Sequence[float]) -> None:
         """Record a step, given as the fields of :class:`StepTimes` after ``rank``."""

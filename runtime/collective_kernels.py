@@ -96,9 +96,9 @@ def keys_below() -> Any:
     return core._dispatch_keyset_full_after(getattr(core.DispatchKey, KEY))
 
 
-def library(namespace: str, undo: ExitStack) -> Any:
+def library(namespace: str, undo: ExitStack, kind: str = "IMPL") -> Any:
     """For kernels that ``undo`` removes."""
-    made: Any = torch.library.Library(namespace, "IMPL")  # type: ignore[no-untyped-call]
+    made: Any = torch.library.Library(namespace, kind)  # type: ignore[no-untyped-call]
     undo.callback(made._destroy)
     return made
 

@@ -24,6 +24,7 @@ _POLL_S = 0.05
 _STALLED_AFTER_NS = 200_000_000  # without progress; also the time between two probes
 _STALE_NS = 1_000_000_000  # of a query that has not returned
 _CLOSE_S = 1.0
+_QUERIES_AVERAGED = 20
 
 
 @dataclass(slots=True, eq=False)
@@ -44,9 +45,10 @@ class GpuProgress:
 
     def __init__(self, page: TelemetryPage) -> None:
         self._page = page
-        self.stream: device.Stream | None = None  # the one in which the steps run
+        self.stream: device.Stream | None = None  # in which the steps run; compared by identity
         self.has_graphs = False  # with collectives, whose replays can't be seen
         self.copy_progress: Callable[[], int] = lambda: 0  # changes while a snapshot is copied
+        self.caught_up = 1.0  # the share of recent queries at which the host was not ahead
         self._copied = 0
         self._lock = threading.Lock()
         self._ahead: dict[device.Stream, list[Mark]] = {}  # of the GPU, oldest first
@@ -62,14 +64,14 @@ class GpuProgress:
     def begin_step(self) -> None:
         """Find the GPU and the stream in which the script trains."""
         if (gpu := device.training_gpu()) is not None and not device.in_cuda_graph():
-            self.stream = device.current_stream(gpu)
+            self.stream = device.shared_current_stream(gpu)
 
     def mark(self, gpu: torch.device | None = None) -> Mark | None:
         """A mark in the current stream of ``gpu``, or else in the steps' stream.
 
         None without a GPU, while a graph is captured, and once the GPU has failed.
         """
-        stream = self.stream if gpu is None else device.current_stream(gpu)
+        stream = self.stream if gpu is None else device.shared_current_stream(gpu)
         try:
             if stream is None or device.in_cuda_graph():
                 return None
@@ -147,6 +149,8 @@ class GpuProgress:
             count = bisect_left(marks, True, key=lambda mark: not device.has_passed(mark.event))
             if count:
                 self._pass(stream, marks[:count])
+            if stream is self.stream:
+                self.caught_up += ((count == len(marks)) - self.caught_up) / _QUERIES_AVERAGED
         if self._probe is not None and device.has_passed(self._probe):
             self._probe = None
             self._page[Word.GPU_WORK_DONE] += self._probe_follows_work

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
-import threading
 from collections.abc import Callable
+from threading import get_ident
 from typing import Any
 
 import torch
@@ -25,16 +25,22 @@ from ftrain.runtime.collective_kernels import (
     never_compiled,
     work_of,
 )
+from ftrain.runtime.diagnosis.cost import CostAccount, dispatch_probes
 from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, Span
 from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
-from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
+from ftrain.runtime.diagnosis.recorder import CollectiveRecorder, Operation
 from ftrain.runtime.diagnosis.step_timer import StepTimer
+from ftrain.runtime.diagnosis.wrapper import RAISED, Begin, End, wrapped
 from ftrain.runtime.features.catalog import DIAGNOSIS
 from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded, shielded
 
+_CPU = torch.device("cpu")
 _WITH_PEER = ("send", "recv_")
-_LAYERS_ABOVE = "ftrain.runtime.in_place.", "ftrain.runtime.features.", __name__
+_OWN_MODULES = "ftrain.runtime.in_place.", "ftrain.runtime.features.", "ftrain.runtime.diagnosis."
+
+# A call on a GPU: its span, its record, the tensor that it writes, and whether DDP has made it.
+_GpuCall = tuple[Span | None, GpuOperation | None, torch.Tensor, bool]
+_Wait = tuple[Span | None, Operation | None]
 
 
 class CollectiveHooks:
@@ -43,10 +49,11 @@ class CollectiveHooks:
     Raises AttributeError or RuntimeError if this torch lacks the private interfaces used here.
     """
 
-    def __init__(self, recorder: CollectiveRecorder, timer: StepTimer) -> None:
-        self._recorder, self._timer = recorder, timer
+    def __init__(self, recorder: CollectiveRecorder, timer: StepTimer, costs: CostAccount) -> None:
+        self._recorder, self._timer, self._costs = recorder, timer, costs
         self._progress: GpuProgress = timer.progress
-        self._thread = threading.get_ident()
+        self._thread = get_ident()
+        self._closed = False
         self._watched_backward = -1
         self._gpu: torch.device | None = None  # of the newest collective on one
         self._times_stream_waits = False
@@ -58,103 +65,114 @@ class CollectiveHooks:
         self._below = keys_below()
         with contextlib.ExitStack() as undo:
             self._patches = patches = undo.enter_context(Patches(DIAGNOSIS))
+            self._kernel_cost, wait_cost = map(costs.add_hook, dispatch_probes(undo))
             undo.enter_context(intercepting(self._collective_kernel))
-            wait_tensor = torch.ops._c10d_functional.wait_tensor.default.redispatch
-            kernel = self._kernel(self._wait_tensor, wait_tensor)
+            wait_tensor = torch.ops._c10d_functional.wait_tensor.default._handle.redispatch_boxed
+            kernel = wrapped(
+                wait_tensor, self._begin_tensor_wait, self._end_any_wait, wait_cost, self._below
+            )
             library("_c10d_functional", undo).impl("wait_tensor", kernel, KEY, with_keyset=True)
-            for owner, name, around in (
-                (dist.Work, "wait", self._timed_wait),
-                (dist.Work, "get_future", self._timed_future),
-                (dist.ProcessGroup, "_start_coalescing", self._start_coalescing),
-                (dist.ProcessGroup, "_end_coalescing", self._end_coalescing),
+            self._wrap(dist.Work, "wait", self._begin_work_wait, self._end_any_wait)
+            self._wrap(dist.Work, "get_future", self._begin_future, self._end_future)
+            for name, around in (
+                ("_start_coalescing", self._start_coalescing),
+                ("_end_coalescing", self._end_coalescing),
             ):
-                never_compiled(patches.wrap(owner, name, around))
-            never_compiled(self._gradients_computed)
-            never_compiled(self._end_wait)
+                never_compiled(patches.wrap(dist.ProcessGroup, name, around))
+            self._gradients_computed = self._callback(self._begin_bucket_wait)
+            self._buckets_reduced = self._callback(lambda args: self._end_wait(*args))
             self._undo = undo.pop_all()
 
     def close(self) -> None:
         """Remove the hooks."""
+        self._closed = True  # a library may have kept a wrapper
         self._undo.close()
 
-    def _in_training_thread(self) -> bool:
-        return threading.get_ident() == self._thread or self._graph_task() >= 0
+    def _wrap(self, owner: type, name: str, begin: Begin, end: End) -> None:
+        cost = self._costs.add_hook()
+        self._patches.wrap_with(owner, name, lambda original: wrapped(original, begin, end, cost))
 
-    def _kernel(self, around: Callable[..., Any], below: Kernel) -> Kernel:
-        call, lower_keys = shielded(DIAGNOSIS, around), self._below
-        return never_compiled(lambda keys, *a, **k: call(below, keys & lower_keys, *a, **k))
+    def _callback(self, action: Begin) -> Callable[..., None]:
+        """``action`` as a callback for autograd, guarded and counted like the hooks."""
+        return wrapped(_do_nothing, action, _do_nothing, self._costs.add_hook())
+
+    def _in_training_thread(self) -> bool:
+        return (get_ident() == self._thread or self._graph_task() >= 0) and not self._closed
 
     def _collective_kernel(self, operator: Operator, below: Kernel) -> Kernel:
         if not operator.operation:
             return below
-        name, position = operator.name, operator.position
+        position = operator.position + 1  # the dispatch keys come first
         operation = OPERATIONS.index(operator.operation)
         unbox_group = dist.ProcessGroup.unbox
         recorder, timer, graph_task = self._recorder, self._timer, self._graph_task
-        has_peer = name in _WITH_PEER
+        has_peer, is_all_reduce = operator.name in _WITH_PEER, operator.name == "allreduce_"
 
         # The step leaves the caches cold, so each call in here costs microseconds.
-        def kernel(redispatch: Kernel, keys: Any, *args: Any, **kwargs: Any) -> Any:
-            tensors = flat(args[0]) or flat(args[position - 1])
-            group, task, recorded = unbox_group(args[position]), graph_task(), None
-            tracked = task >= 0 or threading.get_ident() == self._thread
-            if tensors:
-                nbytes, peer = 0, args[2] if has_peer else -1
-                for tensor in tensors:  # `nbytes` refuses sparse tensors
-                    nbytes += tensor.numel() * tensor.element_size()
-                if tensors[0].is_cuda:
-                    call = functools.partial(redispatch, keys, *args, **kwargs)
-                    if name == "allreduce_" and task >= 0 and _called_by_autograd():
-                        call = functools.partial(_with_future, call)
-                    return self._call_on_gpu(call, group, tensors[0], operation, nbytes, peer)
-                recorded = recorder.enqueue(
-                    group, tensors[0].device, operation, nbytes, peer, tracked
-                )
-            if recorded is None:
-                return redispatch(keys, *args, **kwargs)
-            if tracked:
+        def begin(args: tuple[Any, ...]) -> Operation | _GpuCall | None:
+            if not (tensors := flat(args[1]) or flat(args[position - 1])):
+                return None
+            group, first = unbox_group(args[position]), tensors[0]
+            nbytes, peer = 0, args[3] if has_peer else -1
+            for tensor in tensors:  # `nbytes` refuses sparse tensors
+                nbytes += tensor.numel() * tensor.element_size()
+            if first.is_cpu:
+                device = _CPU
+            elif first.is_cuda:
+                by_ddp = is_all_reduce and graph_task() >= 0 and _called_by_autograd()
+                return self._begin_on_gpu(group, first, operation, nbytes, peer, by_ddp)
+            else:
+                device = first.device
+            tracked = get_ident() == self._thread or graph_task() >= 0
+            recorded = recorder.enqueue(group, device, operation, nbytes, peer, tracked)
+            if tracked and recorded is not None:
                 timer.begin_wait()
-            try:
-                result = redispatch(keys, *args, **kwargs)
-            except BaseException:  # passed on: a refused operation must not stay pending
-                recorder.finished(recorded)
-                raise
-            finally:
-                if tracked:
-                    timer.end_wait()
-            in_backward = task >= 0 and self._watch_backward()
-            recorder.submitted(recorded, group, work_of(result), in_backward)
-            return result
+            return recorded
 
-        return self._kernel(kernel, below)
+        def end(call: Operation | _GpuCall, result: Any) -> None:
+            if isinstance(call, tuple):
+                self._end_on_gpu(call, result)
+                return
+            if call.tracked:
+                timer.end_wait()
+            if result is RAISED:  # a refused operation must not stay pending
+                recorder.finished(call)
+            else:
+                recorder.submitted(call, work_of(result), self._watch_backward())
 
-    def _call_on_gpu(
-        self,
-        call: Callable[[], Any],
-        group: Any,
-        tensor: torch.Tensor,
-        operation: int,
-        nbytes: int,
-        peer: int,
-    ) -> Any:
-        described = group, tensor.device, operation, nbytes, peer
+        return wrapped(below, begin, end, self._kernel_cost, self._below)
+
+    def _begin_on_gpu(
+        self, group: Any, tensor: torch.Tensor, operation: int, nbytes: int, peer: int, by_ddp: bool
+    ) -> _GpuCall | None:
         if in_cuda_graph():
             self._progress.has_graphs = True
-            return call()
+            return None
+        gpu = tensor.device
         if not self._in_training_thread():
-            self._recorder.enqueue_on_gpu(*described, None)
-            return call()
+            self._recorder.enqueue_on_gpu(group, gpu, operation, nbytes, peer, None)
+            return None
         if group.size() == 1:
-            return call()
-        self._gpu = tensor.device
+            return None
+        self._gpu = gpu
         span = self._begin_wait()
-        if (recorded := self._recorder.enqueue_on_gpu(*described, span)) is not None:
+        recorded = self._recorder.enqueue_on_gpu(group, gpu, operation, nbytes, peer, span)
+        if recorded is not None:
             recorded.wait = span  # unless it turns out to be asynchronous
         elif span is not None:
             span.begin.opaque = True
+        return span, recorded, tensor, by_ddp
+
+    def _end_on_gpu(self, call: _GpuCall, result: Any) -> None:
+        span, recorded, tensor, by_ddp = call
         try:
-            result = call()
+            if result is RAISED:
+                return
             work, in_backward = work_of(result), self._watch_backward()
+            if by_ddp and work is not None:
+                # DDP is about to ask for it, and nccl2's wait for it is to be a part of the call.
+                with contextlib.suppress(RuntimeError):  # a backend without futures
+                    work.get_future()
             if recorded is not None and self._coalesced is not None:
                 self._coalesced.append(recorded)
             if recorded is not None and (work is not None or self._coalesced):
@@ -163,7 +181,6 @@ class CollectiveHooks:
                 self._recorder.expect_wait(recorded)
                 self._newest = recorded
             self._recorder.launched(work, [recorded] if recorded is not None else [])
-            return result
         finally:
             self._end_wait(span)
 
@@ -175,46 +192,69 @@ class CollectiveHooks:
         mark.opaque, span = operations == [], Span(mark)
         for operation in operations or ():
             operation.wait = span
-        if mark.stream == self._progress.stream:
+        if mark.stream is self._progress.stream:
             self._timer.begin_wait(mark)
         elif not self._times_stream_waits:
             self._times_stream_waits = True
-            never_compiled(self._patches.wrap(Stream, "wait_event", self._timed_stream_wait))
+            self._wrap(Stream, "wait_event", self._begin_stream_wait, self._end_any_wait)
         return span
 
-    @guarded(DIAGNOSIS)
     def _end_wait(self, span: Span | None) -> None:
         if span is None:
             self._timer.end_wait()
             return
         span.end = self._progress.mark(self._gpu) or span.begin
-        if span.begin.stream == self._progress.stream:
+        if span.begin.stream is self._progress.stream:
             self._timer.end_wait(span.end)
 
-    def _timed_stream_wait(self, wait_event: Callable[..., None], stream: Any, event: Any) -> None:
-        """Collectives in another stream, as FSDP's are, hold up a step only where it waits."""
-        if stream != self._progress.stream or not self._in_training_thread():
-            return wait_event(stream, event)
-        self._timer.begin_wait()
-        try:
-            return wait_event(stream, event)
-        finally:
-            self._timer.end_wait()
+    def _end_any_wait(self, wait: _Wait, result: Any) -> None:
+        span, recorded = wait
+        self._end_wait(span)
+        if recorded is not None:
+            self._recorder.finished(recorded)
 
-    def _timed_future(self, get_future: Callable[..., Any], work: Any) -> Any:
+    def _begin_work_wait(self, args: tuple[Any, ...]) -> _Wait | None:
+        if not self._in_training_thread():
+            return None
+        recorded = self._recorder.awaiting(work := args[0])
+        if self._gpu is None:
+            self._timer.begin_wait()
+            return None, recorded
+        operations = self._recorder.operations_of(work)
+        return self._begin_wait(self._recorder.take_unwaited(operations.__contains__)), recorded
+
+    def _begin_tensor_wait(self, args: tuple[Any, ...]) -> _Wait | None:
+        """Functional collectives, as of DTensor and compiled graphs, are waited for in C++."""
+        if not self._in_training_thread():
+            return None
+        self._recorder.awaiting(None)
+        if self._gpu is None:
+            self._timer.begin_wait()
+            return None, None
+        storage = _storage_of(tensor) if (tensor := args[1]).is_cuda else -1
+        return self._begin_wait(self._recorder.take_unwaited(lambda o: o.storage == storage)), None
+
+    def _begin_stream_wait(self, args: tuple[Any, ...]) -> _Wait | None:
+        """Collectives in another stream, as FSDP's are, hold up a step only where it waits."""
+        if args[0] != self._progress.stream or not self._in_training_thread():
+            return None
+        self._timer.begin_wait()
+        return None, None
+
+    def _begin_future(self, args: tuple[Any, ...]) -> tuple[Span | None, GpuOperation] | None:
         """With nccl2, asking for the future already makes the current stream wait."""
         newest = self._newest
         if newest is None or not self._in_training_thread():
-            return get_future(work)
-        if newest not in self._recorder.operations_of(work):
-            return get_future(work)
-        span = self._begin_wait()
-        try:
-            return get_future(work)
-        finally:
-            self._end_wait(span)
-            if span is not None and newest.call is not None:
-                newest.call.end = span.end
+            return None
+        if newest not in self._recorder.operations_of(args[0]):
+            return None
+        return self._begin_wait(), newest
+
+    def _end_future(self, wait: tuple[Span | None, GpuOperation], result: Any) -> None:
+        span, operation = wait
+        self._end_wait(span)
+        if span is not None and operation.call is not None:
+            operation.call.end = span.end
 
     def _start_coalescing(self, start: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._in_training_thread():
@@ -229,35 +269,6 @@ class CollectiveHooks:
         self._recorder.launched(work, operations)
         return work
 
-    def _wait_tensor(self, redispatch: Callable[..., Any], keys: Any, tensor: torch.Tensor) -> Any:
-        """Functional collectives, as of DTensor and compiled graphs, are waited for in C++."""
-        if not self._in_training_thread():
-            return redispatch(keys, tensor)
-        self._recorder.awaiting(None)
-        storage = _storage_of(tensor) if tensor.is_cuda else -1
-        span = self._begin_wait(self._recorder.take_unwaited(lambda o: o.storage == storage))
-        try:
-            return redispatch(keys, tensor)
-        finally:
-            self._end_wait(span)
-
-    def _timed_wait(self, wait: Callable[..., bool], work: Any, *args: Any, **kwargs: Any) -> bool:
-        if not self._in_training_thread():
-            return wait(work, *args, **kwargs)
-        recorded = self._recorder.awaiting(work)
-        if self._gpu is None:
-            span = None
-            self._timer.begin_wait()
-        else:
-            operations = self._recorder.operations_of(work)
-            span = self._begin_wait(self._recorder.take_unwaited(operations.__contains__))
-        try:
-            return wait(work, *args, **kwargs)
-        finally:
-            self._end_wait(span)
-            if recorded is not None:
-                self._recorder.finished(recorded)
-
     def _watch_backward(self) -> bool:
         """Whether a backward pass is running, whose final callbacks are then timed.
 
@@ -270,28 +281,21 @@ class CollectiveHooks:
                 self._queue_callback(self._gradients_computed)
         return task >= 0
 
-    @guarded(DIAGNOSIS)
-    def _gradients_computed(self) -> None:
-        operations = self._recorder.take_unwaited(lambda one: one.in_backward)
-        span = self._begin_wait(operations or None)
-        self._queue_callback(functools.partial(self._end_wait, span))  # after all that are queued
+    def _begin_bucket_wait(self, args: tuple[Any, ...]) -> None:
+        span = self._begin_wait(self._recorder.take_unwaited(lambda one: one.in_backward) or None)
+        self._queue_callback(functools.partial(self._buckets_reduced, span))  # after all others
+
+
+def _do_nothing(*args: Any) -> None:
+    pass
 
 
 def _called_by_autograd() -> bool:
     """Whether the kernel that asks was called by C++ code in a backward pass, as DDP's is."""
     caller = sys._getframe(1).f_back
-    while caller is not None and caller.f_globals["__name__"].startswith(_LAYERS_ABOVE):
+    while caller is not None and caller.f_globals["__name__"].startswith(_OWN_MODULES):
         caller = caller.f_back
     return caller is None or caller.f_code.co_name == "_engine_run_backward"
-
-
-def _with_future(call: Callable[[], Any]) -> Any:
-    """Ask for the future as DDP is about to, so that nccl2's wait for it is a part of the call."""
-    result = call()
-    if (work := work_of(result)) is not None:
-        with contextlib.suppress(RuntimeError):  # a backend without futures
-            work.get_future()
-    return result
 
 
 def _storage_of(tensor: torch.Tensor) -> int:

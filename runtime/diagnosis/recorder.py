@@ -26,7 +26,8 @@ from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, GpuQueue, Span
 from ftrain.runtime.process_group import backend_for, is_observable
 
 _SEND, _RECV = OPERATIONS.index("send"), OPERATIONS.index("recv")
-_UNTRACKED, _PENDING, _AWAITED = Status.UNTRACKED, Status.PENDING, Status.AWAITED
+_TRANSFERS = _SEND, _RECV
+_UNTRACKED, _PENDING, _AWAITED = map(int, (Status.UNTRACKED, Status.PENDING, Status.AWAITED))
 _THROUGHPUT_NS = 500_000_000  # over less time, buffers would flatter a slow link
 
 
@@ -90,10 +91,10 @@ class CollectiveRecorder:
     ) -> None:
         self._tables, self._rank, self._on_unobservable = tables, rank, on_unobservable
         self._lock = threading.RLock()
-        self._groups: weakref.WeakKeyDictionary[Any, dict[torch.device, _Group | None]]
-        self._groups = weakref.WeakKeyDictionary()
+        # By id(), since a WeakKeyDictionary is slower.  An entry goes when its group does.
+        self._groups: dict[int, dict[torch.device, _Group | None]] = {}
         self._streams: dict[int, _Stream] = {}
-        self._open: list[Operation] = []
+        self._open: dict[Operation, None] = {}  # oldest first
         self._gpu_streams: list[_Stream] = []
         self._unwaited: list[GpuOperation] = []
         self._by_work: dict[int, list[GpuOperation]] = {}  # by _address_of()
@@ -108,11 +109,10 @@ class CollectiveRecorder:
         """
         with self._lock:
             if self._open:
-                self._poll_gloo()
+                self._release_oldest()
             if (group := self._group(pg, device)) is None:
                 return None
-            transfer = operation in (_SEND, _RECV)
-            if transfer:
+            if transfer := operation in _TRANSFERS:
                 stream = self._stream(group, operation, peer)
             elif (stream := group.collectives) is None:
                 stream = group.collectives = self._stream(group, operation, None)
@@ -124,12 +124,12 @@ class CollectiveRecorder:
                 stream.row, stream.enqueued, operation, nbytes, status, time.monotonic_ns()
             )
             recorded = Operation(index, group, stream, transfer, tracked, nbytes)
-            self._open.append(recorded)
+            self._open[recorded] = None
             if len(self._open) > COLLECTIVES_KEPT:
-                self._complete(self._open[0])
+                self._complete(next(iter(self._open)))
             return recorded
 
-    def submitted(self, operation: Operation, pg: Any, work: Any, awaited: bool) -> None:
+    def submitted(self, operation: Operation, work: Any, awaited: bool) -> None:
         """The backend has taken the operation."""
         with self._lock:
             if work is None or not operation.group.observable:
@@ -164,7 +164,7 @@ class CollectiveRecorder:
         with self._lock:
             if (group := self._group(pg, gpu)) is None:
                 return None
-            transfer = operation in (_SEND, _RECV)
+            transfer = operation in _TRANSFERS
             if (stream := self._stream(group, operation, peer if transfer else None)) is None:
                 return None
             if stream.gpu_queue is None:
@@ -204,7 +204,7 @@ class CollectiveRecorder:
         with self._lock:
             for unwaited in self.take_unwaited(lambda _: True):
                 unwaited.wait = unwaited.call
-            for operation in self._open.copy():
+            for operation in list(self._open):
                 work = operation.work
                 if work is not None and (operation.transfer or work.is_completed()):
                     self._complete(operation)
@@ -234,9 +234,23 @@ class CollectiveRecorder:
             if operation.work.is_completed():
                 self._complete(operation)
 
+    def _release_oldest(self) -> None:
+        """A Work owns its tensors, so it is not kept until the next poll if it has completed.
+
+        Only up to the first one that runs: asking all of DDP's buckets would take quadratic time.
+        """
+        completed = []
+        for operation in self._open:
+            if operation.work is not None and not operation.transfer:
+                if not operation.work.is_completed():
+                    break
+                completed.append(operation)
+        for operation in completed:
+            self._complete(operation)
+
     def _complete(self, operation: Operation) -> None:
         if operation in self._open:
-            self._open.remove(operation)
+            del self._open[operation]
             stream, operation.work = operation.stream, None
             stream.completed += 1
             now_ns = time.monotonic_ns()
@@ -252,9 +266,11 @@ class CollectiveRecorder:
 
     def _group(self, pg: Any, device: torch.device) -> _Group | None:
         try:
-            return self._groups[pg][device]
+            return self._groups[id(pg)][device]
         except KeyError:
-            group = self._groups.setdefault(pg, {}).setdefault(device, _describe(pg, device))
+            if id(pg) not in self._groups:
+                weakref.finalize(pg, self._groups.pop, id(pg), None)
+            group = self._groups.setdefault(id(pg), {})[device] = _describe(pg, device)
             if group is not None and not group.observable:
                 self._on_unobservable(pg, device)
             return group

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
+from time import monotonic_ns
 
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.comms.protocol.phases import Phase
@@ -52,7 +52,7 @@ class StepTimer:
         self._record_every_ns = max(_RECORD_EVERY_NS, telemetry_interval_s(world_size) * 1e9)
         self._spent_ns = [0, 0, 0, 0]
         self._base = self._section = _OTHER
-        self._since_ns = time.monotonic_ns()
+        self._since_ns = monotonic_ns()
         self._between_steps = False
         self._waits = 0  # nested
         self._steps = 0
@@ -105,14 +105,21 @@ class StepTimer:
     def begin_wait(self, mark: Mark | None = None) -> None:
         """The step begins to wait for other ranks; ``mark`` saves recording another one."""
         self._waits += 1
-        if self._waits == 1:
-            self._switch(mark)
+        if self._waits == 1 and self._base != _OTHER:
+            self._spent_ns[self._section] += (now_ns := monotonic_ns()) - self._since_ns
+            self._since_ns, self._section = now_ns, _WAITING
+            if self.progress.stream is not None:
+                self._mark_section(mark)
 
     def end_wait(self, mark: Mark | None = None) -> None:
         """The end of the wait that began last."""
-        self._waits = max(0, self._waits - 1)
-        if self._waits == 0:
-            self._switch(mark)
+        if self._waits:
+            self._waits -= 1
+        if not self._waits and self._section == _WAITING:
+            self._spent_ns[_WAITING] += (now_ns := monotonic_ns()) - self._since_ns
+            self._since_ns, self._section = now_ns, self._base
+            if self.progress.stream is not None:
+                self._mark_section(mark)
 
     def end_step(self, step: int, batch_size: int) -> None:
         """Emit ``step``, or keep it until the GPU has run it."""
@@ -142,12 +149,14 @@ class StepTimer:
             self._emit([ended.step, self._role, *seconds, ended.batch_size])
 
     def _switch(self, mark: Mark | None = None) -> None:
-        now_ns, before = time.monotonic_ns(), self._section
+        now_ns, before = monotonic_ns(), self._section
         self._spent_ns[before] += now_ns - self._since_ns
         self._since_ns = now_ns
         self._section = _WAITING if self._waits and self._base != _OTHER else self._base
-        if self._section == before or self.progress.stream is None:
-            return
+        if self._section != before and self.progress.stream is not None:
+            self._mark_section(mark)
+
+    def _mark_section(self, mark: Mark | None) -> None:
         if (mark := mark or self.progress.mark()) is not None:
             self._marks.append((mark, self._section))
 

@@ -18,6 +18,7 @@ from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
+from ftrain.runtime.diagnosis.cost import CostAccount
 from ftrain.runtime.diagnosis.digest_schedule import DigestSchedule
 from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.diagnosis.hooks import CollectiveHooks
@@ -69,8 +70,9 @@ class RankTelemetry:
         self.snapshot_wait = self._timer.snapshot_wait
         self._batch_size = 0
         self._digests: deque[StartedDigest] = deque()
+        self._costs = CostAccount()
         try:
-            self._hooks = CollectiveHooks(self._recorder, self._timer)
+            self._hooks = CollectiveHooks(self._recorder, self._timer, self._costs)
         except (AttributeError, RuntimeError):
             self._timer.close()
             raise
@@ -129,11 +131,12 @@ class RankTelemetry:
 
     def _start_digest(self, step: int) -> None:
         self._comparisons, self._uncompared = self._comparisons + 1, None
-        began_s = time.thread_time()
+        began_s, began_ns = time.thread_time(), time.monotonic_ns()
         started = start_replica_digest(
             self._models, self._rank, self._world_size, step, self.optimizer_state
         )
         self._schedule.taken(step, time.monotonic(), time.thread_time() - began_s)
+        self._costs.add_digest(time.monotonic_ns() - began_ns)
         if started is not None:
             self._digests.append(started)
 
@@ -155,6 +158,7 @@ class RankTelemetry:
             self._start_digest(completed)
         self._add_digests()
         self._timer.end_step(completed - 1, self._batch_size)
+        self._costs.end_step(self._progress.caught_up)
         if self._progress.has_graphs:
             self._warn(f"diagnosis can't follow collectives in CUDA graphs: {_WITHOUT_EVIDENCE}")
 

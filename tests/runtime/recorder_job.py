@@ -17,6 +17,7 @@ from ftrain.comms.environment import rank_environment
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
+from ftrain.runtime.diagnosis.cost import recording_ns
 from ftrain.runtime.diagnosis.recorder import parse_counts
 from ftrain.runtime.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
@@ -152,6 +153,37 @@ def another_threads_collective_holds_up_no_training():
     thread.join()
 
 
+def a_refused_operation_raises_torchs_error_and_is_not_pending():
+    options, said = dist.BroadcastOptions(), ""
+    options.rootRank = 5
+    try:
+        dist.group.WORLD.broadcast([values()], options)
+    except (RuntimeError, ValueError) as error:
+        said = str(error)
+    assert "invalid root rank" in said
+    settled()
+
+
+def a_group_that_takes_a_destroyed_ones_address_has_its_own_counts():
+    before = len(tables.groups())
+    for _ in range(3):
+        dist.all_reduce(values(), group=(group := dist.new_group()))
+        settled()
+        dist.destroy_process_group(group)
+        del group
+    assert [one.enqueued for one in tables.groups()[before:]] == [1, 1, 1]
+
+
+def only_steps_with_collectives_add_to_the_cost():
+    telemetry.end_step(1, replicas_equal=False)
+    before_ns = recording_ns()
+    telemetry.end_step(2, replicas_equal=False)
+    assert recording_ns() == before_ns
+    dist.all_reduce(values())
+    telemetry.end_step(3, replicas_equal=False)
+    assert recording_ns() > before_ns
+
+
 def the_wait_for_a_late_rank_is_not_compute(model, first_step):
     """In the third step, rank 1 is late until rank 0 has been in a collective for 0.3 s."""
 
@@ -200,6 +232,9 @@ asynchronous_work_is_pending_until_the_backend_completes_it()
 both_ends_of_a_transfer_count_in_one_group()
 if backend == "gloo":
     another_threads_collective_holds_up_no_training()
+    a_refused_operation_raises_torchs_error_and_is_not_pending()
+    a_group_that_takes_a_destroyed_ones_address_has_its_own_counts()
+    only_steps_with_collectives_add_to_the_cost()
 else:
     for work in dist.batch_isend_irecv(  # the first one connects, which blocks the host
         [dist.P2POp(dist.isend if rank else dist.irecv, values(), 1 - rank)]
