@@ -14,7 +14,8 @@ from ftrain.runtime.collective_kernels import KEY, keys_below, library, never_co
 
 _SAMPLES = 16
 _SET_UP_CALLS = 2  # a hook's first calls describe groups and start threads
-_GAP_MIN, _GAPS = 24, 17  # calls between samples; the gap varies, so that it matches no step
+# The gap between two samples grows to so many calls, and varies so that it matches no step.
+_GAP_MIN, _GAPS = 64, 17
 _OBJECT = "__torch__.torch.classes.c10d.ReduceOp"
 
 _recording_ns = _digest_ns = 0

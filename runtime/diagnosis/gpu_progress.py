@@ -99,6 +99,8 @@ class GpuProgress:
 
     def publish(self) -> None:
         """Write what is known to the page.  Makes no CUDA call."""
+        if self._thread is None and not self.has_graphs:  # no GPU is in use
+            return
         page, now_ns = self._page, time.monotonic_ns()
         with self._lock:
             while self._phases and self._phases[0][0].passed:

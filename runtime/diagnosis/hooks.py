@@ -114,8 +114,11 @@ class CollectiveHooks:
                 return None
             group, first = unbox_group(args[position]), tensors[0]
             nbytes, peer = 0, args[3] if has_peer else -1
-            for tensor in tensors:  # `nbytes` refuses sparse tensors
-                nbytes += tensor.numel() * tensor.element_size()
+            try:
+                for tensor in tensors:
+                    nbytes += tensor.nbytes
+            except RuntimeError:  # a sparse tensor
+                nbytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors)
             if first.is_cpu:
                 device = _CPU
             elif first.is_cuda:

@@ -31,6 +31,8 @@ from ftrain.runtime.process_group import backends, is_observable
 from ftrain.snapshot.protocol.schedule import crossed
 
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at
+_SEQUENCES = list, tuple
+_CONTAINERS = dict, *_SEQUENCES, Mapping  # the abstract class last: its check is slow
 _WITHOUT_EVIDENCE = (
     "a hang in them is found only by each node's watchdog, which may take until "
     "detection.user_stall_s and name no rank, and slow ranks may be missed. Crashes, stopped "
@@ -156,7 +158,8 @@ class RankTelemetry:
         self._uncompared = completed if replicas_equal and self._schedule.enabled else None
         if self._uncompared is not None and self._is_due(completed):
             self._start_digest(completed)
-        self._add_digests()
+        if self._digests:
+            self._add_digests()
         self._timer.end_step(completed - 1, self._batch_size)
         self._costs.end_step(self._progress.caught_up)
         if self._progress.has_graphs:
@@ -179,8 +182,9 @@ class RankTelemetry:
 def _elements(batch: Any, depth: int) -> int:
     if isinstance(batch, torch.Tensor):
         return batch.numel()
-    if depth == 0 or not isinstance(batch, Mapping | list | tuple):
+    if depth == 0 or not isinstance(batch, _CONTAINERS):
         return 0
-    items = batch.values() if isinstance(batch, Mapping) else batch
-    seen = sum(_elements(item, depth - 1) for item in islice(items, _BATCH_ITEMS_MAX))
+    seen, items = 0, batch if isinstance(batch, _SEQUENCES) else batch.values()
+    for item in islice(items, _BATCH_ITEMS_MAX):
+        seen += _elements(item, depth - 1)
     return seen * max(len(batch), _BATCH_ITEMS_MAX) // _BATCH_ITEMS_MAX

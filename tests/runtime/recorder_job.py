@@ -164,6 +164,12 @@ def a_refused_operation_raises_torchs_error_and_is_not_pending():
     settled()
 
 
+def a_sparse_tensor_is_recorded():
+    before = settled()[0].enqueued
+    dist.all_reduce(sparse := values().to_sparse())
+    assert (sparse.to_dense().tolist(), settled()[0].enqueued) == ([3.0] * 4, before + 1)
+
+
 def a_group_that_takes_a_destroyed_ones_address_has_its_own_counts():
     before = len(tables.groups())
     for _ in range(3):
@@ -233,6 +239,7 @@ both_ends_of_a_transfer_count_in_one_group()
 if backend == "gloo":
     another_threads_collective_holds_up_no_training()
     a_refused_operation_raises_torchs_error_and_is_not_pending()
+    a_sparse_tensor_is_recorded()
     a_group_that_takes_a_destroyed_ones_address_has_its_own_counts()
     only_steps_with_collectives_add_to_the_cost()
 else:
