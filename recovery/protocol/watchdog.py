@@ -246,6 +246,7 @@ class Watchdog:
         self._last_ns: int | None = None
         self._tracks: dict[int, _Track] = {}
         self._counts: dict[int, dict[int, int]] = {}  # boundary step -> rank -> collectives
+        self._uneven: set[int] = set()  # those steps at which two counts have differed
         self._counting: set[int] = set()  # ranks that ever told a count
         self._said: set[tuple[int, FailureKind, str]] = set()
 
@@ -254,9 +255,13 @@ class Watchdog:
         if collectives < 0:
             return
         self._counting.add(rank)
-        self._counts.setdefault(step, {})[rank] = collectives
+        counts = self._counts.setdefault(step, {})
+        if collectives != next(iter(counts.values()), collectives):
+            self._uneven.add(step)
+        counts[rank] = collectives
         while len(self._counts) > _BOUNDARIES_KEPT:
-            del self._counts[min(self._counts)]
+            del self._counts[oldest := min(self._counts)]
+            self._uneven.discard(oldest)
 
     def observe(self, now_ns: int, samples: Sequence[RankSample]) -> list[Verdict]:
         """Take samples in, all taken at about ``now_ns``; returns what is new to say."""
@@ -405,7 +410,7 @@ class Watchdog:
         """Ranks that had enqueued another number of collectives than most at the same boundary."""
         # All ranks of the group, or, where other nodes' counts never come, all that do tell.
         wanted = self._ranks if self._ranks <= self._counting else self._counting
-        for step in sorted(self._counts):
+        for step in sorted(self._uneven):
             counts = self._counts[step]
             if len(wanted) < 2 or not wanted <= counts.keys():
                 continue
