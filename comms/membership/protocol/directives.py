@@ -56,14 +56,30 @@ class Outbox:
             yield node, directive
 
 
+class Addresses:
+    """:func:`with_addresses` that keeps its result, since every input of the machine asks."""
+
+    def __init__(self) -> None:
+        self._kept: tuple[Formation, list[tuple[int, str]], Formation] | None = None
+
+    def apply(self, formation: Formation, reports: Sequence[NodeReport]) -> Formation:
+        """The same object until the formation or an address changes."""
+        now, kept = [(report.node, report.smp_address) for report in reports], self._kept
+        if kept is None or kept[0] is not formation or kept[1] != now:
+            kept = self._kept = formation, now, with_addresses(formation, reports)
+        return kept[2]
+
+
 def directive_of(
     phase: Phase,
     hard: MembershipHard,
     reports: Sequence[NodeReport],
     flush: FlushRound | None,
     reason: str,
+    addresses: Addresses | None = None,
 ) -> Directive:
     """What every member is to do while the coordinator is in ``phase``."""
+    addresses = addresses or Addresses()
     if phase is Phase.FINISHED:
         return Directive(hard.epoch, Order.FINISH, exit_code=hard.ended, reason=reason)
     if phase in (Phase.GATHERING, Phase.STOPPING):
@@ -77,14 +93,14 @@ def directive_of(
         return Directive(
             hard.epoch,
             Order.FLUSH,
-            hard.formation and with_addresses(hard.formation, reports),
+            hard.formation and addresses.apply(hard.formation, reports),
             flush=flush.target,
             flush_attempt=flush.attempt,
             fence=flush.fence,
             full_copies=flush.full_copies,
         )
     if phase in (Phase.STARTING, Phase.RUNNING) and hard.formation is not None:
-        return Directive(hard.epoch, Order.RUN, with_addresses(hard.formation, reports))
+        return Directive(hard.epoch, Order.RUN, addresses.apply(hard.formation, reports))
     return Directive(hard.epoch, Order.WAIT, reason=reason)
 
 

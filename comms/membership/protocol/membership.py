@@ -43,6 +43,7 @@ from dataclasses import asdict, replace
 from ftrain.comms.membership.protocol import phase_waits, saving
 from ftrain.comms.membership.protocol.blame import faults_of, lost_a_peer
 from ftrain.comms.membership.protocol.directives import (
+    Addresses,
     Outbox,
     directive_of,
     for_leavers,
@@ -174,6 +175,7 @@ class Membership:
         self._replays, self._stored = replays, hard
         self._messages: list[tuple[Address, object]] = []
         self._effects: list[object] = []
+        self._addresses = Addresses()
         self._outbox = Outbox(resend_ticks)
         self._reason = ""
         self._awaited: _Awaited | None = None  # the nodes that the current phase waits for
@@ -1176,7 +1178,9 @@ class Membership:
         """Send each node its directive when it is new, and again until it is followed."""
         reports, members = self._roster.reports(), set(self.members)
         flush = self._checkpoint.round
-        directive = directive_of(self._phase, self._hard, reports, flush, self._reason)
+        directive = directive_of(
+            self._phase, self._hard, reports, flush, self._reason, self._addresses
+        )
         aside = for_spares(directive, self._hard, reports)
         if self._in_place.parking is not None and directive.order is Order.STOP:
             directive = self._in_place.parking.directive(self._reason)
