@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from statistics import median
 
 import pytest
 
@@ -23,6 +24,7 @@ from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
 from ftrain.recovery.protocol.diagnosis.links import delay_matrix, locate, probe_peers
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Send
+from ftrain.recovery.protocol.diagnosis.transfers import _Recent
 
 SEEDS = range(12)
 
@@ -490,3 +492,11 @@ def test_a_report_survives_the_wire():
     steps = (StepTimes(0, 1, 2**62, 0.1, 0.2, 0.3),)
     report = TelemetryReport(**place, steps=steps, stalled=(receiving(0, 1),))
     assert wire.decode(wire.encode(report)) == report
+
+
+def test_the_running_median_of_transfer_times_is_that_of_the_newest_values():
+    recent, chance = _Recent(), random.Random(0)
+    values = [round(chance.random(), 2) for _ in range(400)]  # with repeats
+    for count, value in enumerate(values, 1):
+        recent.add(value)
+        assert recent.median == median(values[:count][-128:])

@@ -6,9 +6,9 @@ is the time that the transfers took.  A straggler does not change it; a slow lin
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from statistics import median
 
 from ftrain.comms.protocol.diagnosis_messages import StepTimes
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Location, Syndrome, TimeLost
@@ -23,13 +23,35 @@ _RECOVERED = (3.0, 10)  # seconds and steps without a slow one
 _BOUND_SHARE = 0.5  # of the first steps: if transfers take more, a link may have always been slow
 
 
+class _Recent:
+    """The newest values, also kept in order, since their median is needed at every step."""
+
+    def __init__(self) -> None:
+        self._values: deque[float] = deque()
+        self._ordered: list[float] = []
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def add(self, value: float) -> None:
+        if len(self._values) == _BASELINE_STEPS[1]:
+            del self._ordered[bisect_left(self._ordered, self._values.popleft())]
+        self._values.append(value)
+        insort(self._ordered, value)
+
+    @property
+    def median(self) -> float:
+        middle = len(self._ordered) // 2
+        return (self._ordered[middle] + self._ordered[~middle]) / 2
+
+
 class TransferRules:
     """Follows the steps of one generation of ranks."""
 
     def __init__(self, slow_ratio: float, node_of: Mapping[int, int]) -> None:
         self._margin = slow_ratio - 1
         self._node_of = node_of
-        self._baseline: deque[tuple[float, float]] = deque(maxlen=_BASELINE_STEPS[1])
+        self._transfers_s, self._totals_s = _Recent(), _Recent()  # of the steps that were not slow
         self._verdict: Diagnosis | None = None
         self._step = 0
         self._checked_start = False
@@ -55,10 +77,11 @@ class TransferRules:
 
     @property
     def _slow_from_start(self) -> bool:
-        if self._checked_start or len(self._baseline) < _BASELINE_STEPS[0]:
+        if self._checked_start or len(self._totals_s) < _BASELINE_STEPS[0]:
             return False
-        transfer_s, total_s = self._usual()
-        return transfer_s > max(_BOUND_SHARE * total_s, 10 * _EXCESS_S_MIN)
+        return self._transfers_s.median > max(
+            _BOUND_SHARE * self._totals_s.median, 10 * _EXCESS_S_MIN
+        )
 
     def step(self, rows: Sequence[StepTimes], weight: int) -> Iterator[Diagnosis | TimeLost]:
         """Take one step of all ranks, which stands for ``weight`` steps."""
@@ -66,8 +89,8 @@ class TransferRules:
         total_s = min(row.total_s for row in rows)
         self._step = rows[0].step
         excess_s, slow = 0.0, False
-        if len(self._baseline) >= _BASELINE_STEPS[0]:
-            excess_s = transfer_s - self._usual()[0]
+        if len(self._totals_s) >= _BASELINE_STEPS[0]:
+            excess_s = transfer_s - self._transfers_s.median
             slow = excess_s > max(_EXCESS_S_MIN, self._margin * (total_s - excess_s))
         if slow:
             self._since_step = self._since_step if self._since_step >= 0 else self._step
@@ -77,7 +100,8 @@ class TransferRules:
             self._lost_s += excess_s * weight
             self._starved_s += max(row.cpu_wait_s for row in rows) * weight
         else:
-            self._baseline.append((transfer_s, total_s))
+            self._transfers_s.add(transfer_s)
+            self._totals_s.add(total_s)
             self._normal_steps += 1
             self._normal_s += total_s * weight
         if self._since_step >= 0:
@@ -145,9 +169,6 @@ class TransferRules:
         lasting = self._slow_s >= _UNLOCATED[0] and self._slow_steps >= _UNLOCATED[1]
         steady = self._slow_s >= 0.9 * self._span_s
         return lasting and steady and self._starved_s < self._excess_s / 2
-
-    def _usual(self) -> tuple[float, float]:
-        return median(one[0] for one in self._baseline), median(one[1] for one in self._baseline)
 
     def _evidence(self) -> dict[str, object]:
         return {"slow_steps": self._slow_steps, "excess_s": round(self._excess_s, 6)}
