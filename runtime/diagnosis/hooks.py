@@ -32,7 +32,7 @@ from ftrain.runtime.diagnosis.recorder import CollectiveRecorder, Operation
 from ftrain.runtime.diagnosis.step_timer import StepTimer
 from ftrain.runtime.diagnosis.wrapper import RAISED, Begin, End, wrapped
 from ftrain.runtime.features.catalog import DIAGNOSIS
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.features.patches import Patches, wrap_with
 
 _CPU = torch.device("cpu")
 _WITH_PEER = ("send", "recv_")
@@ -90,7 +90,7 @@ class CollectiveHooks:
 
     def _wrap(self, owner: type, name: str, begin: Begin, end: End) -> None:
         cost = self._costs.add_hook()
-        self._patches.wrap_with(owner, name, lambda original: wrapped(original, begin, end, cost))
+        wrap_with(self._patches, owner, name, lambda original: wrapped(original, begin, end, cost))
 
     def _callback(self, action: Begin) -> Callable[..., None]:
         """``action`` as a callback for autograd, guarded and counted like the hooks."""

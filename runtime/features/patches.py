@@ -61,16 +61,17 @@ class Patches(ExitStack):
         self.callback(_restore, owner, name, value, vars(owner).get(name, _ABSENT))
         _set(owner, name, value)
 
-    def wrap_with(self, owner: type, name: str, make: Callable[[_Call], _Call]) -> None:
-        """Replace a method by ``make(original)``, which guards its own code, where the frames of
-        :meth:`wrap` cost too much."""
-        original = getattr(owner, name)
-        self.replace(owner, name, functools.update_wrapper(make(original), original))
-
     def when_imported(self, module: str, action: Callable[[ModuleType], object]) -> None:
         """Call ``action(module)`` now if the module is imported, and else after its import."""
         when_imported(module, call := guarded(self._feature)(action))
         self.callback(forget, module, call)
+
+
+def wrap_with(patches: Patches, owner: type, name: str, make: Callable[[_Call], _Call]) -> None:
+    """Replace a method by ``make(original)``, which guards its own code, where the frames of
+    :meth:`Patches.wrap` cost too much."""
+    original = getattr(owner, name)
+    patches.replace(owner, name, functools.update_wrapper(make(original), original))
 
 
 class _OfOneObject(functools.partial[Any]):
