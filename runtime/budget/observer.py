@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.budget.stalls import RunQueue, Stall
+from ftrain.runtime.diagnosis.cost import digest_ns, recording_ns
 from ftrain.runtime.features.catalog import BUDGET
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepControl
@@ -129,7 +130,8 @@ class BudgetObserver(StepObserver):
 
     def _other_work_ns(self) -> int:
         """The host's time so far for the fixed costs of steps, besides those of the boundaries."""
-        return self._lifecycle.hooks_ns
+        # A digest is timed with its boundary, but as an outlier.  recording_ns() spreads it out.
+        return self._lifecycle.hooks_ns + recording_ns() - digest_ns()
 
     def _begin_update(self, backend: SnapshotBackend, update: Update) -> None:
         self._open = _PendingUpdate(update)
