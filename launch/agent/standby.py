@@ -5,6 +5,7 @@ Those of a warm-up don't know yet which ranks that will be, and run the script a
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Callable
 from dataclasses import asdict, astuple
@@ -24,6 +25,7 @@ from ftrain.launch.worker.agent_link import (
 )
 from ftrain.launch.worker.messages import Forked
 from ftrain.launch.worker.rank_main import RankError
+from ftrain.runtime.warm_up import PRIVATE_FILES
 
 _KILLS_MAX = 3
 
@@ -119,6 +121,8 @@ class StandbyRanks:
 
     def _ended(self, group: RankGroup, rank: LocalRank, status: int) -> None:
         rank.status = status
+        private = rank.placement.directory / PRIVATE_FILES  # of a warm-up that was killed
+        self._files.submit(partial(shutil.rmtree, private, ignore_errors=True))
         self._files.call(rank.read_error, partial(self._failed, group, rank))
         self._check_ended()
 
@@ -148,8 +152,8 @@ class StandbyRanks:
 
     def _report_warm(self, group: RankGroup) -> None:
         slowest = RankWarm(*map(max, zip(*map(astuple, self._warm.values()), strict=True)))
-        text = f"this spare is warm, and starts in {slowest.warm_s:.1f} s"
-        text += f" instead of {slowest.cold_s:.1f} s"
+        text = f"this spare is warm: its first start took {slowest.cold_s:.1f} s, "
+        text += f"and its second {slowest.warm_s:.1f} s"
         if slowest.repeated_traces:
             text += f"; {slowest.repeated_traces} of {slowest.traces} traces are made again"
         self._notify("spare_warm", text, node=group.formation.places[-1].node, **asdict(slowest))

@@ -245,6 +245,7 @@ WARM_SPARES = Feature(
         "torch._dynamo.utils:CleanupManager.instance",
         "torch._dynamo.convert_frame:FRAME_COMPILE_COUNTER",
         "torch._guards:CompileContext.try_get",
+        "torch.distributed.device_mesh:DeviceMesh._sym_get_coordinate",
         "torch.distributed.tensor.debug:_clear_sharding_prop_cache",
         "torch.distributed.tensor._redistribute:clear_redistribute_planner_cache",
         "torch.distributed.tensor._random:_rng_tracker",
@@ -252,7 +253,8 @@ WARM_SPARES = Feature(
     "a spare starts new processes, which trace compiled code again",
     key="warm_spares",
     changes="With `recovery.in_place`, while a spare warms up: `open`, the functions of `os` that "
-    "change files, `_open_zipfile_writer` and `serialize_file`, to keep its files private; "
+    "change files, and the native writers of torch, safetensors and pyarrow, to keep its files "
+    "private; "
     "`os.environ`, `ProcessGroup.rank`, `DeviceMesh.get_coordinate`, `atexit.register` and the "
     "import of modules, to see what it leaves behind. Until its first step as a rank, "
     "`__build_class__` and the loading of your modules, to keep traces valid. An audit hook stays",

@@ -14,12 +14,17 @@ from typing import Any
 
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.temporaries import temporaries
-from ftrain.runtime.values.objects import is_scripts
+from ftrain.runtime.values.objects import is_scripts, packages_of
 from ftrain.runtime.values.walker import Budget, Change, Reading, Walker
 
 _Key = tuple[object, str]  # the scope, and the name
 Attribute = tuple[object, str]
 _BUDGET = Budget(items=1 << 15, nbytes=1 << 26, elements=256)  # of each variable
+_SET_BY_SAVING = (
+    "dtype",
+    "architectures",
+    "auto_map",
+)  # save_pretrained() writes them to the config
 
 
 class LoopVariables:
@@ -70,7 +75,9 @@ def _read(
     found = {key: value for key, value in found.items() if key not in KEPT.names}
     for owner, name in attributes:
         found[id(owner), f"{type(owner).__name__}.{name}"] = vars(owner).get(name)
-    walker = Walker(skipped, _BUDGET, follows_code=True, kept=KEPT.names)
+    configs = [id(one) for one in found.values() if "transformers" in packages_of(type(one))]
+    ignored = KEPT.names | {(config, name) for config in configs for name in _SET_BY_SAVING}
+    walker = Walker(skipped, _BUDGET, follows_code=True, kept=ignored)
     return dict(zip(found, walker.of_each(found.values()), strict=True))
 
 

@@ -20,13 +20,12 @@ from functools import cache, partial
 from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
-import torch
-
 from ftrain.comms.environment import current_environment
 from ftrain.comms.source_files import is_own_file
 from ftrain.runtime.collective_kernels import never_compiled
 from ftrain.runtime.compiler.files import default_cache_directory
 from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.warm_up import PRIVATE_FILES
 
 _Call = Callable[..., Any]
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
@@ -39,6 +38,13 @@ _CHANGES = {  # audit events, and which of their arguments are changed paths
     **dict.fromkeys(("os.link", "os.symlink"), (1,)),
     "os.rename": (0, 1),
 }
+_NATIVE_WRITERS = (  # a module's function, and the position and name of its path
+    ("torch.serialization", "_open_zipfile_writer", 0, "name_or_buffer"),
+    ("torch._C", "ScriptModule.save", 1, "filename"),
+    ("safetensors.torch", "serialize_file", 1, "filename"),
+    ("pyarrow.parquet", "ParquetWriter.__init__", 1, "where"),
+    ("pyarrow.feather", "write_feather", 1, "dest"),
+)
 _STARTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.spawn")
 _watching: list[PrivateFiles] = []  # at most one
 
@@ -48,8 +54,9 @@ class PrivateFiles:
 
     def __init__(self, patches: Patches, scratch: str, refuse: Callable[[str], NoReturn]) -> None:
         self.leaving: type[BaseException] | None = None  # raised in place of a network connection
-        self._scratch, self._refuse = os.path.join(os.path.realpath(scratch), "files"), refuse
-        self._writable = [os.path.realpath(scratch), str(default_cache_directory())]
+        self._scratch, self._refuse = os.path.join(os.path.realpath(scratch), PRIVATE_FILES), refuse
+        self._writable = [os.path.realpath(one) for one in (scratch, default_cache_directory())]
+        self._of_job = os.getcwd(), os.path.realpath(scratch)
         self._temporary = os.path.realpath(tempfile.gettempdir())
         self._copies: set[str] = set()
         patches.callback(shutil.rmtree, self._scratch, ignore_errors=True)
@@ -63,8 +70,9 @@ class PrivateFiles:
         )
         for owner, name, around in functions:
             patches.replace(owner, name, _Redirected(self, getattr(owner, name), around))
-        patches.wrap(torch.serialization, "_open_zipfile_writer", partial(self._save, 0))
-        patches.when_imported("safetensors.torch", partial(self._redirect_safetensors, patches))
+        for module, path, position, keyword in _NATIVE_WRITERS:
+            around = partial(self._save, position, keyword)
+            patches.when_imported(module, partial(_wrap_if_present, patches, path, around))
         _install_audit_hook()
         _watching.append(self)
         patches.callback(_watching.clear)
@@ -78,9 +86,11 @@ class PrivateFiles:
         whole = _whole(path, dir_fd)
         if whole.endswith(".lock") or "/__pycache__" in whole:
             return ""
-        caches = [v for k, v in current_environment().items() if v and k.endswith(_CACHE_VARIABLES)]
-        roots = (*self._writable, *(_whole(os.path.expanduser(c)) for c in (*_CACHES, *caches)))
-        return "" if any(f"{whole}/".startswith(f"{root}/") for root in roots) else whole
+        named = [v for k, v in current_environment().items() if v and k.endswith(_CACHE_VARIABLES)]
+        caches = (os.path.realpath(os.path.expanduser(one)) for one in (*_CACHES, *named))
+        # A variable may name the whole scratch space, with the job's output in it.
+        apart = (one for one in caches if not any(_is_in(own, one) for own in self._of_job))
+        return "" if any(_is_in(whole, root) for root in (*self._writable, *apart)) else whole
 
     def _copy(self, whole: str) -> str:
         self._copies.add(whole)
@@ -151,14 +161,13 @@ class PrivateFiles:
         else:
             os.lstat(whole)  # raises if there is none
 
-    def _save(self, position: int, save: _Call, *given: Any, **named: Any) -> Any:
-        """For a function that opens its file in native code."""
-        path = self._place(given[position], os.O_TRUNC)
-        return save(*given[:position], path, *given[position + 1 :], **named)
-
-    def _redirect_safetensors(self, patches: Patches, module: ModuleType) -> None:
-        if hasattr(module, "serialize_file"):
-            patches.wrap(module, "serialize_file", partial(self._save, 1))
+    def _save(self, position: int, keyword: str, save: _Call, /, *given: Any, **named: Any) -> Any:
+        arguments = list(given)
+        if position < len(given):
+            arguments[position] = self._place(given[position], os.O_TRUNC)
+        elif keyword in named:
+            named[keyword] = self._place(named[keyword], os.O_TRUNC)
+        return save(*arguments, **named)
 
     # ---- everything else
 
@@ -202,11 +211,21 @@ class _Redirected:
         return pkgutil.resolve_name, (f"{self._original.__module__}:{self.__name__}",)
 
 
+def _wrap_if_present(patches: Patches, path: str, around: _Call, module: ModuleType) -> None:
+    kind, _, name = path.rpartition(".")
+    if hasattr(owner := getattr(module, kind, None) if kind else module, name):
+        patches.wrap(owner, name, around)
+
+
 def _whole(path: Any, dir_fd: int | None = None) -> str:
     """Absolute, and without links in its folder."""
     start = os.getcwd() if dir_fd is None else f"/proc/self/fd/{dir_fd}"
     folder, name = os.path.split(os.path.join(start, os.fsdecode(path)).rstrip("/"))
     return os.path.normpath(os.path.join(os.path.realpath(folder), name))
+
+
+def _is_in(path: str, folder: str) -> bool:
+    return os.path.join(path, "").startswith(os.path.join(folder, ""))
 
 
 def _called_by_script(frame: FrameType) -> bool:

@@ -64,8 +64,7 @@ class Libraries:
         patches.wrap(atexit, "register", self._at_exit)
         never_compiled(patches.wrap(dist.ProcessGroup, "rank", self._rank_call))
         for name in ("get_coordinate", "_sym_get_coordinate"):
-            if hasattr(DeviceMesh, name):
-                never_compiled(patches.wrap(DeviceMesh, name, self._rank_call))
+            never_compiled(patches.wrap(DeviceMesh, name, self._rank_call))
         set_up.enter_context(watch_environment(self._variable_used))
 
     def reset(self) -> None:
@@ -97,9 +96,10 @@ class Libraries:
         return self._remember(loader.name, module)
 
     def _remember(self, name: str, module: Any) -> None:
-        if not issubclass(type(module), types.ModuleType) or name == "__main__":
-            return
-        if name.startswith(("torch._dynamo", "ftrain.")):
+        left_alone = name in ("__main__", "threading") or name.startswith(
+            ("torch._dynamo", "ftrain.")
+        )
+        if left_alone or not issubclass(type(module), types.ModuleType):
             return
         namespace = _namespace(module)
         classes = (one for one in namespace.values() if issubclass(type(one), type))

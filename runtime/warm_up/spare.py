@@ -27,7 +27,7 @@ from ftrain.comms.handoff import launch_handoff, run_handoff
 from ftrain.runtime import rank_process, session
 from ftrain.runtime.compiler.caches import share_compile_caches, stop_sharing
 from ftrain.runtime.compiler.shapes import HANDOFF_NAME, SHAPES
-from ftrain.runtime.features.catalog import IN_PLACE, WARM_SPARES, problem
+from ftrain.runtime.features.catalog import IN_PLACE, WARM_SPARES, check
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.in_place.rank import install
 from ftrain.runtime.integrations.attach import forget_attached
@@ -53,8 +53,7 @@ class WarmSpare:
 
     def __init__(self, context: RankContext, launcher: rank_process.Launcher) -> None:
         self._context, self._launcher, self._pid = context, launcher, os.getpid()
-        if why := problem(IN_PLACE) or problem(WARM_SPARES):
-            self._refuse(why)
+        check([IN_PLACE, WARM_SPARES], self._refuse)
         rank_process.set_launcher(launcher)
         self.code = OwnCode()
         self.compilations = 0  # in the newest run

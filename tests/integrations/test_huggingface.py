@@ -45,20 +45,21 @@ def test_kills_change_nothing(tmp_path, reference):
 
 @pytest.mark.slow
 def test_a_surviving_trainer_goes_on_and_its_callbacks_see_no_discarded_step(tmp_path, reference):
-    """Step 18 logs.  No evaluation is discarded, so the kill there leads to a restart."""
-    drain = ["accumulation", 7]
-    kills = [drain, ["accumulation", 17], ["evaluating", 20]]
-    tokens = "--nproc-per-node=1", "--local-nodes=2", "--spares=2", "launch.stop_grace_s=600"
+    """Saving step 5 changes the model's config, and step 18 logs.  No evaluation is discarded, so
+    the kill there leads to a restart."""
+    drain = ["accumulation", 10]
+    kills = [["accumulation", 6], drain, ["accumulation", 17], ["evaluating", 20]]
+    tokens = "--nproc-per-node=1", "--local-nodes=2", "--spares=1", "launch.stop_grace_s=600"
     tokens += "recovery.in_place=true", "launch.drain=true", "detection.node_failures_max=0"
-    options = {"in_place": True, "drain": drain, "warm": kills[:2], "checks": ["exact"] * 3}
+    options = {"in_place": True, "drain": drain, "warm": kills[:2], "checks": ["exact"] * 4}
     assert killed(tmp_path, JOB, kills, *tokens, "snapshot.slots=8", **options) == reference[0]
     incidents = [one for one in rows(tmp_path / "run/events.jsonl") if one["kind"] == "incident"]
-    assert [one["new_ranks"] for one in incidents] == [[1], [1], []]
+    assert [one["new_ranks"] for one in incidents] == [[1], [1], [1], []]
     warm, ranks = (
         set(re.findall(r"process \d+", "".join(map(Path.read_text, tmp_path.glob(logs)))))
         for logs in ("run/logs/*/*/1/warm-up-*/stdout.log", "run/logs/*/*/1/**/stdout.log")
     )
-    assert len(ranks - warm) == 2  # the first process, and the one of the last restart
+    assert len(ranks - warm) == 3  # the first process, and those after the last two kills
     logged, true = (rows(folder / "logged0.jsonl") for folder in (tmp_path, reference[1]))
     assert all(row in true for row in logged)
 

@@ -13,6 +13,7 @@ import tempfile
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import pyarrow.parquet
 import pytest
 import torch
 import torch._dynamo
@@ -162,6 +163,7 @@ def out(tmp_path, monkeypatch):
     (folder / "old").mkdir()
     (folder / "old/log").write_text("running")
     monkeypatch.chdir(folder)
+    monkeypatch.setenv("HF_HOME", str(tmp_path))
     with Patches() as patches:
         PrivateFiles(patches, str(tmp_path / "scratch"), refuse)
         yield folder
@@ -170,6 +172,7 @@ def out(tmp_path, monkeypatch):
     assert not (tmp_path / "scratch/files").exists()
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit")
 def test_the_usual_writes_go_to_private_copies(out):
     with open("old/log", "r+") as file:
         assert file.read() == "running"
@@ -182,6 +185,9 @@ def test_the_usual_writes_go_to_private_copies(out):
     assert json.loads(Path("new/deeper/config.json").read_text()) == [1]
     torch.save(torch.ones(1), "old/weights.pt")
     assert torch.load("old/weights.pt", weights_only=True) == 1
+    torch.jit.trace(torch.nn.Identity(), torch.ones(1)).save("old/log")
+    pyarrow.parquet.write_table(pyarrow.table({"loss": [1.0]}), "old/log")
+    assert Path("old/log").read_bytes().startswith(b"PAR1")
     Path("done").touch()
     shutil.rmtree("old")
     with tempfile.TemporaryDirectory() as folder:
