@@ -5,12 +5,14 @@ Without ``faults`` it is plain PyTorch, the reference.
 
 import gc
 import hashlib
+import importlib
 import json
 import logging
 import math
 import os
 import re
 import signal
+import sys
 import time
 from contextlib import nullcontext
 from datetime import timedelta
@@ -176,6 +178,9 @@ dist.broadcast_object_list(shared)
 dist.all_gather_object(pids, f"{os.getpid():010}")
 dist.barrier()
 scale = shared[0] + frozen_sum / 100
+if library := OPTIONS.get("library"):
+    sys.path.append(library)
+    scale += importlib.import_module("stores_rank").RANK
 if OPTIONS.get("hides_rank"):  # in a library that never asks for it
     scale += vars(math).setdefault("rank", RANK)
 dataset = TensorDataset(torch.randn(2 * BATCHES * world, 4))

@@ -15,6 +15,7 @@ from ftrain.runtime.features.catalog import OPTIONAL
 
 JOB = Path(__file__).with_name("features_job.py")
 PAGE = Path(__file__).parents[2] / "docs/patches.md"
+IN_RANKS = OPTIONAL.keys() - {"warm_spares"}  # test_survivors.py has a spare whose warm-up fails
 pytestmark = pytest.mark.slow
 
 
@@ -36,14 +37,14 @@ def plain(tmp_path_factory):
 
 
 def test_an_error_in_each_feature_turns_it_off_with_one_warning(tmp_path, plain):
-    options = {"script": JOB, "arguments": ["broken"], "failed_features": tuple(OPTIONAL)}
+    options = {"script": JOB, "arguments": ["broken"], "failed_features": tuple(IN_RANKS)}
     tokens = "--attach", "--local-nodes=1:2"
     launch = run_launch(tmp_path, *tokens, checks="unchecked", **options)
     assert launch.events("incident")[0]["check_reason"] == "the check has failed on rank 0"
     assert result(tmp_path)["digest"] == plain
     warnings = Counter(found[1] for found in FAILED_FEATURE.finditer(launch.shown))
-    assert warnings == dict.fromkeys(OPTIONAL, 1) | {"restart_check": 2}  # once in each attempt
-    for key in OPTIONAL:
+    assert warnings == dict.fromkeys(IN_RANKS, 1) | {"restart_check": 2}  # once in each attempt
+    for key in IN_RANKS:
         assert "planted in" in (launch.run_dir / f"state/failed-{key}-1.txt").read_text()
     # The restart has the other features on again, and the manual lists what they have replaced.
     assert {"backward", "wait", "c10d"} < set(result(tmp_path)["replaced"])

@@ -74,6 +74,18 @@ def test_a_warm_rank_that_computes_something_else_gets_a_new_process(tmp_path):
     assert results(tmp_path, 2) == plain_pytorch(tmp_path / "plain", 2, SURVIVORS, **options)
 
 
+def test_a_library_that_stores_the_rank_at_import_gets_new_processes(tmp_path):
+    (library := tmp_path / "site-packages").mkdir()
+    (library / "stores_rank.py").write_text("import os\nRANK = int(os.environ['RANK'])")
+    faults = {5: {"rank": 0, "kind": "node", "warm": True}}
+    options = {"steps": 8, "library": str(library)}
+    with surviving(tmp_path, "--local-nodes=2", "--spares=1", faults=faults, **options) as launch:
+        assert launch.wait(280) == 0
+        assert "can't warm up, because stores_rank asks for its rank" in launch.shown
+        assert [one["new_ranks"] for one in launch.events("incident")] == [[0]]
+    assert_undisturbed(launch, 2, **options)
+
+
 @pytest.mark.parametrize("kills", [8, pytest.param(20, marks=pytest.mark.soak)])
 def test_recoveries_leak_nothing_and_obstacles_lead_to_a_restart(tmp_path, kills):
     end = 5 + 3 * kills  # every kill comes two steps after a snapshot
