@@ -375,9 +375,9 @@ class RankRunner:
 
     def keep_standby(self, effect: KeepStandby) -> None:
         """Replace the standby ranks; a planned move uses the processes of a warm-up."""
-        formation = effect.formation
-        for_move = formation is not None and not formation.warm_up
-        warm = self._standby.take(formation, -1) if formation is not None and for_move else None
+        formation, warm = effect.formation, None
+        if formation is not None and not formation.warm_up:
+            warm = self._standby.take(formation, place_of(formation, self._node).first_rank)
         self._standby.end(partial(self._start_standby, formation, warm))
 
     def _start_standby(self, formation: Formation | None, warm: RankGroup | None) -> None:

@@ -56,10 +56,8 @@ class StandbyRanks:
         made_for = group.formation
         if not formation.regroup or made_for.world_size != formation.world_size:
             return None
-        if not made_for.warm_up and (group.epoch, group.ranks[0].rank) != (
-            formation.epoch,
-            first_rank,
-        ):
+        expected = group.epoch == formation.epoch and group.ranks[0].rank == first_rank
+        if not (expected or made_for.warm_up):
             return None
         self.group = None
         return group

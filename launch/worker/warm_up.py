@@ -25,7 +25,8 @@ def warm_up(
     """Returns once the process is a rank: what it runs, and the patches for its set-up."""
     if not is_loaded():
         link.restart("torch can't be imported")
-    from ftrain.runtime.warm_up.spare import WarmSpare  # imports torch
+    from ftrain.runtime.compiler.shapes import SHAPES  # imports torch
+    from ftrain.runtime.warm_up.spare import WarmSpare
 
     spare = WarmSpare(context, link)
 
@@ -40,7 +41,7 @@ def warm_up(
     cold_s, traces = spare.run(lambda: execute(current())), spare.compilations
     warm_s, repeated = spare.run(lambda: execute(current())), spare.compilations
     if repeated and 2 * repeated >= traces:  # outdated traces count against Dynamo's limit
-        spare.forget_traces()
+        SHAPES.reset()
     warm = RankWarm(cold_s, warm_s, min(spare.fetch_s, cold_s), traces, repeated)
     link.become_rank(warm, spare.is_outdated)
     set_ranks(current_environment())

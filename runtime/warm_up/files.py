@@ -71,8 +71,7 @@ class PrivateFiles:
         for owner, name, around in functions:
             patches.replace(owner, name, _Redirected(self, getattr(owner, name), around))
         for module, path, position, keyword in _NATIVE_WRITERS:
-            around = partial(self._save, position, keyword)
-            patches.when_imported(module, partial(_wrap_if_present, patches, path, around))
+            wrap_when_imported(patches, module, path, partial(self._save, position, keyword))
         _install_audit_hook()
         _watching.append(self)
         patches.callback(_watching.clear)
@@ -211,10 +210,15 @@ class _Redirected:
         return pkgutil.resolve_name, (f"{self._original.__module__}:{self.__name__}",)
 
 
-def _wrap_if_present(patches: Patches, path: str, around: _Call, module: ModuleType) -> None:
+def wrap_when_imported(patches: Patches, module: str, path: str, around: _Call) -> None:
+    """``path`` is ``function`` or ``Class.method``.  A version that lacks it is left as it is."""
     kind, _, name = path.rpartition(".")
-    if hasattr(owner := getattr(module, kind, None) if kind else module, name):
-        patches.wrap(owner, name, around)
+
+    def wrap(imported: ModuleType) -> None:
+        if hasattr(owner := getattr(imported, kind, None) if kind else imported, name):
+            patches.wrap(owner, name, around)
+
+    patches.when_imported(module, wrap)
 
 
 def _whole(path: Any, dir_fd: int | None = None) -> str:

@@ -15,7 +15,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from types import ModuleType
 from typing import Any, NoReturn
 
 import torch
@@ -34,7 +33,7 @@ from ftrain.runtime.integrations.attach import forget_attached
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.warm_up.files import PrivateFiles
+from ftrain.runtime.warm_up.files import PrivateFiles, wrap_when_imported
 from ftrain.runtime.warm_up.libraries import Libraries, live_meshes
 from ftrain.runtime.warm_up.own_code import OwnCode
 
@@ -100,10 +99,6 @@ class WarmSpare:
     def _running_sizes(self) -> bytes:
         return launch_handoff(self._context.config).read(HANDOFF_NAME) or b""
 
-    def forget_traces(self) -> None:
-        """The next run traces again."""
-        SHAPES.reset()
-
     def _run_to_its_end(self, script: Callable[[], None]) -> None:
         try:
             script()
@@ -137,19 +132,19 @@ class WarmSpare:
         KEPT.clear()
         SHAPES.keep_for_next_session()
         if self._libraries.traces_have_rank:
-            self.forget_traces()
-        gc.collect()
+            SHAPES.reset()
 
     def _require_freed(self) -> None:
+        gc.collect()  # a finalizer may end a thread
         for thread in threading.enumerate():
             if self.code.owns(thread) or self.code.owns(getattr(thread, "_target", None)):
                 thread.join(_THREAD_EXIT_S)
                 if thread.is_alive():
                     self._refuse(f"its thread {thread.name} runs on after the script has ended")
         if self._leftover():  # a trace may hold it
-            self.forget_traces()
-        if what := self._leftover():
-            self._refuse(f"a library keeps its {what} after the script has ended")
+            SHAPES.reset()
+            if what := self._leftover():
+                self._refuse(f"a library keeps its {what} after the script has ended")
         release_cached_memory()
 
     def _leftover(self) -> str:
@@ -159,15 +154,12 @@ class WarmSpare:
         return "device mesh" if live_meshes() else ""
 
     def _refuse_trackers(self, patches: Patches) -> None:
-        def refuse(tracker: str, path: str, module: ModuleType) -> None:
-            kind, _, name = path.rpartition(".")
-            owner = getattr(module, kind) if kind else module
-            patches.wrap(owner, name, lambda *_, **__: self._refuse(f"it opens a run in {tracker}"))
+        def refuse(tracker: str, *_: Any, **__: Any) -> NoReturn:
+            self._refuse(f"it opens a run in {tracker}")
 
-        patches.when_imported("wandb", partial(refuse, "W&B", "init"))
-        for method in ("create_run", "update_run"):
-            action = partial(refuse, "MLflow", f"MlflowClient.{method}")
-            patches.when_imported("mlflow.tracking.client", action)
+        wrap_when_imported(patches, "wandb", "init", partial(refuse, "W&B"))
+        for path in ("MlflowClient.create_run", "MlflowClient.update_run"):
+            wrap_when_imported(patches, "mlflow.tracking.client", path, partial(refuse, "MLflow"))
 
     def _refuse(self, why: str) -> NoReturn:
         if os.getpid() != self._pid:  # in a DataLoader worker, whose end the loader reports

@@ -23,6 +23,27 @@ from ftrain.comms.protocol.messages import (
 )
 
 
+def standby_formation(
+    running: Formation, places: tuple[NodePlace, ...], step: int, cause: str
+) -> Formation:
+    """For the nodes of ``places`` that are not in ``running``, to run the set-up alone."""
+    members = {place.node for place in running.places}
+    arriving = (place for place in places if place.node not in members)
+    return replace(
+        running,
+        places=places,
+        restore=RestorePlan(RestoreLevel.MEMORY, VersionId(running.epoch, step)),
+        restarts=running.restarts + 1,
+        donors=(),
+        in_place=True,
+        regroup=True,
+        new_ranks=tuple(rank for place in arriving for rank in place.ranks),
+        standby=True,
+        fallback="",
+        cause=cause,
+    )
+
+
 @dataclass(slots=True)
 class Move:
     """The nodes of ``leaving`` are replaced once their spares are ready, or the time is over."""
@@ -35,22 +56,8 @@ class Move:
         """The next generation will have ``places``; the ranks have reached ``step``."""
         if self.standby is not None and self.standby.places == places:
             return
-        members = {place.node for place in running.places}
-        arriving = (place for place in places if place.node not in members)
-        self.standby = replace(
-            running,
-            epoch=running.epoch + 1,
-            places=places,
-            restore=RestorePlan(RestoreLevel.MEMORY, VersionId(running.epoch, step)),
-            restarts=running.restarts + 1,
-            donors=(),
-            in_place=True,
-            regroup=True,
-            new_ranks=tuple(rank for place in arriving for rank in place.ranks),
-            standby=True,
-            fallback="",
-            cause=self.leaving.words(running.places),
-        )
+        expected = standby_formation(running, places, step, self.leaving.words(running.places))
+        self.standby = replace(expected, epoch=running.epoch + 1)
 
     def problem(self, reports: Sequence[NodeReport]) -> str:
         """Why a spare's ranks can't stand by; "" if nothing says so."""

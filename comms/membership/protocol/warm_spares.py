@@ -1,4 +1,4 @@
-"""Idle spares that have run the script once, so that a replaced rank need not trace it again.
+"""Idle spares that have run the script, so that a replaced rank need not trace it again.
 
 A spare is told to **warm up** as the last node of the running formation.  Its processes then wait
 to run the script again, as whichever ranks it gets.  Their state is known only from the spare's
@@ -10,16 +10,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from ftrain.comms.membership.protocol.moves import standby_formation
 from ftrain.comms.membership.protocol.roster import places_of
-from ftrain.comms.protocol.messages import (
-    Directive,
-    Formation,
-    NodeReport,
-    Order,
-    RestoreLevel,
-    RestorePlan,
-    VersionId,
-)
+from ftrain.comms.protocol.messages import Directive, Formation, NodeReport, Order
 
 _SAVING_MIN_S = 1.0  # a move also restarts the node's healthy ranks, and uses up a warm spare
 
@@ -36,21 +29,8 @@ def for_idle_spare(
         return replace(aside, keep_warm=True)  # the report may be older than its warm-up
     *others, last = running.places
     place = replace(places_of([spare])[0], first_rank=last.first_rank)
-    warm_up = replace(
-        running,
-        places=(*others, place),
-        restore=RestorePlan(RestoreLevel.MEMORY, VersionId(running.epoch, 0)),
-        restarts=running.restarts + 1,
-        donors=(),
-        in_place=True,
-        regroup=True,
-        new_ranks=tuple(place.ranks),
-        standby=True,
-        warm_up=True,
-        fallback="",
-        cause="a spare warms up",
-    )
-    return replace(aside, standby=warm_up, keep_warm=True)
+    standby = standby_formation(running, (*others, place), 0, "a spare warms up")
+    return replace(aside, standby=replace(standby, warm_up=True), keep_warm=True)
 
 
 def warm_nodes(reports: Sequence[NodeReport]) -> dict[int, float]:
