@@ -3,9 +3,6 @@
 ::
 
     python benchmarks/restart.py [--presets 0.5m 10m 124m] [--kills 30]
-    python benchmarks/restart.py --setup [eager compiled failure move] [--trials 3]
-
-``--setup`` measures a script with a real set-up instead; restart_setup.py has its method.
 
 pause = (SIGKILL -> next completed step of the slowest rank) - median step. The next step counts
 from the new start of the ranks, whichever step that is; steps that had to be recomputed are told
@@ -30,7 +27,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 
-import restart_setup
 from common import (
     EXAMPLE,
     FTRAIN,
@@ -51,7 +47,6 @@ from ftrain.recovery.node_file import read_node_files
 PEER = ROOT / "benchmarks" / "peers" / "torchrun_train.py"
 STEPS_BETWEEN = {"0.5m": 12, "10m": 8, "124m": 4}  # at least, after a start, before the next kill
 BATCH = {"0.5m": 8, "10m": 4, "124m": 1}
-BOUND_S = 0.5  # beyond building the model and copying its state
 HEAD = ("", "at once", "never", "median", "first", "least", "most", "recomputed", "of ours")
 SEQ = {"0.5m": 128, "10m": 128, "124m": 64}
 
@@ -239,22 +234,19 @@ def bound(preset: str, ranks: int) -> Record:
             for rank in range(ranks)
         ]
         answers = [json.loads(process.communicate(timeout=300)[0]) for process in processes]
-    found: Record = {name: max(answer[name] for answer in answers) for name in answers[0]}
-    found["bound_s"] = BOUND_S + found["construction_s"] + found["memcpy_s"]
-    return found
+    return {name: max(answer[name] for answer in answers) for name in answers[0]}
 
 
 def show(preset: str, results: dict[str, list[Kill | str]], limits: Record, ranks: int) -> None:
-    """The table of one preset, our bound, and our phases."""
+    """The table of one preset, the lower bound, and our phases."""
     ours = [kill for kill in results.get("ftrain", []) if isinstance(kill, Kill)]
     reference_s = median(kill.pause_s for kill in ours) if ours else None
     rows = [row(name, outcomes, reference_s) for name, outcomes in results.items()]
     title = f"restart, preset {preset}, {ranks} ranks, {os.cpu_count()} cores: pause in s"
     print_table(title, HEAD, rows)
     print(
-        f"bound for {limits['state_bytes'] / 1e6:.0f} MB of state: {BOUND_S:g} s"
-        f" + {limits['construction_s']:.2f} s building the model"
-        f" + {limits['memcpy_s']:.2f} s memcpy of the state = {limits['bound_s']:.2f} s"
+        f"any restart builds the model ({limits['construction_s']:.2f} s) and copies"
+        f" {limits['state_bytes'] / 1e6:.0f} MB of state ({limits['memcpy_s']:.2f} s)"
     )
     names = dict.fromkeys(name for kill in ours for name in kill.phases_s)
     phases = [
@@ -285,22 +277,12 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--dir", help="where run directories are made; default: the temporary folder"
     )
-    setup = parser.add_argument_group("a script with a real set-up")
-    setup.add_argument("--setup", nargs="*", choices=restart_setup.CASES, help="the cases")
-    setup.add_argument("--trials", type=int, default=3, help="faults per case")
-    setup.add_argument(
-        "--settle-s", type=float, default=6, help="before each fault; three times that with a spare"
-    )
-    setup.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="for ftrain")
     return parser.parse_args()
 
 
 def main() -> None:
     """Each preset: launches of the arms in turn, then its table; at the end the JSON file."""
     args = parse_arguments()
-    if args.setup is not None:
-        restart_setup.main(args)
-        return
     cache = Path(tempfile.gettempdir()) / f"llama-corpus-{os.getuid()}"
     arms = [
         ftrain_arm(cache),
