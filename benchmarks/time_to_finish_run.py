@@ -241,8 +241,9 @@ class Run:
         facts: Record = {"kind": fault.kind, "pid": pid}
         if self.job.uses_ftrain:
             ranks = [r for n in read_nodes(self.folder / "run") for r in n.ranks]
-            rank = next(one for one in ranks if one.pid == pid)
-            facts |= {"settled": rank.overhead > 0, "snapshot_every": rank.snapshot_every_steps}
+            for rank in (one for one in ranks if one.pid == pid):
+                facts["settled"] = rank.overhead > 0  # it is 0 until the interval is chosen
+                facts["snapshot_every"] = rank.snapshot_every_steps
         if self.job.arm == "in-place":
             facts["spare_warm"] = self._spare_is_warm()
         times_ns = [end["t_ns"] for end in self._reach(fault.step)[-RECOVERY_STEPS:]]
