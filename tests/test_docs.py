@@ -97,9 +97,12 @@ def test_the_generated_pages_are_current(script):
 
 
 def test_every_page_is_listed():
-    listed = (ROOT / "README.md").read_text() + (ROOT / "ARCHITECTURE.md").read_text()
-    pages = (page.relative_to(ROOT) for page in ROOT.glob("docs/**/*.md"))
-    assert not [page for page in pages if f"]({page})" not in listed]
+    listed = {
+        (index.parent / path).resolve()
+        for index in (ROOT / "README.md", ROOT / "docs/README.md", ROOT / "ARCHITECTURE.md")
+        for path in re.findall(r"\]\(([^):#]+)\)", prose(index))
+    }
+    assert not set(ROOT.glob("docs/**/*.md")) - listed
 
 
 def test_every_message_in_troubleshooting_is_in_the_source():
