@@ -56,7 +56,7 @@ def plan_faults(count: int, spacing: int, seed: int) -> list[Fault]:
     chance = random.Random(seed)
     return [
         Fault(kind, number * spacing + chance.randrange(spacing // 3), chance.uniform(0.1, 0.9))
-        for number, kind in zip(range(1, count + 1), itertools.cycle(("rank", "node")))
+        for number, kind in zip(range(1, count + 1), itertools.cycle(("node", "rank")))
     ]
 
 

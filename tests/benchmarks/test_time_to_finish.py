@@ -52,7 +52,7 @@ def test_interval_follows_the_cost_of_a_save_while_the_speed_drifts(benchmark_mo
 def test_each_fault_leaves_time_to_recover(benchmark_module):
     for seed in range(50):
         faults = benchmark_module.plan_faults(3, benchmark_module.SPACING_MIN, seed)
-        assert [fault.kind for fault in faults] == ["rank", "node", "rank"]
+        assert [fault.kind for fault in faults] == ["node", "rank", "node"]
         gaps = [faults[1].step - faults[0].step, faults[2].step - faults[1].step]
         assert min(gaps) >= 2 * benchmark_module.RECOVERY_STEPS
 
