@@ -9,7 +9,8 @@ such, so there are two estimates of it:
 The first covers every cause, but needs steps to compare with and is as noisy as they are.  The
 second is used as far as that noise allows, together with what the first has found beyond it over
 many snapshots or rounds, in which the noise cancels.  With a snapshot at every step there is
-nothing to compare with, so that difference is assumed to remain.
+nothing to compare with, so that difference is assumed to remain.  The same holds for a snapshot
+during which other processes took the cores, as the fork server's imports do after each start.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ _CONTENTION_MAX = 2.0  # times the duration of a snapshot's own work; more is th
 _OUTLIER = 4.0  # times the median; longer bookkeeping happens once, as in the first steps
 _ERRORS = 3.0  # standard errors; a smaller difference may be chance
 _DEVIATION_PER_MAD = 1.48
+_DISTURBED = 0.25  # of a step's time; so much more waiting for a core is due to other processes
 
 
 @dataclass(slots=True)
@@ -94,6 +96,14 @@ class _Baseline:
         deviation = _DEVIATION_PER_MAD * median(abs(one - seconds) for one in self._seconds)
         return seconds, deviation, median(self._delays)
 
+    def is_disturbed(self, delay_s: float) -> bool:
+        """Whether a step that waited ``delay_s`` for a core did so much longer than calm ones."""
+        if not self:
+            return False
+        quartile = len(self._seconds) // 4
+        calm_s, calm_delay_s = sorted(self._seconds)[quartile], sorted(self._delays)[quartile]
+        return delay_s - calm_delay_s > _DISTURBED * calm_s
+
 
 @dataclass(slots=True)
 class _Episode:
@@ -146,6 +156,7 @@ class CostMeter:
         self._recent: deque[Update] = deque(maxlen=_BASELINE_UPDATES)
         self._snapshot: _Episode | None = None
         self._round = _Episode()
+        self._disturbed = False  # the newest update without background work was
         self._of_snapshots, self._of_rounds = _Contention(), _Contention()
         self._afterwards_s = 0.0  # blocked for a snapshot that was complete: by the restart check
         self._unseen: deque[float] = deque(maxlen=_SAMPLES)  # contention that was not for cores
@@ -159,9 +170,13 @@ class CostMeter:
         self.lost_s += update.bookkeeping_s + update.blocked_s + update.parity_wait_s
         if first:  # the script warms up, and the optimizer has no state yet
             return
-        self._recent.append(update)
+        disturbed = self._disturbed
+        if not update.capturing and not update.parity:
+            self._disturbed = self._quiet.is_disturbed(update.delay_s / update.steps)
+        if update.capturing or update.parity or not self._disturbed:
+            self._recent.append(update)
         if update.snapshot or not update.capturing:
-            self._end_snapshot()
+            self._end_snapshot(disturbed=disturbed or self._disturbed)
         if update.snapshot:
             self._snapshot = _Episode()
             self._quiet.age += 1
@@ -205,10 +220,13 @@ class CostMeter:
         steps = median_low(one.steps for one in recent)
         return Costs(step_s, steps, bookkeeping_s, snapshot, _typical(self._round_costs))
 
-    def _end_snapshot(self) -> None:
+    def _end_snapshot(self, *, disturbed: bool) -> None:
+        """``disturbed``: the update before it or the one after it was."""
         episode, self._snapshot = self._snapshot, None
         if episode is None:
             return
+        if disturbed:
+            episode.variance = math.inf
         work_s = episode.blocked_s + episode.background_s
         contention_s = min(self._of_snapshots.estimate_s(episode), _CONTENTION_MAX * work_s)
         if self._quiet and episode.variance < math.inf:
@@ -242,7 +260,7 @@ def _typical(costs: deque[Cost]) -> Cost | None:
         return None
     chosen = [cost for cost in costs if cost.compared] or costs
     return Cost(
-        median(cost.seconds for cost in chosen),
+        median_low(cost.seconds for cost in chosen),
         median_low(cost.steps for cost in chosen),
         chosen[0].compared,
         median(cost.background_s for cost in chosen),

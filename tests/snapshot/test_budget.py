@@ -17,6 +17,7 @@ class Job:
     noise: float = 0.02
     blocked_s: float = 0.1  # by a snapshot
     capture_steps: int = 2
+    background_s: float = 10.0  # of work beside each of those, at most for the whole step
     cores_s: float = 0.0  # that each of those loses by waiting for a core
     memory_s: float = 0.0  # likewise by contention that no counter shows
     parity_steps: int = 0
@@ -24,6 +25,7 @@ class Job:
     parity_memory_s: float = 0.0  # likewise, without waiting for a core
     sample_s: float = 0.0  # for the restart check, one update after a snapshot
     lean: bool = False
+    others_s: float = 0.0  # that each step waits for a core because of other processes
 
 
 class Run:
@@ -47,10 +49,12 @@ class Run:
         update.parity = self.since_parity < job.parity_steps
         update.parity_rounds = int(self.since_parity == job.parity_steps - 1)
         update.delay_s = job.cores_s * update.capturing + job.parity_s * update.parity
-        update.background_s = job.step_s * update.capturing
+        update.background_s = min(job.step_s, job.background_s) * update.capturing
         lost_s = 0.0003 + update.blocked_s + update.delay_s + job.memory_s * update.capturing
         lost_s += job.parity_memory_s * update.parity
         update.seconds = job.step_s * self.draw.lognormvariate(0, job.noise) + lost_s
+        update.seconds += job.others_s
+        update.delay_s += job.others_s
         self.meter.add(update)
         self.since_snapshot += 1
         self.since_parity += 1
@@ -101,6 +105,25 @@ def test_cheap_snapshots_stay_at_every_step_however_much_the_steps_vary(noise):
     run = Run()
     run.shares(Job(step_s=1.0, noise=noise, blocked_s=0.005, capture_steps=1), steps=300)
     assert (run.budget.every, run.changes) == (1, 0)
+
+
+@pytest.mark.parametrize("first", range(8, 40, 3))
+def test_a_burst_of_other_work_after_the_start_does_not_lengthen_the_interval(first):
+    job = Job(blocked_s=0.03, capture_steps=1, background_s=0.015, cores_s=0.01)
+    calm, run, longest = Run(), Run(), 0
+    calm.shares(job, steps=300)
+    for step in range(300):
+        run.step(replace(job, others_s=0.1) if first <= step < first + 15 else job)
+        longest = max(longest, run.budget.every)
+    assert longest <= 1.25 * calm.budget.every
+
+
+def test_the_budget_is_kept_while_other_work_comes_and_goes():
+    job = Job(blocked_s=0.01, capture_steps=1, background_s=0.02, memory_s=0.03)
+    run, draw = Run(), random.Random(1)
+    steps = [run.step(replace(job, others_s=0.05 * (draw.random() < 0.3))) for _ in range(4000)]
+    seconds, lost_s = map(sum, zip(*steps[1000:], strict=True))
+    assert 0.015 < lost_s / seconds <= 0.03
 
 
 def test_the_interval_follows_the_job():
