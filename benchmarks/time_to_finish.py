@@ -364,7 +364,7 @@ def parse(words: Sequence[str] | None) -> argparse.Namespace:
     add("--arms", nargs="+", choices=ARMS, default=list(ARMS))
     add("--modes", nargs="+", choices=MODES, default=list(MODES))
     add("--cases", nargs="+", choices=CASES, default=["clean", "faults"])
-    add("--faults", type=int, default=4, help="in a run; the first is a rank kill")
+    add("--faults", type=int, default=4, help="in a run; the first is a node loss")
     add("--spacing", type=int, default=60, help="mean steps between two faults")
     add("--seed", type=int, default=0)
     add("--nvrx", default="ft_launcher", help="NVRx's launcher, in any environment")

@@ -10,7 +10,8 @@ The first covers every cause, but needs steps to compare with and is as noisy as
 second is used as far as that noise allows, together with what the first has found beyond it over
 many snapshots or rounds, in which the noise cancels.  With a snapshot at every step there is
 nothing to compare with, so that difference is assumed to remain.  The same holds for a snapshot
-during which other processes took the cores, as the fork server's imports do after each start.
+during which the script paused, or other processes took the cores, as the fork server's imports do
+after each start.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ _BASELINE_SNAPSHOTS = 8  # a baseline without a new entry for so many snapshots 
 _SAMPLES = 9
 _POOLED = 64  # snapshots or rounds
 _CONTENTION_MAX = 2.0  # times the duration of a snapshot's own work; more is the script's
+_PAUSE = 20.0  # likewise; after so much, such as an evaluation, the comparison shows nothing
 _OUTLIER = 4.0  # times the median; longer bookkeeping happens once, as in the first steps
 _ERRORS = 3.0  # standard errors; a smaller difference may be chance
 _DEVIATION_PER_MAD = 1.48
@@ -225,9 +227,9 @@ class CostMeter:
         episode, self._snapshot = self._snapshot, None
         if episode is None:
             return
-        if disturbed:
-            episode.variance = math.inf
         work_s = episode.blocked_s + episode.background_s
+        if disturbed or episode.excess_s > _PAUSE * work_s + _ERRORS * math.sqrt(episode.variance):
+            episode.variance = math.inf
         contention_s = min(self._of_snapshots.estimate_s(episode), _CONTENTION_MAX * work_s)
         if self._quiet and episode.variance < math.inf:
             self._unseen.append(max(0.0, contention_s - episode.for_cores_s))

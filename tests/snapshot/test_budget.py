@@ -118,6 +118,16 @@ def test_a_burst_of_other_work_after_the_start_does_not_lengthen_the_interval(fi
     assert longest <= 1.25 * calm.budget.every
 
 
+def test_evaluations_in_the_steps_with_a_snapshot_do_not_lengthen_the_interval():
+    job = Job(blocked_s=0.03, capture_steps=1, background_s=0.015, cores_s=0.01)
+    calm, run = Run(), Run()
+    calm.shares(job, steps=300)
+    for _ in range(400):
+        evaluates = run.budget.every > 1 and run.since_snapshot >= run.budget.every
+        run.step(replace(job, step_s=10.0) if evaluates else job)
+    assert run.budget.every <= 1.25 * calm.budget.every
+
+
 def test_the_budget_is_kept_while_other_work_comes_and_goes():
     job = Job(blocked_s=0.01, capture_steps=1, background_s=0.02, memory_s=0.03)
     run, draw = Run(), random.Random(1)
