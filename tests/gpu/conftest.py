@@ -11,6 +11,10 @@ import pytest
 HERE = Path(__file__).parent
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
 HELPER_FOLDERS = ("launch", "checkpoint", "runtime")
+# These files take more than a minute each. They start first, so that no worker is left with one.
+LONG_FILES = ("test_gpu_diagnosis", "test_resume_torch", "test_gpu_accelerate_launch")
+LONG_FILES += ("test_torchtitan", "test_resume_deepspeed", "test_resume_strategies")
+LONG_FILES += ("test_gpu_failures",)
 RUN_STATE = os.environ.get("EMULATED_GPU_STATE")
 
 _test_numbers = itertools.count()
@@ -47,6 +51,10 @@ def pytest_pycollect_makemodule(module_path, parent):
 
 def pytest_itemcollected(item):
     item.add_marker(pytest.mark.gpu)
+
+
+def pytest_collection_modifyitems(items):
+    items.sort(key=lambda item: item.path.stem not in LONG_FILES)
 
 
 @pytest.hookimpl(tryfirst=True)  # before any fixture starts a job

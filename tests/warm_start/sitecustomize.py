@@ -39,6 +39,8 @@ def _layers(command):
         return libraries if is_server and preloads else []
     if command and os.path.basename(command[0]) == "ftrain":
         command = ["-m", "ftrain.launch.cli"]
+    if command and os.path.basename(command[0]) == "accelerate":
+        return libraries
     if command[:1] != ["-m"]:
         return libraries if _imports_torch(command) else []
     if command[1] == "torch.distributed.run":
