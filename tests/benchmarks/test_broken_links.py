@@ -26,6 +26,7 @@ JOB = Path(__file__).with_name("broken_link_job.py")
         pytest.param("slow 4 4", marks=SOAK),
     ],
 )
+@pytest.mark.waits
 def test_a_faulty_link(arguments: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in {"PYTHONPATH", *os.environ.keys() & {"WARM_START_PATH"}}:
         monkeypatch.setenv(name, str(BENCHMARKS), prepend=":")

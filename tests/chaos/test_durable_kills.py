@@ -149,6 +149,7 @@ def kill_at_points(run_dir: Path, points: int, seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_few_kills(tmp_path: Path) -> None:
     kill_at_points(tmp_path / "run", len(VICTIMS), 0)
 

@@ -94,6 +94,7 @@ def test_a_bucket_that_is_not_there_is_named(s3: S3Server) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_nobody_there_is_said_after_every_attempt(s3_credentials: None) -> None:
     told: list[str] = []
     uri = f"s3://bucket/run?endpoint_override=127.0.0.1:{free_port()}&scheme=http"
@@ -107,6 +108,7 @@ def test_nobody_there_is_said_after_every_attempt(s3_credentials: None) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_server_that_does_not_answer_is_given_up(s3_credentials: None) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         uri = f"s3://b/r?endpoint_override=127.0.0.1:{silent.getsockname()[1]}&scheme=http"

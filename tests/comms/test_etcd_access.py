@@ -34,6 +34,7 @@ def ask_once(options: EtcdOptions, timeout_s: float = 30) -> None:
         store.close()
 
 
+@pytest.mark.waits
 def test_a_term_with_certificates_and_passwords(secured: Secured) -> None:
     """Tokens end when the node starts again, and when an administrator changes something."""
     store, other = open_etcd(secured.options()), open_etcd(secured.options())
@@ -62,6 +63,7 @@ def test_a_term_with_certificates_and_passwords(secured: Secured) -> None:
         other.close()
 
 
+@pytest.mark.waits
 def test_who_may_not_gets_a_sentence(secured: Secured) -> None:
     folder = secured.folder
     cases: list[tuple[dict[str, Any], type[Exception], str]] = [

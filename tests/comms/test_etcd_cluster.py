@@ -37,6 +37,7 @@ def backend(cluster: EtcdCluster) -> Iterator[Backend]:
     found.close()
 
 
+@pytest.mark.waits
 def test_saves_go_on_when_the_leading_node_is_killed(
     cluster: EtcdCluster, backend: Backend
 ) -> None:

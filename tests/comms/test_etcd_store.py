@@ -79,6 +79,7 @@ def unanswered_s(call: Callable[[], object]) -> float:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_term_goes_on_after_etcd_was_down(mortal: EtcdCluster, opened: Opener) -> None:
     """For longer than a lease, which etcd counts anew when it starts."""
     one, heard = opened(1.0), Heard()

@@ -59,6 +59,7 @@ def test_the_rest_goes_on_when_one_is_killed(links: str, where: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("links", LINKS)
+@pytest.mark.waits
 def test_one_that_stands_still_is_left_behind_and_does_not_come_back(links: str) -> None:
     with fleet_of(range(3), 300_000, links) as (_, peers):
         peers[1].signal(signal.SIGSTOP)

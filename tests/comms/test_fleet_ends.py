@@ -142,6 +142,7 @@ def test_who_means_something_else_is_not_let_in_and_disturbs_nobody() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_another_launch_can_take_no_place_of_who_lives() -> None:
     coordinator = Coordinator()
     first = Fleet(coordinator.address, "run", SECRET, 0, 1, launch="a")

@@ -422,6 +422,7 @@ def test_when_the_only_donor_is_killed_the_rest_keeps_what_it_had(equal_peers) -
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_donor_that_stands_still_is_given_up(equal_peers) -> None:
     donor, other = equal_peers(1, 5)
     before = other.do("digest")

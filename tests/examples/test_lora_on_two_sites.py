@@ -76,6 +76,7 @@ def prepare_model(folder, model):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", ["tiny", pytest.param("distilgpt2", marks=pytest.mark.soak)])
+@pytest.mark.waits
 def test_a_late_join_a_kill_and_a_cut_link(tmp_path, monkeypatch, warm_imports, model):
     monkeypatch.setenv("FTRAIN_SECRET", "0123456789abcdef" * 4)
     with ExitStack() as stack:

@@ -63,6 +63,7 @@ def edges(result):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_ctrl_c_after_a_hung_trial_keeps_it_and_the_real_run_is_untouched(tmp_path):
     real = ["--run-dir", "real", "--log-dir", "logs", "checkpoint.dir=saved"]
     real.append(f"checkpoint.remote=file://{tmp_path}/bucket")

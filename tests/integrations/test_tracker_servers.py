@@ -102,6 +102,7 @@ for own_id in (None, None, "mine"):
 """
 
 
+@pytest.mark.waits
 def test_wandb_starts_as_the_script_asked_if_the_resume_fails(tmp_path):
     with WandbServer() as server:
         attempt(tmp_path, server, THREE_RUNS.format(settings=None))

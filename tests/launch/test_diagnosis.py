@@ -119,6 +119,7 @@ def train_on(run_dir, steps):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_flipped_bit_a_slow_loader_and_a_flapping_link_are_located(tmp_path):
     flip = schedule("kind:bit_flip,rank:2,at_step:12")
     tokens = "--local-nodes=3", "detection.digest_every_steps=10", "numerics=off"
@@ -166,6 +167,7 @@ def test_a_straggler_is_named_and_swapped_on_request(tmp_path, capsys):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("tc"), reason="needs iproute2")
+@pytest.mark.waits
 def test_a_link_that_the_kernel_throttles_is_located(hosts, tmp_path):
     (tmp_path / "train.py").write_text(SOURCE)
     (tmp_path / "settings.json").write_text(json.dumps({"steps": 10**6, "bugs": {}}))

@@ -286,6 +286,7 @@ def test_a_coordinator_with_certificates_and_a_password_is_replaced_at_once(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_group_that_spans_hosts_finds_who_leads(
     tmp_path: Path, started: Callable[..., EtcdCluster]
 ) -> None:

@@ -124,6 +124,7 @@ def test_a_host_that_differs_is_refused_and_one_that_lost_its_directory_comes_ba
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_misconfigured_hosts_are_refused_and_nobody_waits_for_ever_for_a_dead_launch(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:

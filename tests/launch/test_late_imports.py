@@ -218,6 +218,7 @@ BLOCKS_FIRST_TRIAL = """
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_restart_interrupts_the_trials_which_continue_afterwards(tmp_path):
     write(tmp_path, LIBRARIES | {"@slow.py": LIBRARIES["@slow.py"].rstrip() + BLOCKS_FIRST_TRIAL})
 

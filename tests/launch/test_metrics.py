@@ -127,6 +127,7 @@ def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_prometheus_scrapes_a_fleet_on_one_port(tmp_path):
     port = free_port()
     options = ("--replica-groups=2", f"metrics.port={port}", "fleet.silence_s=10")

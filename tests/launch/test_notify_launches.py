@@ -98,6 +98,7 @@ def test_a_receiver_that_never_answers_delays_only_the_exit_and_not_for_long(tmp
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_three_hosts_report_once_also_when_the_coordinators_host_dies(tmp_path, hook, monkeypatch):
     monkeypatch.setenv("FTRAIN_SECRET", SECRET)
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -63,6 +63,7 @@ def test_a_directory_that_takes_no_test_write_gives_no_estimate(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
     (tmp_path / "bug").touch()
     slow = ("checkpoint.bytes_per_s_max=1e6", "launch.stop_grace_s=2", "launch.max_restarts=0")

@@ -140,6 +140,7 @@ def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_coordinator_that_can_not_work_here_is_wrong_usage(tmp_path: Path) -> None:
     (tmp_path / "run" / "state" / "epoch").mkdir(parents=True)
     with launched(tmp_path, WAITING) as launch:

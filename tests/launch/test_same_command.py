@@ -112,6 +112,7 @@ def test_a_stop_while_waiting_exits_with_75(host):
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_hosts_with_their_own_addresses_disks_and_a_late_name(hosts, tmp_path):  # noqa: F811
     """The endpoint is not Slurm's first host, and the second job has another node 0."""
     names = tmp_path / "names"

@@ -79,6 +79,7 @@ def reached(launch: Launch) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_stopped_coordinator_costs_nothing_and_a_stopped_agent_its_memory(tmp_path: Path) -> None:
     with launched(tmp_path, STEPS, LEASE, "checkpoint.every_s=1") as launch:
         wait_for(lambda: reached(launch) > 5)

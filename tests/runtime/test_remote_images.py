@@ -19,6 +19,7 @@ from ftrain.runtime.restore.remote_copies import RemoteImages
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_store_that_went_away_is_waited_for_once(s3: S3Server, tmp_path: Path) -> None:
     version = save(DurableStore(tmp_path / "checkpoints"), 3, 7)
     uri = s3.uri("bucket/run")
