@@ -27,7 +27,7 @@ _BASELINE_SNAPSHOTS = 8  # a baseline without a new entry for so many snapshots 
 _SAMPLES = 9
 _POOLED = 64  # snapshots or rounds
 _CONTENTION_MAX = 2.0  # times the duration of a snapshot's own work; more is the script's
-_PAUSE = 20.0  # likewise; after so much, such as an evaluation, the comparison shows nothing
+_PAUSE = 20.0  # times that work; more is a pause of the script, such as an evaluation
 _OUTLIER = 4.0  # times the median; longer bookkeeping happens once, as in the first steps
 _ERRORS = 3.0  # standard errors; a smaller difference may be chance
 _DEVIATION_PER_MAD = 1.48
@@ -158,7 +158,7 @@ class CostMeter:
         self._recent: deque[Update] = deque(maxlen=_BASELINE_UPDATES)
         self._snapshot: _Episode | None = None
         self._round = _Episode()
-        self._disturbed = False  # the newest update without background work was
+        self._disturbed = False  # other processes slowed the newest quiet update
         self._of_snapshots, self._of_rounds = _Contention(), _Contention()
         self._afterwards_s = 0.0  # blocked for a snapshot that was complete: by the restart check
         self._unseen: deque[float] = deque(maxlen=_SAMPLES)  # contention that was not for cores
@@ -172,13 +172,13 @@ class CostMeter:
         self.lost_s += update.bookkeeping_s + update.blocked_s + update.parity_wait_s
         if first:  # the script warms up, and the optimizer has no state yet
             return
-        disturbed = self._disturbed
-        if not update.capturing and not update.parity:
+        was_disturbed, quiet = self._disturbed, not (update.capturing or update.parity)
+        if quiet:
             self._disturbed = self._quiet.is_disturbed(update.delay_s / update.steps)
-        if update.capturing or update.parity or not self._disturbed:
+        if not (quiet and self._disturbed):
             self._recent.append(update)
         if update.snapshot or not update.capturing:
-            self._end_snapshot(disturbed=disturbed or self._disturbed)
+            self._end_snapshot(disturbed=was_disturbed or self._disturbed)
         if update.snapshot:
             self._snapshot = _Episode()
             self._quiet.age += 1
@@ -223,7 +223,7 @@ class CostMeter:
         return Costs(step_s, steps, bookkeeping_s, snapshot, _typical(self._round_costs))
 
     def _end_snapshot(self, *, disturbed: bool) -> None:
-        """``disturbed``: the update before it or the one after it was."""
+        """``disturbed``: other processes slowed the update before or after the snapshot."""
         episode, self._snapshot = self._snapshot, None
         if episode is None:
             return
