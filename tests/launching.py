@@ -127,7 +127,7 @@ class Launch:
     @property
     def steps(self) -> bool:
         """Whether progress was shown."""
-        return re.search(r"^step \d", self.shown, re.MULTILINE) is not None
+        return re.search(r"^step [\d/]+( ·|$)", self.shown, re.MULTILINE) is not None
 
     def wait(self, timeout_s: float = 120.0) -> int:
         """The exit code; the launch must end by itself."""

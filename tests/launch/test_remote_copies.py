@@ -138,7 +138,7 @@ def test_what_nohup_ignores_does_not_end_the_last_copy(s3: S3Server, tmp_path: P
 
 def stop(launch: Launch) -> Path:
     """Stop a run, which copies what it saves; returns the file of rank 0."""
-    wait_for(lambda: launch.steps)
+    wait_for(lambda: launch.events("running"))  # an earlier stop has nothing new to save
     launch.popen.send_signal(signal.SIGTERM)
     assert launch.wait() == 75, launch.shown
     assert launch.gone_after(0)
