@@ -230,14 +230,16 @@ IN_PLACE = Feature(
         *_each("torch.distributed:ProcessGroup.", "_register_backend _set_default_backend"),
         *_each("torch._C:_distributed_c10d.", "FakeProcessGroup._create_internal"),
         "torch._C:_distributed_c10d._create_work_from_future",
+        "torch.distributed.device_mesh:DeviceMesh._init_one_process_group",
         "torch.distributed.utils:_sync_params_and_buffers",
         *_each("torch.serialization:", "_open_zipfile_writer _save"),
     ),
     "all ranks restart after a failure",
     changes="If it is set: kernels on the `c10d` operators, `_new_process_group_helper`, "
-    "`rendezvous`, `_store_based_barrier`, `_sync_params_and_buffers`, `_start_coalescing` and "
-    "`_end_coalescing`, to reconnect groups. `_open_zipfile_writer`, `_save`, `serialize_file` and "
-    "`_tensor_to_object`, so that a discarded step saves and sends nothing",
+    "`_init_one_process_group`, `rendezvous`, `_store_based_barrier`, `_sync_params_and_buffers`, "
+    "`_start_coalescing` and `_end_coalescing`, to reconnect groups. `_open_zipfile_writer`, "
+    "`_save`, `serialize_file` and `_tensor_to_object`, so that a discarded step saves and sends "
+    "nothing",
 )
 WARM_SPARES = Feature(
     "warming up spares",

@@ -13,7 +13,7 @@ import socket
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ import torch
 import torch.distributed as dist
 import xxhash
 from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
+from torch.distributed.device_mesh import DeviceMesh
 
 from ftrain.checkpoint.device import training_gpu
 from ftrain.comms.environment import rank_environment, temporary_variable
@@ -49,12 +50,20 @@ class Groups:
         self._helper = _c10d._new_process_group_helper
         self._signature = inspect.signature(self._helper)
         patches.wrap(_c10d, "_new_process_group_helper", self._create)
+        patches.wrap(DeviceMesh, "_init_one_process_group", self._create_for_mesh)
         patches.wrap(_c10d, "rendezvous", self._rendezvous)
         patches.wrap(_c10d, "_store_based_barrier", self._barrier)
 
     def keys(self) -> list[str]:
         """A name for each of the script's groups that is the same on all of its ranks."""
         return list(_script_groups())
+
+    def has_split(self) -> bool:
+        """Whether the script has itself split an nccl2 group, which :meth:`abort` could hang on."""
+        return any(
+            group.group_name not in self._arguments and any(map(_is_nccl2, _backends_of(group)))
+            for group in _script_groups().values()
+        )
 
     def abort(self) -> None:
         """End the pending collectives without a peer's help; any thread may call it.
@@ -98,8 +107,6 @@ class Groups:
         self, group: Any, name: str, store: Store, given: dict[str, Any], epoch: int
     ) -> Any:
         world, before, gpu = _c10d._world, _pollers(), given.get("device_id")
-        if getattr(options := given.get("backend_options"), "split_from", None) is not None:
-            options.split_from = None  # type: ignore[union-attr]
         create = self._without_peers if _only_gloo(group) else partial(self._with_peers, group)
         (made, _), reconfigurable = create(
             group_size=group.size(),
@@ -108,7 +115,7 @@ class Groups:
             backend=world.pg_map[group][0],
             store=store,
             group_name=name,
-            backend_options=options,
+            backend_options=given.get("backend_options"),
             timeout=given["timeout"],
             pg_tag=name,
             group_desc=group.group_desc,
@@ -153,9 +160,28 @@ class Groups:
         if self._alone:
             with temporary_variable("TORCH_GLOO_LAZY_INIT", "1"):
                 return self._without_peers(**given | {"device_id": None})[0]
-        made = create(**given)
+        with self._without_splitting():
+            made = create(**given)
         self._pollers[name] = _pollers() - before
         return made
+
+    def _create_for_mesh(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with self._without_splitting():
+            return create(*args, **kwargs)
+
+    @contextmanager
+    def _without_splitting(self) -> Iterator[None]:
+        """torch splits new groups from a default group that is bound to a GPU.  In nccl2 they then
+        share a lock, which one group's abort holds while it waits for another group's kernel."""
+        default = _c10d._world.default_pg
+        if default is None or (gpu := default.bound_device_id) is None:
+            yield
+            return
+        before, self._device_id, default.bound_device_id = self._device_id, gpu, None
+        try:
+            yield
+        finally:
+            self._device_id, default.bound_device_id = before, gpu
 
     def _rendezvous(
         self, meet: Callable[..., Any], url: str, rank: int = -1, world_size: int = -1, **more: Any

@@ -86,6 +86,8 @@ class InPlaceRank:
         """Why the process groups can't be replaced; "" if they can."""
         if self.router.unsupported:
             return f"it uses {self.router.unsupported}"
+        if self.groups.has_split():
+            return "it calls split_group with NCCL"
         if self._set_up is None and self.groups.keys() != self._keys:
             return "it has created or destroyed a process group after its first step"
         return ""

@@ -1,13 +1,20 @@
 """recovery.in_place under NCCL, whose aborted collectives end without an error.
 
 A survivor's GPU waits in collectives of two groups, so aborting one after the other would hang.
+The first failure aborts the script's own groups, and the later ones their replacements.
 """
 
 from unittest import mock
 
 import pytest
+import torch
+import torch.distributed as dist
 from in_place_runs import assert_undisturbed, from_warm_spares, incidents, surviving
 from resume_runs import DELAYS
+
+from ftrain.runtime.features.catalog import IN_PLACE
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.in_place.groups import Groups
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 
@@ -15,7 +22,7 @@ pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 @pytest.mark.parametrize(("backend", "compiled"), [("nccl", True), ("nccl2", False)])
 def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled):
     faults = {
-        5: {"rank": int(compiled), "kind": "node", "warm": True},
+        5: {"rank": int(compiled), "kind": "node", "in": "fsdp", "warm": True},
         8: {"rank": 0, "kind": "SIGSTOP", "in": "fsdp", "peers_time_out": True},
         12: {"rank": 1, "kind": "drain"},
         17: {"rank": 0, "kind": "SIGKILL", "again": True},
@@ -24,6 +31,7 @@ def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled)
     if compiled:  # each new process compiles for seconds
         del faults[17]
     options = {"steps": 20, "backend": backend, "compiled": compiled, "epochs": not compiled}
+    options["mesh"] = True
     tokens = "--local-nodes=2", "--spares=1", "detection.hang_s=5"
     with (
         mock.patch.dict("os.environ", DELAYS),
@@ -33,3 +41,19 @@ def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled)
         assert [one["new_ranks"] for one in incidents(launch)] == replaced[: len(faults)]
     assert from_warm_spares(launch, 2)[faults[5]["rank"]][1] == 0
     assert_undisturbed(launch, 2, **options)
+
+
+def test_only_a_group_that_the_script_splits_itself_is_an_obstacle():
+    gpu = torch.device("cuda", 0)
+    with Patches(IN_PLACE) as patches:
+        groups = Groups(patches, alone=False)
+        dist.init_process_group(
+            "nccl2", store=dist.HashStore(), rank=0, world_size=1, device_id=gpu
+        )
+        try:
+            assert dist.new_group().bound_device_id == dist.group.WORLD.bound_device_id == gpu
+            assert not groups.has_split()
+            dist.split_group(split_ranks=[[0]])
+            assert groups.has_split()
+        finally:
+            dist.destroy_process_group()

@@ -166,6 +166,8 @@ if GPU:
 dist.init_process_group(OPTIONS.get("backend", "gloo"), device_id=DEVICE if GPU else None)
 world = dist.get_world_size()
 second_group = dist.new_group()
+if OPTIONS.get("mesh"):  # whose groups torch would split from the default one
+    init_device_mesh(DEVICE.type, (1, world))
 torch.manual_seed(RANK)  # so DDP's constructor changes the weights
 models = {"ddp": DistributedDataParallel(network(), bucket_cap_mb=BUCKET_MB)}
 frozen_sum = sum(p.sum().item() for p in models["ddp"].parameters())  # which no restore corrects
