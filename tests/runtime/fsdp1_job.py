@@ -1,5 +1,6 @@
 """Runs each given case under FSDP version 1 on CPUs, and writes what rank 0 of each run found."""
 
+import gc
 import json
 import os
 import socket
@@ -16,6 +17,8 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 import ftrain
+import ftrain.runtime.config.session_config  # once, instead of in each rank
+import ftrain.runtime.session
 from ftrain.comms.environment import RankEnvironment, rank_environment
 
 
@@ -91,6 +94,7 @@ def run(name, ranks, *arguments):
 
 
 torch.optim.AdamW([torch.zeros(1)])  # it imports much, which the ranks then share
+gc.freeze()  # else a rank's first collection copies all of that
 for case in sys.argv[1:]:
     run(f"{case}-plain", 2, case, 4, False)
     run(f"{case}-first", 2, case, 2, True)
