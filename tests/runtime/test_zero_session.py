@@ -2,13 +2,18 @@
 
 import importlib.util
 import json
+import shutil
+import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from forked_script import DEEPSPEED, FORKED, imported
-from forked_script import run as run_script
+from forked_script import DEEPSPEED
 from launching import run_launch
 from s3_server import free_port
+
+sys.path.append(str(Path(__file__).parents[1] / "integrations"))
+from framework_runs import FRAMEWORKS, start_python
 
 HERE = Path(__file__).parent
 JOB, CHECKS = HERE / "zero_session_job.py", HERE / "zero_checks_job.py"
@@ -21,34 +26,26 @@ pytestmark = [
 
 
 @pytest.fixture(autouse=True)
-def warm(warm_imports):
-    with (
-        warm_imports(*DEEPSPEED),
-        imported(*DEEPSPEED, "ftrain.runtime.session", DS_ACCELERATOR="cpu"),
-    ):
+def warm(request, warm_imports):
+    with warm_imports(*FRAMEWORKS if "from_pretrained" in request.node.name else DEEPSPEED):
         yield
 
 
-def without_launcher(folder, ranks, *command):
+def without_launcher(folder, ranks, script, *arguments):
     """Run ranks with the variables of DeepSpeed's launcher."""
-    port = free_port()
-    log, processes = folder / "log", []
-    for rank in range(ranks):
-        place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": ranks, "LOCAL_SIZE": ranks}
-        place |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
-        environment = {name: str(value) for name, value in place.items()}
-        arguments = list(map(str, command)), environment, log
-        processes.append(FORKED.Process(target=run_script, args=arguments))
-        processes[-1].start()
-    try:
-        for process in processes:
-            process.join(300)
-        codes = [process.exitcode for process in processes]
-        assert codes == [0] * ranks, log.read_text()[-4000:]
-    finally:
-        for process in processes:
-            process.kill()
-            process.join()
+    (folder / "train.py").write_text(script.read_text())
+    shutil.copy(JOB, folder)  # which the checks import
+    shared = {"WORLD_SIZE": str(ranks), "LOCAL_SIZE": str(ranks)}
+    shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    with ExitStack() as stack:
+        log, processes = stack.enter_context((folder / "log").open("w")), []
+        for rank in map(str, range(ranks)):
+            place = shared | {"RANK": rank, "LOCAL_RANK": rank}
+            process = start_python(folder, *arguments, variables=place, stdout=log, stderr=log)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        codes = [process.wait(300) for process in processes]
+        assert codes == [0] * ranks, (folder / "log").read_text()[-4000:]
 
 
 def launch(folder, *tokens, **expected):
@@ -119,8 +116,7 @@ def test_checkpoints_are_resharded_exported_imported_and_refused(tmp_path):
 
 @pytest.mark.slow
 def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
-    with imported(*DEEPSPEED, "peft", "transformers.models.gpt2.modeling_gpt2"):
-        without_launcher(tmp_path, 2, CHECKS, "export_sharded_transformers_models")
+    without_launcher(tmp_path, 2, CHECKS, "export_sharded_transformers_models")
 
 
 @pytest.mark.slow
