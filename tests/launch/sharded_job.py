@@ -25,9 +25,6 @@ model = torch.nn.Sequential(
     torch.nn.Linear(32, width), torch.nn.Tanh(), torch.nn.Linear(width, width), torch.nn.Tanh(),
     torch.nn.Linear(width, 8),
 )
-for layer in model:
-    if isinstance(layer, torch.nn.Linear):
-        fully_shard(layer)
 fully_shard(model)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps=steps)
@@ -35,7 +32,8 @@ with open(f"losses-{rank}", "a") as out:
     for step, _ in session.steps():
         draw = torch.Generator().manual_seed(1000 * step + rank)
         x = torch.randn(16, 32, generator=draw)
-        loss = model(x).square().mean() + (model(x)[:, 0] - x[:, 0]).square().mean()
+        y = model(x)
+        loss = y.square().mean() + (y[:, 0] - x[:, 0]).square().mean()
         loss.backward()
         time.sleep(pause_s)
         optimizer.step()

@@ -37,10 +37,9 @@ def test_a_job_short_of_memory_turns_lean_and_survives_a_rank_and_a_node(tmp_pat
 
 
 def test_a_replaced_ddp_node_fetches_the_state_once_from_both_others(tmp_path, monkeypatch):
-    sharded = sharded_job.SOURCE
-    start, stop = sharded.index("for layer in model:"), sharded.index("optimizer = ")
-    ddp = "model = torch.nn.parallel.DistributedDataParallel(model)\n"
-    monkeypatch.setattr(sharded_job, "SOURCE", sharded[:start] + ddp + sharded[stop:])
+    before, after = sharded_job.SOURCE.split("fully_shard(model)")
+    ddp = "model = torch.nn.parallel.DistributedDataParallel(model)"
+    monkeypatch.setattr(sharded_job, "SOURCE", before + ddp + after)
     options = (BOUNDED_LAG, "--nproc-per-node=2", "snapshot.chunk_bytes=262144")
     undisturbed = ShardedRun(tmp_path / "plain", plain=True, steps=6, **JOB | {"nodes": 6})
     fault = "faults.schedule=[{kind:node,node:1,at_step:5}]"
