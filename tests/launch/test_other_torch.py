@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from forked_script import DEEPSPEED
 from launching import launched
 
 from ftrain.launch.cli import doctor, main
@@ -47,14 +48,20 @@ def test_a_job_without_a_required_interface_is_not_restarted(tmp_path):
     assert "failures in a row" not in launch.shown
 
 
-def test_the_doctor_lists_what_is_missing(tmp_path, monkeypatch, capsys):
+def test_the_doctor_lists_what_is_missing(tmp_path, monkeypatch, capsys, warm_imports):
     (script := tmp_path / "train.py").write_text("import deepspeed\n")
     removals = f"""
 import deepspeed, torch, torch.distributed as dist
 del deepspeed.DeepSpeedEngine._copy_recovery_script
 {OPTIONAL}"""
-    monkeypatch.setattr(doctor, "_TORCH_QUESTIONS", removals + doctor._TORCH_QUESTIONS)
-    assert main(["doctor", str(script)]) == 1
+    # In a file, because `python -c` starts cold. test_doctor.py asks in that way.
+    (questions := tmp_path / "questions.py").write_text(removals + doctor._TORCH_QUESTIONS)
+    command = f"[sys.executable, {str(questions)!r}, *sys.argv[1:]]"
+    asks = f"import os, sys; os.execv(sys.executable, {command})"
+    monkeypatch.setattr(doctor, "_TORCH_QUESTIONS", asks)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # as in the other tests of that warm image
+    with warm_imports(*DEEPSPEED):
+        assert main(["doctor", str(script)]) == 1
     shown = capsys.readouterr().out
     assert shown.endswith("missing: DeepSpeed's checkpoint engine\n")
     assert "so diagnosis is off" in shown

@@ -295,7 +295,6 @@ def test_edited_script_gets_new_imports(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("cold_start")
 def test_import_that_kills_the_server_is_left_to_the_ranks(tmp_path, monkeypatch):
     script = SCRIPT.replace("RESTARTS", "0").replace("import by_rank", "import crashing, by_rank")
     found, shown = launch(tmp_path, monkeypatch, script)

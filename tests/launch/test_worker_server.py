@@ -79,7 +79,9 @@ def test_script_runs_as_python_would_run_it(server: Serving, place: Path) -> Non
 
 @pytest.mark.slow
 def test_more_ranks_than_one_packet_has_descriptors_for(server: Serving, place: Path) -> None:
-    ranks = run(server, place, "import os; print(os.environ['RANK'])", 85)  # 3 each
+    # Without the interpreter's teardown, which is most of such a rank's CPU time.
+    script = "import os; print(os.environ['RANK'], flush=True); os._exit(0)"
+    ranks = run(server, place, script, 85)  # 3 each
     assert [rank.wait() for rank in ranks] == [0] * 85
     assert [rank.out for rank in ranks] == [f"{rank}\n" for rank in range(85)]
 

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from launching import run_launch
 
+from ftrain.launch.cli import main
 from ftrain.runtime.state.replica_comparison import compare
 from ftrain.runtime.state.replication import Unequal
 
@@ -52,7 +53,8 @@ def test_every_kind_equals_plain_pytorch(tmp_path):
     assert "from memory" in killed.shown
     assert weights(tmp_path) == [{"local_sgd": one["local_sgd"]} for one in plain]
 
-    run(tmp_path, "ftrain.launch.cli", "checkpoints", "export", "--to=torch", "averaged", "w.pt")
+    places = str(tmp_path / "averaged"), str(tmp_path / "w.pt")
+    assert main(["checkpoints", "export", "--to=torch", *places]) == 0
     assert set(torch.load(tmp_path / "w.pt", weights_only=True)) == {"weight", "bias"}
 
 
