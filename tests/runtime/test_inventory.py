@@ -9,11 +9,9 @@ import sys
 
 import pytest
 from generated_scripts import Case
-from test_unsaved_values import HARMLESS, HEAD, HOSTILE, loop, run
+from test_unsaved_values import HARMLESS, HEAD, HOSTILE, defaults, loop, quick_sessions, run
 
-from ftrain.runtime import session as session_module
-
-__all__ = ["run"]
+__all__ = ["defaults", "quick_sessions", "run"]
 SAID = re.compile(r"NOT EXACT: (.*) on rank 0 differs|run may differ: (.*) on rank 0 may not be")
 
 
@@ -57,8 +55,8 @@ def check_generated(seed, folder, monkeypatch, capsys):
     ],
     ids=str,
 )
+@pytest.mark.usefixtures("quick_sessions")
 def test_hidden_state_is_named_whenever_the_result_differs(seeds, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(session_module, "_current", None)
     monkeypatch.syspath_prepend(tmp_path)
     differed = [check_generated(seed, tmp_path, monkeypatch, capsys) for seed in seeds]
     assert sum(differed) > 0.8 * len(seeds)

@@ -6,13 +6,18 @@ Scripts run in this process.  The reference is the same script without an interr
 import gc
 import re
 import runpy
+import sys
 import textwrap
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
 import ftrain
 from ftrain.runtime import session as session_module
+from ftrain.runtime.check import generators
+from ftrain.runtime.config import session_config
+from ftrain.runtime.config.resolve import resolve
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.unsaved import check
 
@@ -98,10 +103,27 @@ def in_function(body):
     return f"def main():{textwrap.indent(body, '    ')}\nmain()\n"
 
 
+@pytest.fixture(scope="module")
+def defaults():
+    return resolve([])
+
+
 @pytest.fixture
-def run(tmp_path, monkeypatch, capsys, failed_features):
-    """Runs a script; returns its globals, the names in its warning, and the warning."""
+def quick_sessions(monkeypatch, defaults):
+    """Half of a script's time would go into Hydra, and into searching other tests' libraries."""
+
+    def with_run_dir(config):
+        return replace(defaults, launch=replace(defaults.launch, **config["launch"]))
+
+    others = {name.partition(".")[0] for name in list(sys.modules)} - {"__main__", "tqdm"}
+    monkeypatch.setattr(generators, "_NOT_SEARCHED", generators._NOT_SEARCHED | others)
+    monkeypatch.setattr(session_config, "_resolve", with_run_dir)
     monkeypatch.setattr(session_module, "_current", None)
+
+
+@pytest.fixture
+def run(tmp_path, capsys, failed_features, quick_sessions):
+    """Runs a script; returns its globals, the names in its warning, and the warning."""
     scripts = []
 
     def run(source, steps=14, run_dir="run", failures=0):
