@@ -36,7 +36,7 @@ BLOCKS = 9  # of a state's 70 have travelled when something happens to who gives
 def digest(state: Any) -> str:
     hasher = xxhash.xxh3_128()
     for value in state:
-        hasher.update(value.detach().numpy().tobytes())
+        hasher.update(value.detach().contiguous().numpy())
     return hasher.hexdigest()
 
 
@@ -133,7 +133,7 @@ def main() -> None:
     torch.manual_seed(group)  # they begin with different weights: the fleet has to see to that
     model = build(64 if options.small else WIDTH)
     average, teacher = copy.deepcopy(model[-1]), copy.deepcopy(model[-1]).requires_grad_(False)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=not options.small)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step / 50))
     loader = load(options)
     now, pace = 0, Pace(options.pause, options.groups, options.out)

@@ -29,7 +29,8 @@ class GroupedFleet(Fleet):
     script = Path(__file__).with_name("grouped_job.py")
 
 
-STEPS = ("--small", "--steps", "1000000", "--pause", "0.02")
+ENDLESS = ("--steps", "1000000", "--pause", "0.08")  # faster steps only cost CPU time
+STEPS = ("--small", *ENDLESS)
 AWAY = "none can begin, come back or leave for now"
 SILENCE = ("fleet.silence_s=2",)
 LEASE = "store.lease_s=2"
@@ -293,7 +294,7 @@ def test_a_group_that_spans_hosts_finds_who_leads(
     """Both its launches have a coordinator; the host of the one that leads is lost."""
     etcd = started(1)
     spans = ["--nnodes", "2", "--rdzv-endpoint", f"127.0.0.1:{free_port()}", "checkpoint=off"]
-    script = ("--steps", "1000000", "--pause", "0.02", "--width", "32")
+    script = (*ENDLESS, "--width", "32")
     whole = GroupedFleet(
         tmp_path / "a",
         1,

@@ -85,7 +85,7 @@ def test_a_group_that_waits_for_others_can_be_stopped(
 ) -> None:
     """Its ranks may wait in different places.  First a group of another size is refused."""
     monkeypatch.setenv("FTRAIN_SECRET", "a secret of both launches")
-    script = ["--steps", "9999", "--pause", "0.02", "--width", "32"]
+    script = ["--steps", "9999", "--pause", "0.08", "--width", "32"]
     options = ("fleet.groups_min=2", f"fleet.port={free_port()}")
     fleet = GroupedFleet(tmp_path, *script, groups=1, options=options)
     other = joined(fleet, 7, *script, options=TWO_RANKS)

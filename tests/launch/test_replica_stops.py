@@ -55,7 +55,7 @@ def stopped(fleet: Fleet, apart_s: float) -> list[int]:
         pytest.param("batch", (*BATCHES, "drop", "--accumulate", "1"), (), id="drop", marks=SOAK),
         pytest.param(
             "grouped",
-            (*ENDLESS, "--pause", "0.01", "--samples", "400000"),
+            (*ENDLESS, "--pause", "0.01", "--samples", "400000", "--width", "32"),
             ("--nproc-per-node", "2"),
             id="two ranks",
         ),
