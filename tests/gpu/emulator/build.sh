@@ -24,7 +24,7 @@ compile() {
     local source=$1 options=(-O1) object
     local headers=(emulator.h)
     case $source in
-    kernels.cpp) options=(-O0 -isystem "$packages/torch/include") ;; # optimizing takes long
+    kernels.cpp) options+=(-fvisibility-inlines-hidden -isystem "$packages/torch/include") ;;
     nccl/*)
         headers+=(nccl/*.h)
         # The macros keep nccl.h from including CUDA's small float types, which aren't needed.

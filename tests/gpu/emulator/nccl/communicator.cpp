@@ -114,7 +114,7 @@ using namespace emulator::nccl;
 
 bool ncclComm::wait_until(const std::function<bool()>& condition) const {
   for (int pause_us = kShortestPollUs; !aborted;
-       pause_us = std::min(pause_us * 9 / 8, kLongestPollUs)) {
+       pause_us = std::min(pause_us * 5 / 4, kLongestPollUs)) {
     if (condition()) return true;
     usleep(pause_us);
   }
