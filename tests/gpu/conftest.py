@@ -11,10 +11,18 @@ import pytest
 HERE = Path(__file__).parent
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
 HELPER_FOLDERS = ("launch", "checkpoint", "runtime")
-# These files take more than a minute each. They start first, so that no worker is left with one.
+# These files take about a minute or more. They start first, so that no worker is left with one.
 LONG_FILES = ("test_gpu_diagnosis", "test_resume_torch", "test_gpu_accelerate_launch")
 LONG_FILES += ("test_torchtitan", "test_resume_deepspeed", "test_resume_strategies")
-LONG_FILES += ("test_gpu_failures",)
+LONG_FILES += ("test_gpu_failures", "test_gpu_idle_hangs", "test_gpu_survivors")
+# One warm image serves all tests of frameworks. It has what their ranks would import on first use.
+FRAMEWORKS = (
+    *("transformers.trainer", "peft", "lightning", "omegaconf", "framework_caches"),
+    *("transformers.models.gpt2.modeling_gpt2", "transformers.models.llama.modeling_llama"),
+    "deepspeed.runtime.zero.muon.muon_optimizer",
+    "deepspeed.module_inject.auto_ep_layer",
+    "deepspeed.compile.backend",
+)
 RUN_STATE = os.environ.get("EMULATED_GPU_STATE")
 
 _test_numbers = itertools.count()
@@ -27,6 +35,12 @@ def _has_cuda():
     import torch
 
     return torch.cuda.device_count() > 0
+
+
+@pytest.fixture(scope="session")
+def warm_frameworks(warm_imports):
+    """``with warm_frameworks():`` processes begin with Transformers, Lightning and DeepSpeed."""
+    return functools.partial(warm_imports, *FRAMEWORKS)
 
 
 class _SkippedModule(pytest.File):
@@ -63,6 +77,8 @@ def pytest_runtest_setup(item):
     os.environ.update(TORCH_NCCL_DUMP_ON_TIMEOUT="0", TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC="300")
     if RUN_STATE:  # the processes of each test have the emulated GPUs to themselves
         os.environ["EMULATED_GPU_STATE"] = f"{RUN_STATE}/{os.getpid()}-{next(_test_numbers)}"
+        # torchrun and ftrain set this for most ranks. Each other value would need its own images.
+        os.environ["OMP_NUM_THREADS"] = "1"
     if item.get_closest_marker("emulated_only") and not EMULATED:
         pytest.skip("needs a control that only the emulator has")
     if needed := item.get_closest_marker("gpus"):

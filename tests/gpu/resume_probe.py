@@ -106,6 +106,7 @@ class Probe:
         """Write this rank's result."""
         result = {
             "state": {name: digest(tensor) for name, tensor in tensors.items()} | values,
+            "steps": STEPS,
             "synchronizations": self._synchronizations,
             "contexts": gpu_controls.contexts(),
         }

@@ -13,6 +13,7 @@ from launching import INTERVAL, Launch, wait_for
 HERE = Path(__file__).parent
 # DDP waits for the GPU in a process's first 10 steps, to time them. The last three come later.
 STEPS, FAULT_AT, CHECKPOINT_AT = 20, 8, 5
+STEPS_WITHOUT_DDP = 14  # the last three come after the restart check
 SNAPSHOTS = range(INTERVAL, FAULT_AT, INTERVAL)  # the last one is two updates before the fault
 BAD_BATCH_AT = 5  # as FAULT_AT, more than 10 steps before the last three
 TIMEOUT_S = 280
@@ -89,9 +90,9 @@ def finish(launch, level, steps=SNAPSHOTS):
         assert complaint not in launch.shown
 
 
-def crash(folder, script, case):
+def crash(folder, script, case, steps=STEPS):
     """Train on two ranks to beyond a checkpoint, and kill every process of the launch."""
-    write_options(folder, ftrain=True, cases=[case], fault_at=FAULT_AT)
+    write_options(folder, ftrain=True, cases=[case], steps=steps, fault_at=FAULT_AT)
     every = f"checkpoint.durable_every_steps={CHECKPOINT_AT}"
     with launching(folder, script, "--nproc-per-node=2", every) as launch:
         for rank in (0, 1):
@@ -100,21 +101,21 @@ def crash(folder, script, case):
         kill_all(launch)
 
 
-def resume(folder, script, case, ranks=2):
+def resume(folder, script, case, ranks=2, steps=STEPS):
     """The results of a launch that continues what :func:`crash` left."""
-    write_options(folder, ftrain=True, cases=[case])
+    write_options(folder, ftrain=True, cases=[case], steps=steps)
     with launching(folder, script, f"--nproc-per-node={ranks}") as launch:
         finish(launch, "durable", [CHECKPOINT_AT])
     return results(folder, case, ranks)
 
 
-def killed(folder, script, case, source):
+def killed(folder, script, case, source, steps=STEPS):
     """The results of two ranks after a SIGKILL of rank 1 ("memory"), of its node's agent
     ("parity") or of the whole launch ("disk")."""
     if source == "disk":
-        crash(folder, script, case)
-        return resume(folder, script, case)
-    write_options(folder, ftrain=True, cases=[case], fault_at=FAULT_AT)
+        crash(folder, script, case, steps)
+        return resume(folder, script, case, steps=steps)
+    write_options(folder, ftrain=True, cases=[case], steps=steps, fault_at=FAULT_AT)
     layout = "--nproc-per-node=2" if source == "memory" else "--local-nodes=2"
     with launching(folder, script, layout) as launch:
         waiting(launch, 0)
@@ -126,9 +127,9 @@ def killed(folder, script, case, source):
     return results(folder, case, 2)
 
 
-def with_nans(folder, script, case):
+def with_nans(folder, script, case, steps=STEPS):
     """The results of two nodes after a transient NaN, a faulty node and a bad batch."""
-    write_options(folder, ftrain=True, cases=[case])
+    write_options(folder, ftrain=True, cases=[case], steps=steps)
     faults = (
         "{kind:nan_once,at_step:2,rank:0},{kind:nan_on_node,at_step:3,node:1},"
         f"{{kind:nan_batch,at_step:{BAD_BATCH_AT},rank:1}}"
@@ -147,6 +148,6 @@ def assert_same(found, expected):
     for rank, (ours, plain) in enumerate(zip(found, expected, strict=True)):
         assert ours["state"] == plain["state"]
         assert ours["contexts"] == [rank]
-        for step in map(str, range(STEPS - 3, STEPS)):
+        for step in map(str, range(plain["steps"] - 3, plain["steps"])):
             waits = ours["synchronizations"][step], plain["synchronizations"][step]
             assert waits[0] <= waits[1], f"rank {rank}, step {step}: {waits}"

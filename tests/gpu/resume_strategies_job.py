@@ -30,7 +30,7 @@ class Block(nn.Sequential):
 class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
-        self.net = nn.Sequential(nn.Linear(8, 8), Block(), Block())
+        self.net = nn.Sequential(nn.Linear(8, 8), Block())
         self.register_buffer("mean", torch.zeros(8))
         self.validations = []
 

@@ -1,5 +1,6 @@
 """``ftrain launch --attach accelerate launch``: after a kill, the weights of Accelerate alone."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -23,10 +24,16 @@ FILES = {
 }
 
 
+def start_ranks_warm(monkeypatch, kind, folder):
+    """For DeepSpeed, Accelerate appends its working directory to the ranks' PYTHONPATH."""
+    if kind == "DEEPSPEED" and "WARM_START_PATH" in os.environ:
+        monkeypatch.setenv("WARM_START_PATH", f"{os.environ['PYTHONPATH']}{os.pathsep}{folder}")
+
+
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("kind", "version"), FILES)
-def test_a_config_file_gives_the_same_job(tmp_path, warm_imports, kind, version):
+def test_a_config_file_gives_the_same_job(tmp_path, monkeypatch, warm_frameworks, kind, version):
     settings = {"distributed_type": kind, "mixed_precision": "bf16", "num_processes": 2}
     settings |= {"compute_environment": "LOCAL_MACHINE", "use_cpu": False, "num_machines": 1}
     settings |= {"main_process_port": free_port(), **FILES[kind, version]}
@@ -36,8 +43,10 @@ def test_a_config_file_gives_the_same_job(tmp_path, warm_imports, kind, version)
     command = "launch", "--config_file", file, JOB
     plain = tmp_path / "plain"
     plain.mkdir()
-    with warm_imports("transformers.trainer", "transformers.models.gpt2", "peft", "lightning"):
+    with warm_frameworks():
+        start_ranks_warm(monkeypatch, kind, plain)
         subprocess.run([ACCELERATE, *command], cwd=plain, check=True, timeout=400)
+        start_ranks_warm(monkeypatch, kind, tmp_path)
         kill = "faults=kill_rank", "faults.at_step=5"
         run_launch(
             tmp_path, *kill, "--attach", "accelerate", *command, script=None, checks=["exact"]

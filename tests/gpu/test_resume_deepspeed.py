@@ -9,6 +9,7 @@ import test_deepspeed_engine as on_cpu
 import torch
 from resume_runs import (
     FAULT_AT,
+    STEPS_WITHOUT_DDP,
     TIMEOUT_S,
     assert_same,
     killed,
@@ -27,34 +28,41 @@ pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 group, engine = on_cpu.group, on_cpu.engine  # fixtures
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _warm(warm_imports):
-    with warm_imports("torch._inductor.compile_fx"):  # ZeRO imports it; DeepSpeed starts CUDA
+@pytest.fixture
+def warm(warm_frameworks):
+    with warm_frameworks():
         yield
 
 
 @pytest.fixture(scope="module")
-def plain(tmp_path_factory):
+def plain(tmp_path_factory, warm_frameworks):
     cases = ["zero1", "zero2", "zero3", "engine", "zero2_skipping"]
-    return torchrun(tmp_path_factory.mktemp("plain"), SCRIPT, cases)
+    with warm_frameworks():
+        return torchrun(tmp_path_factory.mktemp("plain"), SCRIPT, cases, steps=STEPS_WITHOUT_DDP)
 
 
+@pytest.mark.usefixtures("warm")
 @pytest.mark.parametrize(
     ("case", "source"),
     [("zero1", "memory"), ("zero2", "parity"), ("zero3", "disk")],
 )
 def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
-    found = killed(tmp_path, SCRIPT, case, source)
+    found = killed(tmp_path, SCRIPT, case, source, STEPS_WITHOUT_DDP)
     assert_same(found, plain[case])
     assert found[0]["state"]["skipped"] == (2 if case == "zero1" else 0)  # which is in float16
 
 
+@pytest.mark.usefixtures("warm")
 def test_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain):
-    assert_same(with_nans(tmp_path, SCRIPT, "zero2_skipping"), plain["zero2_skipping"])
+    found = with_nans(tmp_path, SCRIPT, "zero2_skipping", STEPS_WITHOUT_DDP)
+    assert_same(found, plain["zero2_skipping"])
 
 
 def test_the_checkpoint_engine_resumes_a_killed_job(tmp_path, plain):
-    write_options(tmp_path, ftrain=True, cases=["engine"], fault_at=FAULT_AT)
+    """DeepSpeed is imported as in a real job here, and does not come from a warm image."""
+    write_options(
+        tmp_path, ftrain=True, cases=["engine"], steps=STEPS_WITHOUT_DDP, fault_at=FAULT_AT
+    )
     with launching(tmp_path, SCRIPT, "--nproc-per-node=2") as launch:
         waiting(launch, 0)
         until(launch, (tmp_path / "checkpoints" / "latest").exists)

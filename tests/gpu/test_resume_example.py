@@ -10,7 +10,7 @@ from resume_runs import HERE
 
 ROOT = HERE.parents[1]
 COMMAND = re.search(r"^ftrain launch (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)[1]
-SMALL = " --preset 0.5m --seq=16 --batch-size=2"
+SMALL = " --preset 0.5m --seq=8 --batch-size=4"
 # Reports where each rank trains, and leaves the example as it is.
 WATCHED = """
 import runpy, torch, torch.distributed as dist, ftrain

@@ -10,7 +10,7 @@ from resume_runs import assert_same, killed, torchrun
     ("script", "case"),
     [("resume_trainer_job.py", "lora"), ("resume_lightning_job.py", "lightning")],
 )
-def test_a_killed_trainer_ends_as_without_ftrain(tmp_path, warm_imports, script, case):
-    with warm_imports("transformers.trainer", "transformers.models.gpt2", "peft", "lightning"):
+def test_a_killed_trainer_ends_as_without_ftrain(tmp_path, warm_frameworks, script, case):
+    with warm_frameworks():
         plain = torchrun(tmp_path / "plain", script, [case])
         assert_same(killed(tmp_path, script, case, "memory"), plain[case])

@@ -1,7 +1,7 @@
 """FSDP version 1 under Trainer and Accelerate: a killed job ends as one without ftrain."""
 
 import pytest
-from resume_runs import assert_same, killed, torchrun
+from resume_runs import STEPS_WITHOUT_DDP, assert_same, killed, torchrun
 
 SCRIPT = "resume_fsdp1_job.py"
 
@@ -28,9 +28,9 @@ def weights_in(folder):
         soak("accelerate_offload", "disk"),
     ],
 )
-def test_a_killed_job_ends_as_without_ftrain(tmp_path, warm_imports, case, source):
-    with warm_imports("transformers.trainer", "transformers.models.gpt2", "peft", "lightning"):
-        plain = torchrun(tmp_path / "plain", SCRIPT, [case])
-        assert_same(killed(tmp_path, SCRIPT, case, source), plain[case])
+def test_a_killed_job_ends_as_without_ftrain(tmp_path, warm_frameworks, case, source):
+    with warm_frameworks():
+        plain = torchrun(tmp_path / "plain", SCRIPT, [case], steps=STEPS_WITHOUT_DDP)
+        assert_same(killed(tmp_path, SCRIPT, case, source, STEPS_WITHOUT_DDP), plain[case])
     if case.startswith("trainer"):  # its own checkpoints
         assert weights_in(tmp_path) == weights_in(tmp_path / "plain") != {}

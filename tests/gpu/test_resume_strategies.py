@@ -3,6 +3,7 @@
 import pytest
 from resume_runs import (
     STEPS,
+    STEPS_WITHOUT_DDP,
     TIMEOUT_S,
     assert_same,
     killed,
@@ -18,13 +19,13 @@ pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(900)]
 
 
 @pytest.fixture(autouse=True)
-def _warm(warm_imports):
-    with warm_imports("transformers.trainer", "transformers.models.gpt2", "peft", "lightning"):
+def _warm(warm_frameworks):
+    with warm_frameworks():
         yield
 
 
 def check(folder, case, source, plain):
-    assert_same(killed(folder / case, SCRIPT, case, source), plain[case])
+    assert_same(killed(folder / case, SCRIPT, case, source, STEPS_WITHOUT_DDP), plain[case])
     if case.startswith("lightning"):  # its own checkpoints, of which the restart has undone one
         ours, theirs = (folder / run / case for run in (case, "plain"))
         assert files_in(ours) == files_in(theirs) != set()
@@ -37,7 +38,7 @@ def files_in(folder):
 def test_lightning_and_fabric_with_fsdp_and_with_deepspeed(tmp_path):
     cases = ["lightning_bf16_recompute", "fabric_hybrid_flat_fp16", "fabric_zero2_bf16"]
     cases += ["lightning_zero3_bf16"]  # last, because ZeRO-3 patches torch for good
-    plain = torchrun(tmp_path / "plain", SCRIPT, cases)
+    plain = torchrun(tmp_path / "plain", SCRIPT, cases, steps=STEPS_WITHOUT_DDP)
     for case in cases:
         check(tmp_path, case, "memory", plain)
 
@@ -52,7 +53,8 @@ def test_lightning_and_fabric_with_fsdp_and_with_deepspeed(tmp_path):
     ],
 )
 def test_other_settings(tmp_path, case, source):
-    check(tmp_path, case, source, torchrun(tmp_path / "plain", SCRIPT, [case]))
+    plain = torchrun(tmp_path / "plain", SCRIPT, [case], steps=STEPS_WITHOUT_DDP)
+    check(tmp_path, case, source, plain)
 
 
 @pytest.mark.soak
