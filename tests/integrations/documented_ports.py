@@ -44,8 +44,8 @@ def under_torchrun(folder, script, **options):
     return _results(folder)
 
 
-def with_kills(request, folder, script, kills, *tokens):
+def with_kills(folder, script, kills, *tokens):
     """The results after kills, a stop within an update and a new launch, with no warning."""
     options = {"snapshots": ["snapshot.every_steps=9"], "saves_all": True}
     preempted(folder, script, kills, ["batch", 27], **options)
-    return as_a_user(request, folder, script, [], *tokens, saves_all=True)
+    return as_a_user(folder, script, [], *tokens, saves_all=True)

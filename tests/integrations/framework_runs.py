@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from unittest import mock
 
 from forked_script import DEEPSPEED
 from launch_checks import EXACT_IF_REPEATED
@@ -22,16 +23,27 @@ SNAPSHOTS = ("snapshot.every_steps=5", "checkpoint.every_steps=7")
 TRAINED = ["trained", 0]  # a kill after the last step
 
 # For ``warm_imports``. Accelerate and Trainer import DeepSpeed whenever it is installed.
+_ON_FIRST_USE = ("omegaconf", "rich._emoji_codes", "torch.distributed.algorithms.ddp_comm_hooks")
 FRAMEWORKS = (
+    *("arrow_caches", "autotuner_caches"),
     *("accelerate", "transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft"),
     *("lightning", "pytorch_lightning", *DEEPSPEED, "framework_caches"),
-    *("omegaconf", "rich._emoji_codes", "torchdata.stateful_dataloader"),  # imported on first use
+    *(*_ON_FIRST_USE, "torchdata.stateful_dataloader"),
+)
+# A rank takes longer the more is loaded, so Lightning and Fabric also have an image of their own.
+LIGHTNING_ONLY = (
+    *("lightning", "lightning_fabric", "torch.distributed.checkpoint.state_dict"),
+    *(*_ON_FIRST_USE, "torchdata.stateful_dataloader"),
 )
 _RUN_SCRIPT = """
 import torch, runpy, sys
 sys.path.insert(0, ".")
 runpy.run_path("train.py", run_name="__main__")
 """
+
+
+def libraries_for(framework):
+    return LIGHTNING_ONLY if framework == "lightning" else FRAMEWORKS
 
 
 def _prepare(folder, script, options):
@@ -110,10 +122,16 @@ def preempted(folder, script, kills, place, *tokens, **options):
     assert not list(folder.glob("result?.json"))  # the code after the loop has not run
 
 
-def as_a_user(request, *arguments, **options):
-    """As :func:`killed`, with a cold start and default settings.  Later launches start cold too."""
-    request.getfixturevalue("cold_start")
-    return killed(*arguments, snapshots=(), **options)
+def cold_frameworks():
+    """Undoes ``warm_imports``. Only what each fork server imports before a script's stays warm."""
+    preloaded = os.environ.get("WARM_START_LIBRARIES", "").partition(";")[0]
+    return mock.patch.dict(os.environ, WARM_START_LIBRARIES=preloaded)
+
+
+def as_a_user(*arguments, **options):
+    """As :func:`killed`, with default settings and a cold start of the framework."""
+    with cold_frameworks():
+        return killed(*arguments, snapshots=(), **options)
 
 
 def with_bad_batches(folder, script, *tokens, faults=(), code=0, checks=None, **options):

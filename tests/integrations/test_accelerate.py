@@ -20,13 +20,13 @@ def _warm(warm_imports):
 
 
 @pytest.mark.slow
-def test_the_documented_port_ends_as_the_unported_script(tmp_path, request):
+def test_the_documented_port_ends_as_the_unported_script(tmp_path):
     unported, ported = scripts(tmp_path, "Accelerate", ACCELERATOR, "completed_steps")
     expected = under_torchrun(tmp_path / "torchrun", unported)
     assert [updates for updates, _ in expected[0]["validations"]] == [5, 10, 12]
     kills = [["batch", 17], ["batch", 25]]  # back to an epoch's short update, and to a later one
     preload = "launch.preload=[deepspeed,datasets]"
-    assert with_kills(request, tmp_path / "killed", ported, kills, preload) == expected
+    assert with_kills(tmp_path / "killed", ported, kills, preload) == expected
 
 
 VARIANTS = {

@@ -7,8 +7,8 @@ import pytest
 import torch
 from documented_ports import scripts, under_torchrun, with_kills
 from framework_runs import (
-    FRAMEWORKS,
     HERE,
+    LIGHTNING_ONLY,
     actions,
     assert_same_but,
     start_python,
@@ -28,17 +28,17 @@ fabric = lightning.Fabric(accelerator="cpu", devices=2, strategy="ddp", plugins=
 
 @pytest.fixture(scope="module", autouse=True)
 def _warm(warm_imports):
-    with warm_imports(*FRAMEWORKS):
+    with warm_imports(*LIGHTNING_ONLY):
         yield
 
 
-def test_the_documented_port_ends_as_the_unported_script(tmp_path, request):
+def test_the_documented_port_ends_as_the_unported_script(tmp_path):
     unported, ported = scripts(tmp_path, "Lightning Fabric", FABRIC, "step_count")
     expected = under_torchrun(tmp_path / "torchrun", unported)
     assert [updates for updates, _ in expected[0]["validations"]] == [4, 8, 12]
     assert expected[0]["adam_steps"] < expected[0]["updates"] == 12  # some have overflowed
     kills = [["batch", 17], ["batch", 25]]  # the first repeats the update that spans two epochs
-    assert with_kills(request, tmp_path / "killed", ported, kills) == expected
+    assert with_kills(tmp_path / "killed", ported, kills) == expected
 
     weights = tmp_path / "weights.pt"
     assert (

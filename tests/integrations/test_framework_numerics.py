@@ -8,6 +8,7 @@ import safetensors.torch
 import torch
 from framework_runs import (
     FRAMEWORKS,
+    LIGHTNING_ONLY,
     actions,
     assert_same_but,
     plain,
@@ -22,9 +23,9 @@ TRAINERS_LOG = ("log", "loss")  # in which the reference counts a step that it l
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _warm(warm_imports):
-    with warm_imports(*FRAMEWORKS):
+@pytest.fixture(autouse=True)
+def _warm(request, warm_imports):
+    with warm_imports(*(LIGHTNING_ONLY if "lightning" in request.node.name else FRAMEWORKS)):
         yield
 
 

@@ -109,11 +109,11 @@ def test_variant(tmp_path, variant):
 
 
 @pytest.mark.slow
-def test_zero_2_with_persistent_workers_is_preempted_and_continues(tmp_path, request):
+def test_zero_2_with_persistent_workers_is_preempted_and_continues(tmp_path):
     options = {"zero": 2, "arguments": NO_SAVES | WORKERS | {"enable_jit_checkpoint": True}}
     expected, run = plain(tmp_path / "plain", JOB, **options), tmp_path / "run"
     preempted(run, JOB, [TO_EDGE], ["accumulation", 11], **options)
-    assert as_a_user(request, run, JOB, [], "launch.preload=[deepspeed]", **options) == expected
+    assert as_a_user(run, JOB, [], "launch.preload=[deepspeed]", **options) == expected
 
 
 @pytest.mark.slow

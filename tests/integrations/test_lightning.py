@@ -5,7 +5,7 @@ import shutil
 import pytest
 import torch
 from framework_runs import (
-    FRAMEWORKS,
+    LIGHTNING_ONLY,
     TRAINED,
     as_a_user,
     killed,
@@ -23,7 +23,7 @@ TO_EDGE, TO_MIDDLE = ["batch", 18], ["validation", 1]
 
 @pytest.fixture(scope="module", autouse=True)
 def _warm(warm_imports):
-    with warm_imports(*FRAMEWORKS):
+    with warm_imports(*LIGHTNING_ONLY):
         yield
 
 
@@ -34,7 +34,7 @@ def reference(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_a_pause_kills_and_a_preemption_change_nothing(tmp_path, reference, request):
+def test_a_pause_kills_and_a_preemption_change_nothing(tmp_path, reference):
     run, smaller = tmp_path / "run", tmp_path / "smaller"
     assert killed(run, JOB, [TRAINED], stop_at=3)[0]["steps"] == 3
     shutil.copytree(run, smaller)
@@ -42,7 +42,7 @@ def test_a_pause_kills_and_a_preemption_change_nothing(tmp_path, reference, requ
     assert sorted(samples(smaller)) == sorted([*range(52)] * 2)
 
     preempted(run, JOB, [TO_EDGE, TO_MIDDLE], ["batch", 28])
-    assert as_a_user(request, run, JOB, [], "--attach", unchanged=True) == reference[0]
+    assert as_a_user(run, JOB, [], "--attach", unchanged=True) == reference[0]
     assert reference[0][0]["steps"] == 21
     assert most_loads(run) <= 12  # no resume loads the epoch again
 

@@ -6,11 +6,12 @@ import os
 import shutil
 import subprocess
 import tempfile
+from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from framework_runs import FRAMEWORKS, killed, plain, start_python
+from framework_runs import FRAMEWORKS, LIGHTNING_ONLY, killed, plain, start_python
 from stream_cases import SIZE, build, numbers, write_files
 from stream_positions_job import CASES, SEEDED_FROM_THE_CLOCK
 
@@ -38,11 +39,15 @@ SAID = {
 }
 
 pytestmark = pytest.mark.slow
+# For ``warm_imports``. LitData itself can't be stored: its import creates a semaphore.
+STREAMING = ("arrow_caches", "datasets", "datasets.distributed", "torchdata.stateful_dataloader")
+STREAMING += ("transformers.feature_extraction_utils", "transformers.tokenization_utils_base")
+STREAMING += ("boto3", "requests")
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _warm(warm_imports):
-    with warm_imports(*FRAMEWORKS):
+@pytest.fixture
+def warm(warm_imports, library):
+    with nullcontext() if library == "webdataset" else warm_imports(*STREAMING):
         yield
 
 
@@ -78,7 +83,7 @@ def epochs_of(batches):
 
 
 @pytest.mark.parametrize("library", ["huggingface", "litdata", "mosaic", "webdataset"])
-def test_a_restart_continues_the_plain_loop_or_says_why_not(tmp_path, library):
+def test_a_restart_continues_the_plain_loop_or_says_why_not(tmp_path, warm, library):
     cases = [name for name in CASES if name.startswith(library)]
     results = read_positions(tmp_path, library, *cases)
     for case in cases:
@@ -140,17 +145,19 @@ def assert_kills_change_nothing(folder, library, **options):
 
 
 @pytest.mark.parametrize("library", LOOPS)
-def test_kills_change_nothing(tmp_path, library):
+def test_kills_change_nothing(tmp_path, warm, library):
     found = assert_kills_change_nothing(tmp_path, library, loop="own_loop", **LOOPS[library])
     epochs = epochs_of(found["seen"])
     assert epochs[0] != epochs[1] != epochs[2]
 
 
-def test_trainer_on_a_shuffled_datasets_stream(tmp_path):
-    found = assert_kills_change_nothing(tmp_path, "huggingface", loop="trainer")
+def test_trainer_on_a_shuffled_datasets_stream(tmp_path, warm_imports):
+    with warm_imports(*FRAMEWORKS):
+        found = assert_kills_change_nothing(tmp_path, "huggingface", loop="trainer")
     assert found["steps"] == 18
 
 
-def test_lightning_on_litdata(tmp_path):
+def test_lightning_on_litdata(tmp_path, warm_imports):
     options = {"loop": "lightning", "loader": {"workers": 1}, "reloaded_max": 0}
-    assert assert_kills_change_nothing(tmp_path, "litdata", **options)["steps"] == 18
+    with warm_imports(*LIGHTNING_ONLY):
+        assert assert_kills_change_nothing(tmp_path, "litdata", **options)["steps"] == 18

@@ -10,7 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, start_python
+from framework_runs import FRAMEWORKS, HERE, cold_frameworks, start_python
 from launching import Launch, run_launch, wait_for
 
 from ftrain.launch.agent.rank_environment import server_environment
@@ -48,11 +48,13 @@ runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 os._exit(0)
 """
 TRL = [f"trl.trainer.{name}_trainer" for name in OPTIONS]
+TRL += ["trl.scripts.utils", "transformers.models.byt5.tokenization_byt5", "trl_caches"]
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _warm(warm_imports):
-    variables = {"HF_HUB_OFFLINE": "1", "HF_DATASETS_CACHE": "cache"}  # offline: no telemetry
+    # Offline: no telemetry. A process that starts cold has its cache where trl_caches puts it.
+    variables = {"HF_HUB_OFFLINE": "1", "XDG_CACHE_HOME": "cache"}
     with mock.patch.dict(os.environ, variables), warm_imports(*FRAMEWORKS), warm_imports(*TRL):
         yield
 
@@ -93,7 +95,7 @@ def frozen_rank(launch):
 
 def under_torchrun(folder, command):
     (folder / "run_module.py").write_text(RUN_MODULE)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
+    torchrun = [sys.executable, "-P", "-m", "torch.distributed.run", "--nproc-per-node=2"]
     torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     done = subprocess.run(
         [*torchrun, "--no-python", sys.executable, "-P", "run_module.py", *command],
@@ -107,7 +109,7 @@ def under_torchrun(folder, command):
 
 
 @pytest.mark.parametrize("name", ["sft", "dpo", "kto", "grpo", "rloo"])
-def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name, request):
+def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name):
     command = [f"trl.scripts.{name}", *COMMON.split(), *OPTIONS[name].split()]
     command += [f"--model_name_or_path={inputs / 'model'}", f"--dataset_name={inputs / name}"]
     weights, log = under_torchrun(prepared(tmp_path / "plain"), command)
@@ -135,11 +137,11 @@ def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name, request):
         for complaint in ("no snapshot", "may differ"):
             assert complaint not in launch.shown
     if stops:
-        request.getfixturevalue("cold_start")
         preload = "launch.preload=[trl.trainer.sft_trainer,deepspeed]"
         words = [word for word in command[1:] if word not in ("--ddp_backend", "gloo")]
         own = {"script": "trl", "arguments": ["sft", "--nproc_per_node", "2", *words]}
-        launch = run_launch(run, "--attach", THREADS, preload, **own, settings=(), checks=[])
+        with cold_frameworks():
+            launch = run_launch(run, "--attach", THREADS, preload, **own, settings=(), checks=[])
         assert "on 2 ranks" in launch.shown  # from TRL's own command, and so from its torchrun
     found_weights, found_log = result(run)
     assert found_log == log
