@@ -12,6 +12,12 @@ SOURCE = Path(__file__).with_name("in_place_job.py").read_text()
 SURVIVORS = Path(__file__).with_name("survivors_job.py").read_text()
 MODULE = Path(__file__).with_name("survivors_module.py")
 IN_PLACE = ("recovery.in_place=true", "detection.node_failures_max=0", "launch.drain=true")
+# What the first torch.compile imports, which takes each process two seconds.
+COMPILER = (
+    *("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo"),
+    *("torch._dynamo.backends.debugging", "torch._dynamo.backends.distributed", "networkx"),
+    *("torch.distributed.tensor.experimental", "torch.export._trace"),
+)
 
 
 def recorded(folder, what, ranks):

@@ -139,6 +139,13 @@ def disturb(step, name):
         os.kill(os.getpid(), getattr(signal, fault["kind"]))
 
 
+def report_a_slower_cold_start(extra_s):
+    """A killed rank moves to a warm spare only if a new process would take longer."""
+    from ftrain.launch.worker import agent_link, warm_up
+
+    warm_up.RankWarm = lambda cold_s, *others: agent_link.RankWarm(cold_s + extra_s, *others)
+
+
 def resources():
     gc.collect()
     rss_bytes = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
@@ -200,6 +207,8 @@ if "faults" not in OPTIONS:
 else:
     import ftrain
 
+    if extra_s := OPTIONS.get("extra_cold_s"):
+        report_a_slower_cold_start(extra_s)
     if Path("kill-the-next-set-up").exists() and once("set-up"):
         os.kill(os.getpid(), signal.SIGKILL)
     session = ftrain.Session(

@@ -2,6 +2,7 @@
 
 import pytest
 from in_place_runs import (
+    COMPILER,
     SURVIVORS,
     assert_undisturbed,
     from_warm_spares,
@@ -14,6 +15,13 @@ from in_place_runs import (
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture
+def warm_compiler(warm_imports):
+    with warm_imports(*COMPILER):
+        yield
+
+
+@pytest.mark.usefixtures("warm_compiler")
 def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
     """Each failure comes at least one update after a snapshot."""
     faults = {
@@ -27,7 +35,8 @@ def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
     checks = ["exact"] * len(faults)
     options = {"steps": 42, "compiled": True, "accumulate": 2}
     tokens = "--local-nodes=3", "--spares=1", "detection.hang_s=4"
-    with surviving(tmp_path, *tokens, faults=faults, checks=checks, **options) as launch:
+    disturbances = {"faults": faults, "checks": checks, "extra_cold_s": 600}
+    with surviving(tmp_path, *tokens, **disturbances, **options) as launch:
         assert launch.wait(280) == 0
         found = launch.events("incident")
         assert [one["new_ranks"] for one in found] == [[one["rank"]] for one in faults.values()]
@@ -38,9 +47,7 @@ def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
     assert [len(own) for own in recorded(tmp_path, "set up", 3)] == [3, 3, 3]
     graphs = from_warm_spares(launch, 3)
     assert (graphs[1][1], graphs[2][1]) == (0, 0)
-    saves = launch.events("spare_warm")[1]["data"]
-    moves = saves["cold_s"] - saves["warm_s"] - saves["fetch_s"] >= 1
-    assert graphs[0][1] == (0 if moves else None)
+    assert graphs[0][1] == 0  # the killed rank has moved, because that saves time
     warm_up = [row["step"] for row in recorded(tmp_path, "discarded", 3)[2]]
     assert 1 in warm_up
     assert_undisturbed(launch, 3, **options)

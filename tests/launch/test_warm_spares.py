@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from in_place_runs import COMPILER
 from launching import launched, rows, wait_for
 
 from ftrain.comms.handoff import launch_handoff
@@ -93,7 +94,7 @@ def test_hosts_keep_cached_results_where_a_spare_reads_them(tmp_path, monkeypatc
     assert not writer.is_alive()
 
 
-def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeypatch):
+def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeypatch, warm_imports):
     spare_cache = tmp_path / "spare"
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(spare_cache))
     options = ["--local-nodes=2", "--nproc-per-node=1", "--spares=1", "snapshot.slots=4"]
@@ -102,7 +103,10 @@ def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeyp
     options += ["snapshot.parity_lag_max=1", "snapshot.parity_wait_share_max=1", fault]
     # Three fork servers would spend much CPU time on the ranks' imports of Inductor.
     options += ["launch.preload_imports=false"]
-    with launched(tmp_path, TRAINING, *options, checks=["exact"]) as launch:
+    with (
+        warm_imports(*COMPILER),
+        launched(tmp_path, TRAINING, *options, checks=["exact"]) as launch,
+    ):
 
         def is_prepared():
             graphs = list(spare_cache.glob("fxgraph/*/*/[!.]*"))
