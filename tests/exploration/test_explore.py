@@ -104,7 +104,9 @@ def test_a_restore_slower_than_its_timeout_is_found_and_replayed(tmp_path, optio
     code, result = explore(tmp_path, *options.split(), "--", *job)
     assert (code, confirmed(result)) == (1, [cycle])
     command = shlex.split(result["replays"][0]["command"])
-    replay = subprocess.run([*FTRAIN, *command[1:]], capture_output=True, text=True, timeout=300)
+    replay = subprocess.run(  # in the checkout, its processes would need warm images of their own
+        [*FTRAIN, *command[1:]], cwd=tmp_path, capture_output=True, text=True, timeout=300
+    )
     assert replay.returncode == 1
     assert replay.stderr.count("no progress in phase restoring") >= 3
     check_launch(tmp_path / "out/replay-1", replay.stderr, Expected(lapses=("final",)))
