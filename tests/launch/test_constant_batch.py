@@ -18,7 +18,7 @@ from ftrain.runtime.config.resolve import resolve
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
 
-from framework_runs import FRAMEWORKS, start_python
+from framework_runs import libraries_for, start_python
 
 SOURCE = Path(__file__).with_name("constant_batch_job.py").read_text()
 
@@ -77,7 +77,7 @@ def test_a_resized_trainer_follows_one_process(
     tmp_path, monkeypatch, warm_imports, kind, nodes, total, smaller
 ):
     with (
-        warm_imports(*FRAMEWORKS),
+        warm_imports(*libraries_for(kind)),
         start(tmp_path, monkeypatch, kind, nodes, total, 4, "--attach") as launch,
     ):
         assert launch.wait(280) == 0
