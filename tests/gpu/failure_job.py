@@ -19,10 +19,8 @@ rank, attempt = int(os.environ["RANK"]), int(os.environ.get("TORCHELASTIC_RESTAR
 device = torch.device("cuda", rank)  # also where each rank has a local node of its own
 torch.cuda.set_device(device)
 dist.init_process_group("nccl", device_id=device)
-if share := options.get("ballast"):
-    ballast = torch.empty(
-        int(share * torch.cuda.mem_get_info()[1]), dtype=torch.uint8, device=device
-    )
+if share := options.get("ballast"):  # no tensor, which the check for unsaved values would read
+    torch.cuda.caching_allocator_alloc(int(share * torch.cuda.mem_get_info()[1]), device)
 torch.manual_seed(3)
 net = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Dropout(0.1), torch.nn.Linear(32, 32))
 model = torch.nn.parallel.DistributedDataParallel(net.to(device))
