@@ -7,7 +7,6 @@ import sys
 
 import lightning as pl
 import torch
-import transformers
 from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint, Timer
 from torch.utils.data import DataLoader
 
@@ -41,6 +40,8 @@ def attached(trainer, run):
 
 
 def train(run, *callbacks, epochs=4):
+    import transformers
+
     arguments = transformers.TrainingArguments(
         use_cpu=True,
         num_train_epochs=epochs,
@@ -76,6 +77,8 @@ def fit(run, *callbacks, epochs=4, **more):
 
 
 def huggingface():
+    import transformers
+
     def stop(hook, step):
         def ask(self, args, state, control, **_):
             control.should_training_stop |= state.global_step == step

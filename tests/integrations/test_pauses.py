@@ -4,7 +4,7 @@ import shutil
 from subprocess import PIPE, STDOUT
 
 import pytest
-from framework_runs import FRAMEWORKS, HERE, start_python
+from framework_runs import HERE, libraries_for, start_python
 from launching import launched
 
 pytestmark = pytest.mark.slow
@@ -51,7 +51,7 @@ else:
 def test_only_limits_and_early_stopping_end_a_run(tmp_path, warm_imports, trainer):
     shutil.copy(HERE / "pauses_job.py", tmp_path / "train.py")
     output = {"stdout": PIPE, "stderr": STDOUT, "text": True}
-    with warm_imports(*FRAMEWORKS), start_python(tmp_path, trainer, **output) as job:
+    with warm_imports(*libraries_for(trainer)), start_python(tmp_path, trainer, **output) as job:
         shown = job.communicate()[0]
     assert job.returncode == 0, shown
     assert "stopped at step 5, below its limit" in shown

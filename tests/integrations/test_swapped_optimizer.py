@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from framework_runs import FRAMEWORKS
+from framework_runs import LIGHTNING_ONLY
 from launching import launched
 
 from ftrain.launch.cli import main
@@ -35,7 +35,7 @@ torch.save(model.state_dict(), "live.pt")
 @pytest.mark.slow
 def test_lightning(tmp_path, warm_imports):
     options = "--attach", "launch.threads_per_rank=1"
-    with warm_imports(*FRAMEWORKS), launched(tmp_path, SCRIPT, *options) as launch:
+    with warm_imports(*LIGHTNING_ONLY), launched(tmp_path, SCRIPT, *options) as launch:
         assert launch.wait(240) == 0
         assert "step 4 trains the model with an optimizer (AdamW) that is not" in launch.shown
         assert "8 (8 in this launch)" in launch.shown

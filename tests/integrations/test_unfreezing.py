@@ -1,7 +1,7 @@
 """A trainer's hooks freeze and unfreeze layers, and some of them run again after a restart."""
 
 import pytest
-from framework_runs import FRAMEWORKS
+from framework_runs import LIGHTNING_ONLY
 from launching import launched
 
 SCRIPT = """
@@ -47,6 +47,9 @@ print("equal:", all(map(torch.equal, model.parameters(), plain.parameters())))
 @pytest.mark.slow
 def test_lightning(tmp_path, warm_imports):
     options = "--attach", "launch.threads_per_rank=1"
-    with warm_imports(*FRAMEWORKS), launched(tmp_path, SCRIPT, *options, checks="exact") as launch:
+    with (
+        warm_imports(*LIGHTNING_ONLY),
+        launched(tmp_path, SCRIPT, *options, checks="exact") as launch,
+    ):
         assert launch.wait(240) == 0
         assert "equal: True" in launch.shown
