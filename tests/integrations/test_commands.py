@@ -3,9 +3,11 @@
 import json
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -110,9 +112,13 @@ def test_a_shell_script_continues_after_its_job_but_not_after_a_stop(tmp_path):
 
 
 @pytest.mark.slow
-def test_deepspeed_with_a_hostfile_gives_each_hosts_command(tmp_path):
+def test_deepspeed_with_a_hostfile_gives_each_hosts_command(tmp_path, monkeypatch):
     (tmp_path / "show.py").write_text(SHOW)
     (tmp_path / "hosts").write_text("127.0.0.1 slots=4\nlocalhost slots=4\n127.0.0.3 slots=4\n")
+    # Each of DeepSpeed's five processes would take a second to import MLflow for its autotuner.
+    (tmp_path / "mlflow.py").write_text("raise ImportError")
+    shutil.copy(Path(sys.executable).with_name("deepspeed"), tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     port = free_port()
     command = ["deepspeed", "-H", "hosts", "-i", "127.0.0.1:2@localhost:3", f"--master_port={port}"]
     options = {"script": None, "env": {"DS_ACCELERATOR": "cuda", "FTRAIN_SECRET": "0123456789"}}

@@ -43,7 +43,8 @@ assert run.status == "RUNNING"
 
 @pytest.fixture(scope="module", autouse=True)
 def _clients():
-    with imported("wandb", "mlflow.tracking.client", "ftrain.runtime.trackers.history"):
+    clients = "wandb", "wandb.apis.public", "mlflow.tracking.client"
+    with imported(*clients, "ftrain.runtime.trackers.history"):
         yield
 
 
