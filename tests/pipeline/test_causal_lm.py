@@ -1,6 +1,5 @@
 """Hugging Face models and FSDP2 on four gloo ranks, against the model's own forward."""
 
-import functools
 import gc
 import json
 import weakref
@@ -306,8 +305,6 @@ def other_layouts_and_export():
 
 
 def everything():
-    new_group = functools.cache(dist.new_group)  # every gloo group has a thread that polls
-    dist.new_group = lambda ranks, **options: new_group(tuple(ranks), **options)
     other_layouts_and_export()
     loading()
     gradients()

@@ -1,5 +1,6 @@
 """Pipelines on four gloo ranks against plain PyTorch in one process, and what is refused."""
 
+import functools
 import math
 import os
 import sys
@@ -27,6 +28,8 @@ def as_rank(function, rank, folder):
     os.environ.update(RANK=str(rank), WORLD_SIZE="4")
     sys.argv = ["job.py"]
     dist.init_process_group("gloo", f"file://{folder}/store", timedelta(seconds=300), 4, rank)
+    new_group = functools.cache(dist.new_group)  # every gloo group has a thread that polls
+    dist.new_group = lambda ranks, **options: new_group(tuple(ranks), **options)
     function()
     dist.barrier()
     os._exit(0)
