@@ -24,6 +24,7 @@ _SUPPORTED = ("cpu", "cuda", "meta")
 _REGISTER_PORTABLE = 1  # cudaHostRegisterPortable: pinned for every GPU
 _GPU_FAILED = range(700, 800)  # the runtime's codes for errors of earlier kernels
 _NOT_READY = 600  # CUDA_ERROR_NOT_READY
+_STREAM_NON_BLOCKING = 1  # CU_STREAM_NON_BLOCKING: it does not wait for the default stream
 _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 _cuda: Any = torch.cuda  # much of it has no type annotations
@@ -157,9 +158,22 @@ def in_cuda_graph() -> bool:
 
 
 def new_stream(gpu: torch.device) -> Stream:
-    """A stream that runs beside the script's."""
-    stream: Stream = _cuda.Stream(gpu)
+    """A stream that runs beside the script's, and is never destroyed.
+
+    ``torch.cuda.Stream()`` hands out the same 32 in turn, so the script could get that one too, and
+    capture a graph in it.
+    """
+    create, handle = _driver_function("cuStreamCreate"), ctypes.c_void_p()
+    with _cuda.device(gpu):
+        created = create is not None and create(ctypes.byref(handle), _STREAM_NON_BLOCKING) == 0
+    stream: Stream = _cuda.ExternalStream(handle.value, gpu) if created else _cuda.Stream(gpu)
     return stream
+
+
+@functools.cache
+def own_stream(gpu: torch.device, purpose: str) -> Stream:
+    """The process's one :func:`new_stream` on ``gpu`` for ``purpose``."""
+    return new_stream(gpu)
 
 
 def current_stream(gpu: torch.device) -> Stream:

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 
 from ftrain.checkpoint.capture.workers import Workers
-from ftrain.checkpoint.device import StreamEvents, new_stream, on_stream, use_in_thread
+from ftrain.checkpoint.device import StreamEvents, on_stream, own_stream, use_in_thread
 from ftrain.checkpoint.formats.image import ImageWriter
 
 _MARKED_BYTES = 64 * 1024 * 1024  # copied between two events, about a millisecond
@@ -24,7 +24,7 @@ class GpuStreams:
 
     def __init__(self, gpus: Sequence[torch.device]) -> None:
         self.gpus = tuple(gpus)
-        self._streams = [new_stream(gpu) for gpu in gpus]
+        self._streams = [own_stream(gpu, "copies") for gpu in gpus]
 
     @contextmanager
     def behind(self, ready: StreamEvents) -> Iterator[None]:
@@ -74,7 +74,7 @@ class GpuStreams:
             stream.synchronize()
 
     def close(self) -> None:
-        """The same; the streams are not used again."""
+        """The same, at the end of this object's use."""
         self.synchronize()
 
 

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join
 
-from ftrain.checkpoint.device import cuda_in_use, new_stream, on_stream, rank_gpu
+from ftrain.checkpoint.device import cuda_in_use, on_stream, own_stream, rank_gpu
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.features.catalog import SESSION
 from ftrain.runtime.features.patches import Patches
@@ -106,7 +106,7 @@ class JoinWatch:
 def _count_of(work: Any) -> float:
     """The result of the all-reduce before a forward pass.  On a GPU it is read in another stream,
     which does not wait for the kernels of that step."""
-    with on_stream(new_stream(rank_gpu())) if cuda_in_use() else nullcontext():
+    with on_stream(own_stream(rank_gpu(), "counts")) if cuda_in_use() else nullcontext():
         return float(work.get_future().wait()[0].item())
 
 

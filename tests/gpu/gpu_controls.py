@@ -89,11 +89,13 @@ def slow_side_streams(seconds):
     """Make work start this much late on all streams but the current and the default one.
 
     On the emulator that holds for all that is enqueued in this block, counted from its launch or
-    from the stream's last wait for an event. On a real GPU each of torch's streams sleeps once.
+    from the stream's last wait for an event. On a real GPU each stream sleeps once.
     """
     if not EMULATED:
+        from ftrain.checkpoint.device import own_stream  # the references don't import ftrain
+
         pool = [torch.cuda.Stream(priority=p) for p in (0, -1) for _ in range(POOL_STREAMS)]
-        for stream in pool:
+        for stream in (*pool, own_stream(pool[0].device, "copies")):
             if stream != torch.cuda.current_stream():
                 with torch.cuda.stream(stream):
                     busy(seconds)

@@ -8,10 +8,11 @@ from contextlib import closing
 import pytest
 import torch
 from capture_samples import Finish, Memory, capturing, contents, identity, share_of, unfinished
-from gpu_controls import busy, slow_side_streams, synchronizations
+from gpu_controls import POOL_STREAMS, busy, slow_side_streams, synchronizations
 
 from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.capture.engine import CaptureEngine
+from ftrain.checkpoint.capture.gpu_streams import GpuStreams
 from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.formats.codec import Item, encode_tree
@@ -253,6 +254,11 @@ def test_a_snapshot_in_progress_does_not_break_the_capture_of_a_graph(
     assert result.tolist() == [2] * 4
     assert notes == []
     expect(memory, expected)
+
+
+def test_the_script_never_gets_the_stream_of_the_copies() -> None:
+    (own,) = GpuStreams([torch.device("cuda", 0)])._streams
+    assert own.cuda_stream not in [torch.cuda.Stream(0).cuda_stream for _ in range(POOL_STREAMS)]
 
 
 @pytest.mark.parametrize("unseen", [False, True])

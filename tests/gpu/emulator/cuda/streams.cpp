@@ -1,4 +1,5 @@
 // Streams and events. A stream is a queue with a thread that works through it.
+#include <cuda.h>
 #include <pthread.h>
 
 #include <algorithm>
@@ -179,6 +180,10 @@ cudaError_t cudaStreamCreateWithFlags(cudaStream_t* stream, unsigned flags) {
 }
 
 cudaError_t cudaStreamCreate(cudaStream_t* stream) { return cudaStreamCreateWithFlags(stream, 0); }
+
+CUresult cuStreamCreate(CUstream* stream, unsigned flags) {
+  return static_cast<CUresult>(cudaStreamCreateWithFlags(stream, flags));
+}
 
 // The stream's work still has to finish, so the stream stays.
 cudaError_t cudaStreamDestroy(cudaStream_t) { return require_health(__func__); }
