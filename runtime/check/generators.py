@@ -58,7 +58,7 @@ def find_generators(
     numpys: Any = np.random  # whose stubs lack it
     defaults = vars(random).get("_inst"), numpys.get_bit_generator(), torch.default_generator
     search = _Search({*skipped, *map(id, (*defaults, *default_gpu_generators()))})
-    for some in (roots, _library_globals()):
+    for some in (roots, search.library_globals()):
         limit = len(search.seen) + _OBJECTS_MAX
         for name, root in some:
             if len(search.seen) > limit or len(search.found) >= _GENERATORS_MAX:
@@ -67,18 +67,23 @@ def find_generators(
     return search.found
 
 
-def _library_globals() -> Iterator[tuple[str, Any]]:
-    for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] not in _NOT_SEARCHED and issubclass(type(module), ModuleType):
-            for key, value in list(globals_of(module).items()):
-                if type(value) is not FunctionType and not str(key).startswith("__"):
-                    yield f"{name}.{key}", value
-
-
 class _Search:
     def __init__(self, seen: set[int]) -> None:
         self.seen, self.found = seen, dict[int, tuple[str, Any]]()
         self._kinds: dict[int, tuple[type, _Kind]] = {}
+        self._ignored = {id(FunctionType)}  # the types of globals that are not followed
+
+    def library_globals(self) -> Iterator[tuple[str, Any]]:
+        """Those still to follow.  Frameworks have over 50,000, and most are left out by type."""
+        ignored, seen = self._ignored, self.seen
+        for name in list(sys.modules):
+            if name.partition(".")[0] in _NOT_SEARCHED:
+                continue
+            if issubclass(type(module := sys.modules.get(name)), ModuleType):
+                for key, value in globals_of(module).copy().items():
+                    is_new = id(type(value)) not in ignored and id(value) not in seen
+                    if is_new and not str(key).startswith("__"):
+                        yield f"{name}.{key}", value
 
     def follow(self, name: str, root: Any) -> None:
         level, limit = [root], len(self.seen) + _OBJECTS_PER_ROOT_MAX
@@ -105,6 +110,8 @@ class _Search:
     def _kind(self, kind: type) -> _Kind:
         if id(kind) not in self._kinds:
             self._kinds[id(kind)] = kind, _kind_of(kind)
+            if self._kinds[id(kind)][1] is _Kind.OTHER:
+                self._ignored.add(id(kind))
         return self._kinds[id(kind)][1]
 
 
