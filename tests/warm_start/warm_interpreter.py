@@ -137,13 +137,15 @@ def main(path, base, modules):
 def _skip_teardown():
     """Python would take the stored libraries apart, which for torch takes half a second.
 
-    The script's modules and ftrain's are finalized as usual, and so is all with a CUDA build.
+    The script's modules and ftrain's are finalized as usual, and so is all after a Session on CUDA.
     """
     import ctypes
     import gc
 
     torch = sys.modules.get("torch") if "torch" in _libraries else None
-    if os.getpid() != _command_pid or torch is None or torch.version.cuda:
+    if os.getpid() != _command_pid or torch is None:
+        return
+    if torch.cuda.is_initialized() and "ftrain.runtime.session" in sys.modules:
         return
     gc.collect()  # while finalizers can still import
     libc = ctypes.PyDLL(None)
