@@ -19,6 +19,7 @@ import os
 import signal
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,20 +42,24 @@ def digest(state: Any) -> str:
 
 
 class Deaths:
-    """Kills this process where it is due, and only once."""
+    """Kills this process where it is due, and only once.  Group "any": the first to get there."""
 
     def __init__(self, wanted: list[str], group: int, out: str) -> None:
-        self.due = {}
+        self.due, self._out = {}, Path(out)
         for text in wanted:
             number, step, place = text.split(":")
-            if int(number) == group:
+            if number in (str(group), "any"):
                 self.due[int(step), place] = Path(f"{out}-died-{text}")
 
     def at(self, step: int, place: str) -> None:
-        mark = self.due.get((step, place))
-        if mark is not None and not mark.exists():
-            mark.touch()
-            os.kill(os.getpid(), signal.SIGKILL)
+        if (mark := self.due.get((step, place))) is not None:
+            with suppress(FileExistsError):
+                mark.touch(exist_ok=False)
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    def none_yet(self) -> bool:
+        """Whether deaths are due and none has happened: a transfer is then the fleet's first."""
+        return bool(self.due) and not any(self._out.parent.glob(f"{self._out.name}-died-*"))
 
 
 def watch_healing(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
@@ -64,7 +69,7 @@ def watch_healing(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
 
     def sending(channel: BlockingChannel, data: bytes | bytearray | memoryview) -> None:
         nonlocal sent
-        sent += 1
+        sent += not deaths.none_yet()
         if sent == BLOCKS:
             deaths.at(0, "giving")
             if goes_dark:
@@ -73,7 +78,7 @@ def watch_healing(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
 
     def receiving(channel: BlockingChannel, buffer: bytearray | memoryview) -> None:
         nonlocal received, stops
-        received += 1
+        received += not deaths.none_yet()
         if received == BLOCKS:
             deaths.at(0, "getting")
             if stops:

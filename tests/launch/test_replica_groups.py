@@ -133,7 +133,7 @@ def test_all_are_lost_at_once_and_go_on_from_their_last_snapshot(tmp_path: Path)
 
 
 HEALING = {
-    "one of each": ["--die", "2:0:giving", "--die", "1:0:getting", "--stop", "1"],
+    "one of each": ["--die", "any:0:giving", "--die", "1:0:getting", "--stop", "1"],
     "both are killed": ["--die", "0:0:giving", "--die", "2:0:giving"],
 }
 
