@@ -10,7 +10,7 @@ import pytest
 from launching import rows, run_launch
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
-from framework_runs import FRAMEWORKS, LIGHTNING_ONLY, start_python
+from framework_runs import libraries_for, start_python
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "frameworks"
 TINY_MODEL = """
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def _warm(request, warm_imports):
-    with warm_imports(*(LIGHTNING_ONLY if "lightning" in request.node.name else FRAMEWORKS)):
+    with warm_imports(*libraries_for(request.node.name)):
         yield
 
 

@@ -42,8 +42,9 @@ runpy.run_path("train.py", run_name="__main__")
 """
 
 
-def libraries_for(framework):
-    return LIGHTNING_ONLY if framework == "lightning" else FRAMEWORKS
+def libraries_for(name):
+    """``name``: of a framework, or of a test that names one."""
+    return LIGHTNING_ONLY if "lightning" in name else FRAMEWORKS
 
 
 def _prepare(folder, script, options):

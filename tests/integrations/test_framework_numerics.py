@@ -7,10 +7,9 @@ import pytest
 import safetensors.torch
 import torch
 from framework_runs import (
-    FRAMEWORKS,
-    LIGHTNING_ONLY,
     actions,
     assert_same_but,
+    libraries_for,
     plain,
     roll_back,
     with_bad_batches,
@@ -25,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def _warm(request, warm_imports):
-    with warm_imports(*(LIGHTNING_ONLY if "lightning" in request.node.name else FRAMEWORKS)):
+    with warm_imports(*libraries_for(request.node.name)):
         yield
 
 

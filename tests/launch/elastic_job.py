@@ -44,18 +44,9 @@ session = ftrain.Session(model=model, optimizer=optimizer, data=loader)
 def whole(tensors):
     return [(t.full_tensor() if hasattr(t, "full_tensor") else t).detach() for t in tensors]
 
-def joined_bytes(tensors):
-    # Those of whole(tensors), by one exchange instead of one for each tensor.
-    own = [(t.to_local() if hasattr(t, "to_local") else t).detach().numpy() for t in tensors]
-    ranks = [[part.tobytes() for part in own]] * world
-    if os.environ["LAYOUT"] == "fsdp":
-        dist.all_gather_object(ranks, ranks[rank])
-    owners = (ranks if hasattr(t, "to_local") else [ranks[rank]] for t in tensors)
-    return b"".join(parts[n] for n, some in enumerate(owners) for parts in some)
-
 def record(kind, step, **fields):
     state = [v for p in model.parameters() for _, v in sorted(optimizer.state.get(p, {{}}).items())]
-    data = joined_bytes([*model.parameters(), *state])
+    data = b"".join(t.numpy().tobytes() for t in whole([*model.parameters(), *state]))
     fields |= dict(kind=kind, step=step, rank=rank, world=world)
     fields |= dict(start=int(os.environ["TORCHELASTIC_RESTART_COUNT"]))
     with open(f"records-{{rank}}", "a") as out:

@@ -57,9 +57,9 @@ class Deaths:
                 mark.touch(exist_ok=False)
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    def none_yet(self) -> bool:
-        """Whether deaths are due and none has happened: a transfer is then the fleet's first."""
-        return bool(self.due) and not any(self._out.parent.glob(f"{self._out.name}-died-*"))
+    def in_recovery(self) -> bool:
+        """False until the first death, if any is due: the fleet's initial transfer comes first."""
+        return not self.due or any(self._out.parent.glob(f"{self._out.name}-died-*"))
 
 
 def watch_healing(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
@@ -69,7 +69,7 @@ def watch_healing(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
 
     def sending(channel: BlockingChannel, data: bytes | bytearray | memoryview) -> None:
         nonlocal sent
-        sent += not deaths.none_yet()
+        sent += deaths.in_recovery()
         if sent == BLOCKS:
             deaths.at(0, "giving")
             if goes_dark:
@@ -78,7 +78,7 @@ def watch_healing(deaths: Deaths, stops: bool, goes_dark: bool) -> None:
 
     def receiving(channel: BlockingChannel, buffer: bytearray | memoryview) -> None:
         nonlocal received, stops
-        received += not deaths.none_yet()
+        received += deaths.in_recovery()
         if received == BLOCKS:
             deaths.at(0, "getting")
             if stops:
