@@ -45,7 +45,7 @@ SECTIONS = {
     ),
     "Adapters": (
         "[Adapters](adapters.md)",
-        {"ftrain.adapters": ["TrainerAdapter", "Attachment", "Patches"]},
+        {"ftrain.adapters": ["TrainerAdapter", "FunctionAdapter", "Attachment", "Patches"]},
     ),
     "DCP backend": (
         "[Checkpoints](checkpoints.md#the-torchdistributedcheckpoint-backend)",

@@ -12,6 +12,7 @@ from torch.nn import Module
 
 from ftrain.runtime.data.position import DataPosition
 from ftrain.runtime.features.catalog import Feature
+from ftrain.runtime.framework_packages import PACKAGES
 from ftrain.runtime.state.training_state import TrainingState
 
 # A framework's package, and the module that registers its adapter when it is imported.
@@ -20,6 +21,7 @@ BUILT_IN = {
     "deepspeed": "ftrain.runtime.deepspeed.state",
     "lightning.fabric": "ftrain.runtime.integrations.fabric",
     "lightning_fabric": "ftrain.runtime.integrations.fabric",
+    **{framework: f"{package}.state" for framework, package in PACKAGES.items()},
 }
 _registered: list[Adapter] = []
 
@@ -34,6 +36,7 @@ class Adapter:
         scaler_of: the GradScaler that these optimizers step through.
         unwrap_model: the module behind a wrapper.
         unwrap_optimizer: the optimizer behind a wrapper.
+        unwrap_object: an object with ``state_dict``, for one of the framework's without.
         state_type: the class that saves these models and optimizers, given ``replicas``.
         open_data: the position in this data, given the seed, the rank and the world size.
     """
@@ -43,6 +46,7 @@ class Adapter:
     scaler_of: Callable[[Iterable[Any]], Any] = lambda optimizers: None
     unwrap_model: Callable[[Module], Module] = lambda model: model
     unwrap_optimizer: Callable[[Any], Any] = lambda optimizer: optimizer
+    unwrap_object: Callable[[Any], Any] = lambda value: value
     state_type: Callable[
         [Mapping[str, Module], Mapping[str, Any], str | None], type[TrainingState] | None
     ] = lambda *_: None

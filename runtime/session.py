@@ -71,7 +71,7 @@ class Session:
     call it after creating the model, the optimizer and the process group.
 
     Args:
-        model: a module or a DeepSpeed engine, or several by name.
+        model: a module or a DeepSpeed engine, or several (a sequence or by name).
         optimizer: an optimizer, or several (a sequence or by name).
         scheduler: learning-rate scheduler(s), anything with ``state_dict``/``load_state_dict``.
         scaler: a ``torch.amp.GradScaler``; its skipped steps count as steps.
@@ -107,7 +107,7 @@ class Session:
     def __init__(
         self,
         *,
-        model: torch.nn.Module | Mapping[str, torch.nn.Module],
+        model: torch.nn.Module | Sequence[torch.nn.Module] | Mapping[str, torch.nn.Module],
         optimizer: torch.optim.Optimizer
         | Sequence[torch.optim.Optimizer]
         | Mapping[str, torch.optim.Optimizer],
@@ -144,16 +144,16 @@ class Session:
         _prepare_shards(models, replicas if environment.config.fleet.coordinator else None)
         stage = find_stage(models, environment, scaler)
         others = {"scheduler": scheduler, "scaler": scaler, STAGE: stage, **objects}
-        others = {name: o for name, o in others.items() if o is not None and name not in models}
         state_type = first(one.state_type(models, optimizers, replicas) for one in adapters())
         training = (state_type or TrainingState)(
             models,
             optimizers,
-            others,
+            _others(models, others),
             rank,
             world_size,
             override_hyperparameters=override_hyperparameters,
         )
+        rank, world_size = training.data_place
         if stage is not None:  # the stages of a replica read the same data
             rank, world_size = stage.pipeline.replica, stage.pipeline.replicas
         wrapped = first(one.open_data(data, seed, rank, world_size) for one in adapters())
@@ -533,6 +533,14 @@ def _unwrapped_models(model: Any, objects: Mapping[str, Any]) -> dict[str, torch
     for adapter in adapters():
         models = {name: adapter.unwrap_model(one) for name, one in models.items()}
     return models
+
+
+def _others(models: Mapping[str, Any], objects: Mapping[str, Any]) -> dict[str, Any]:
+    """The other objects with state, in a form that has ``state_dict``."""
+    found = {name: one for name, one in objects.items() if one is not None and name not in models}
+    for adapter in adapters():
+        found = {name: adapter.unwrap_object(one) for name, one in found.items()}
+    return found
 
 
 def _unwrapped(optimizer: Any, scaler: Any) -> tuple[dict[str, Any], Any]:

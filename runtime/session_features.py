@@ -30,7 +30,8 @@ def features_of(
         yield private.REPLICA_GROUPS
     if modules_of(models):
         yield from (private.DDP, private.DDP_BUCKETS)
-    if any(is_dtensor(one) for model in models for one in (*model.parameters(), *model.buffers())):
+    tensors = (one for m in models for one in (*m.named_parameters(), *m.named_buffers()))
+    if any(is_dtensor(one) for _, one in tensors):
         yield private.DTENSOR
     if fsdp1_units(models):
         yield private.FSDP1

@@ -556,6 +556,12 @@ def test_imports_in_the_runtime_go_one_way() -> None:
     assert "ftrain.runtime.rank_process" in import_cycle([*runtime, planted])
 
 
+def test_only_its_own_package_names_megatron() -> None:
+    """The rest of ftrain reaches it through the adapters' interfaces."""
+    naming = (one for one in sources() if one.is_package_code and "megatron" in one.text.lower())
+    assert {one.path.rpartition("/")[0] for one in naming} == {"runtime/integrations/megatron"}
+
+
 def test_import_root_links_to_the_folders() -> None:
     """``ftrain/`` holds a relative link to each package, which is one."""
     for package in PACKAGES:

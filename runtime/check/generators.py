@@ -32,7 +32,7 @@ from ftrain.runtime.values.objects import (
 _OBJECTS_MAX, _OBJECTS_PER_ROOT_MAX, _DEPTH_MAX = 50_000, 2000, 10
 _CONTAINER_MAX = 256  # items; a larger container holds data
 _GENERATORS_MAX = 256
-_TRACKER_NAME = re.compile(r"(RNG|Rng)\w*(State|Tracker)")  # such as Megatron's, which holds states
+_TRACKER_NAME = re.compile(r"(RNG|Rng)\w*(State|Tracker)")  # holds generators' states
 # They are large, and training draws from no generator in their globals but the default ones.
 _NOT_SEARCHED = {"ftrain", "torch", "numpy", "scipy", "sympy", "mpmath", "networkx", "pandas"}
 _NOT_SEARCHED |= {"pyarrow", "transformers", "hydra", "omegaconf", *sys.stdlib_module_names}

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from torch.utils.hooks import RemovableHandle
-
 from ftrain.runtime.features.catalog import DEEPSPEED_SESSION
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.state.step_hooks import StepHooks
 
 _COUNTERS = (
     "global_steps",
@@ -20,10 +17,9 @@ _COUNTERS = (
     "_step_applied",
 )
 _LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
-_Hook = Callable[..., None]
 
 
-class EngineStepHooks:
+class EngineStepHooks(StepHooks):
     """Offers a torch optimizer's step hooks around the engine's whole update.
 
     Hooks on the inner optimizer would run once per partition, and not at all after an overflow.
@@ -31,13 +27,10 @@ class EngineStepHooks:
     """
 
     def __init__(self, engine: Any) -> None:
-        self._before: OrderedDict[int, _Hook] = OrderedDict()
-        self._after: OrderedDict[int, _Hook] = OrderedDict()
+        super().__init__(DEEPSPEED_SESSION)
         self._engine = engine
-        self._cancelled = self._updating = False
-        patches = Patches(DEEPSPEED_SESSION)
-        patches.wrap(engine, "_take_model_step", self._step)
-        patches.wrap(engine.optimizer, "step", self._step)
+        self.around(engine, "_take_model_step")
+        self.around(engine.optimizer, "step")
 
     @property
     def dropped_update(self) -> bool:
@@ -46,39 +39,6 @@ class EngineStepHooks:
         if self._cancelled or not getattr(engine.optimizer, "overflow", False):
             return False
         return not engine.fp16_enabled() and _grad_scaler(engine) is None
-
-    def register_step_pre_hook(self, hook: _Hook) -> RemovableHandle:
-        """Call ``hook(self)`` before each update."""
-        return _register(self._before, hook)
-
-    def register_step_post_hook(self, hook: _Hook) -> RemovableHandle:
-        """Call ``hook(self)`` after each update."""
-        return _register(self._after, hook)
-
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """From a pre-hook: leave the weights as they are in this update."""
-        self._cancelled = True
-
-    def _step(self, update: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._updating:  # the engine steps its optimizer
-            return update(*args, **kwargs)
-        self._cancelled = False
-        for hook in self._before.values():
-            hook(self)
-        self._updating = True
-        try:
-            result = None if self._cancelled else update(*args, **kwargs)
-        finally:
-            self._updating = False
-        for hook in self._after.values():
-            hook(self)
-        return result
-
-
-def _register(hooks: OrderedDict[int, _Hook], hook: _Hook) -> RemovableHandle:
-    handle = RemovableHandle(hooks)
-    hooks[handle.id] = hook
-    return handle
 
 
 def progress_of(engine: Any) -> dict[str, Any]:

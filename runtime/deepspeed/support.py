@@ -83,7 +83,9 @@ def require_engines(models: Mapping[str, torch.nn.Module], optimizers: Mapping[s
                 stacklevel=1,
             )
     for name, optimizer in optimizers.items():
-        if not isinstance(optimizer, torch.optim.Optimizer):
+        if isinstance(optimizer, optimizer_types()) and not isinstance(
+            optimizer, torch.optim.Optimizer
+        ):
             raise SessionError(
                 f"{name} is a {type(optimizer).__name__}, and no model is its DeepSpeed engine: "
                 "pass Session(model=engine, optimizer=optimizer)"

@@ -1,7 +1,7 @@
 """DeepSpeed's state dicts as a list of tensors and a few bytes, and back, without pickle.
 
 What is in them besides tensors and plain values was found by looking (DeepSpeed 0.19): loss
-scalers, addresses of fragments, a stage that is an enum; Megatron's scripts add their arguments.
+scalers, addresses of fragments, a stage that is an enum; scripts add their arguments.
 These few classes are known by name and come back as what they were; of any other class nothing
 could be built from a file without trusting it.
 """

@@ -74,8 +74,9 @@ SESSION = Feature(
         *_each(f"{_JOIN}:Join#", "_enable _device _process_group _throw_on_early_termination"),
         f"{_JOIN}:Joinable#_join_config",
     ),
-    changes="Step hooks on all optimizers, and the given GradScaler's `step` and `update`, to "
-    "count updates and wait for the snapshot. `Join.__enter__`, `notify_join_context` and "
+    changes="Step hooks on all optimizers, the step methods of a framework's optimizer, and the "
+    "given GradScaler's `step` and `update`, to count updates and wait for the snapshot. "
+    "`Join.__enter__`, `notify_join_context` and "
     "`_get_num_nonjoined_procs`, to notice uneven steps. The script's handlers of stop signals, to "
     "tell a stop from the end of the run",
 )
@@ -333,9 +334,9 @@ BACKWARD = Feature(
 )
 ATTACH = Feature(
     "ftrain.attach()",
-    changes="Methods of the attached trainer and its loops, to drive the steps. Under `--attach` "
-    "also each trainer class's training method and `__init_subclass__`, and `__build_class__` if "
-    "the program defines that class",
+    changes="Functions of the attached trainer and its loops, to drive the steps. Under `--attach` "
+    "also each adapter's training function, each trainer class's training method and "
+    "`__init_subclass__`, and `__build_class__` if the program defines that class",
 )
 PRELOADING = Feature(
     "preloading imports",

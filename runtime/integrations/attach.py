@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, TypeVar, cast
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
-from ftrain.runtime.integrations.registry import adapter_for, all_adapters
+from ftrain.runtime.integrations.interface import (
+    AnyAdapter,
+    Attachment,
+    FunctionAdapter,
+    TrainerAdapter,
+    target_of,
+)
+from ftrain.runtime.integrations.registry import adapter_for, all_adapters, function_adapter
 from ftrain.runtime.integrations.versions import check_version
 
 _Trainer = TypeVar("_Trainer")
 _Call = Callable[..., Any]
 _MARK = "_ftrain_attached"  # an attribute, because a trainer need not be hashable
 _first = ""
+_functions: set[str] = set()  # that are attached, as their adapters name them
 
 
 @recorded
@@ -38,7 +46,8 @@ def attach(
 
     Training then takes snapshots after optimizer steps, and continues from the run's newest
     one if there is any.  On a stop request it saves and raises SystemExit.  The trainer is Hugging
-    Face's, Lightning's, or another that has an adapter.
+    Face's, Lightning's, or another that has an adapter.  For a training function that has one, the
+    result is the function to call in its place.
 
     Args:
         override_hyperparameters, config: as for :class:`ftrain.Session`.
@@ -49,6 +58,9 @@ def attach(
     Raises:
         SessionError: this kind of trainer, its version or its strategy is not supported.
     """
+    if (for_function := function_adapter(trainer, all_adapters())) is not None:
+        attachment = Attachment(config, override_hyperparameters, objects, replicas, shard_data)
+        return cast("_Trainer", partial(connect_function(for_function, attachment), trainer))
     adapter = adapter_for(type(trainer), all_adapters())
     if adapter is None:
         kind = trainer if isinstance(trainer, type) else type(trainer)
@@ -78,8 +90,13 @@ def is_attached(trainer: Any) -> bool:
     return _MARK in vars(trainer)
 
 
+def is_function_attached(adapter: FunctionAdapter) -> bool:
+    """Whether this adapter has been given to :func:`connect_function`."""
+    return adapter.function in _functions
+
+
 def attached_class() -> str:
-    """The class name of the first trainer that this process has attached, or ""."""
+    """The name of the first trainer class or function that this process has attached, or ""."""
     return _first
 
 
@@ -87,24 +104,38 @@ def forget_attached() -> None:
     """The script is about to run again in this process, as if for the first time."""
     global _first
     _first = ""
+    _functions.clear()
 
 
 def connect(trainer: Any, adapter: TrainerAdapter, attachment: Attachment) -> _Call:
     """The function ``run(train, ...)`` to call in place of the trainer's training method."""
+    run = _connect(adapter, attachment, type(trainer).__name__, trainer)
+    vars(trainer)[_MARK] = True
+    return run
+
+
+def connect_function(adapter: FunctionAdapter, attachment: Attachment) -> _Call:
+    """The function ``run(train, ...)`` to call in place of the adapter's."""
+    name = f"{adapter.function.partition(':')[2]}()"
+    if is_function_attached(adapter):
+        raise SessionError(f"ftrain.attach() was called twice for {name}: call it once")
+    run = _connect(adapter, attachment, name)
+    _functions.add(adapter.function)
+    return run
+
+
+def _connect(adapter: AnyAdapter, attachment: Attachment, name: str, *trainer: Any) -> _Call:
     global _first
     for tested in adapter.versions:
         check_version(tested)
-    factory = adapter.connect
-    around = (pkgutil.resolve_name(factory) if isinstance(factory, str) else factory)(
-        trainer, attachment
-    )
-    if not callable(around):
+    given = adapter.connect
+    factory: _Call = pkgutil.resolve_name(given) if isinstance(given, str) else given
+    if not callable(around := factory(*trainer, attachment)):
         raise SessionError(
-            f"the adapter for {adapter.trainer} returned {around!r} from connect(): it must return "
-            "a function run(train, *args, **kwargs)"
+            f"the adapter for {target_of(adapter)} returned {around!r} from connect(): it must "
+            "return a function run(train, *args, **kwargs)"
         )
-    vars(trainer)[_MARK] = True
-    _first = _first or type(trainer).__name__
+    _first = _first or name
 
     def run(train: _Call, /, *arguments: Any, **named: Any) -> Any:
         try:

@@ -2,6 +2,7 @@
 
 The training method of each adapter's class is wrapped when the program imports it, and so is every
 override in a subclass.  The outermost call attaches, as ``ftrain.attach`` would have just before.
+An adapter's function is wrapped likewise.
 """
 
 from __future__ import annotations
@@ -18,8 +19,21 @@ from typing import Any
 from ftrain.comms.environment import launch_context
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.integrations.attach import attached_class, connect, is_attached
-from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter, main_module
+from ftrain.runtime.integrations.attach import (
+    attached_class,
+    connect,
+    connect_function,
+    is_attached,
+    is_function_attached,
+)
+from ftrain.runtime.integrations.interface import (
+    AnyAdapter,
+    Attachment,
+    FunctionAdapter,
+    TrainerAdapter,
+    main_module,
+    target_of,
+)
 from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
 from ftrain.runtime.rank_process import has_session
@@ -34,7 +48,10 @@ def watch_trainers(program: str) -> None:
     global _watching
     _watching = True
     for adapter in all_adapters():
-        module = adapter.trainer.partition(":")[0]
+        module = target_of(adapter).partition(":")[0]
+        if isinstance(adapter, FunctionAdapter):
+            _patches.when_imported(module, functools.partial(_watch_function, adapter))
+            continue
         _patches.when_imported(module, functools.partial(_watch_module, adapter))
         if module == program:
             _watch_main(adapter)
@@ -81,12 +98,15 @@ def report_end(*, failed: bool) -> None:
 
 
 def _looked_for() -> str:
-    return ", ".join(f"{one.trainer}.{one.method}()" for one in all_adapters())
+    return ", ".join(
+        f"{one.function}()" if isinstance(one, FunctionAdapter) else f"{one.trainer}.{one.method}()"
+        for one in all_adapters()
+    )
 
 
-def running_trainer(adapters: Iterable[TrainerAdapter]) -> str:
-    """The class of one of them that has a method on the stack.  Imports nothing."""
-    known = {adapter.trainer for adapter in adapters}
+def running_trainer(adapters: Iterable[AnyAdapter]) -> str:
+    """The function or class of one of them that is on the stack.  Imports nothing."""
+    known = set(map(target_of, adapters))
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__")
         module = main_module() if module == "__main__" else module
@@ -94,6 +114,30 @@ def running_trainer(adapters: Iterable[TrainerAdapter]) -> str:
         if f"{module}:{name}" in known:
             return f"{str(module).partition('.')[0]}'s {name}"
     return ""
+
+
+def _watch_function(adapter: FunctionAdapter, module: ModuleType) -> None:
+    name = adapter.function.partition(":")[2]
+    if not callable(original := vars(module).get(name)) or original in _wrappers:
+        return
+    runs: list[Callable[..., Any]] = []  # so that a second call reaches the adapter too
+
+    def around(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+        if not is_function_attached(adapter):
+            runs.clear()
+            if _is_first(f"{name}()"):
+                runs.append(_attach_function(adapter))
+        return runs[0](function, *arguments, **named) if runs else function(*arguments, **named)
+
+    _wrappers.add(wrapper := _patches.wrap(module, name, around))
+    for other in list(sys.modules.values()):  # a preloaded module may have imported the function
+        if issubclass(type(other), ModuleType):
+            for alias in [
+                key
+                for key, value in object.__getattribute__(other, "__dict__").copy().items()
+                if value is original
+            ]:
+                _patches.replace(other, alias, wrapper)
 
 
 def _watch_module(adapter: TrainerAdapter, module: ModuleType) -> None:
@@ -152,15 +196,24 @@ def _attach_if_first(trainer: Any, method: str) -> Callable[..., Any] | None:
         return None
     if adapter.accepts is not None and not adapter.accepts(trainer):
         return None
+    return _attach(trainer, adapter) if _is_first(f"{type(trainer).__name__}.{method}()") else None
+
+
+def _is_first(call: str) -> bool:
     if not is_protected():
-        return _attach(trainer, adapter)
+        return True
     other = f"an attached {attached_class()}" if attached_class() else "a Session"
     notice(
-        f"{type(trainer).__name__}.{method}() is not attached, because this process already has "
-        f"{other}. ftrain saves nothing for it, so a failure repeats all of its steps: train each "
-        "phase in its own `ftrain launch --run-dir DIR`"
+        f"{call} is not attached, because this process already has {other}. ftrain saves nothing "
+        "for it, so a failure repeats all of its steps: train each phase in its own "
+        "`ftrain launch --run-dir DIR`"
     )
-    return None
+    return False
+
+
+@recorded
+def _attach_function(adapter: FunctionAdapter) -> Callable[..., Any]:
+    return connect_function(adapter, Attachment(None, False, {}))
 
 
 @recorded

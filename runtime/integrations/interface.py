@@ -43,18 +43,50 @@ class TrainerAdapter:
     accepts: Callable[[Any], bool] | None = None
 
     def __post_init__(self) -> None:
-        lazy = {} if callable(self.connect) else {"connect": self.connect}
-        for field, value in {"trainer": self.trainer, **lazy}.items():
-            if not isinstance(value, str) or not _REFERENCE.fullmatch(value):
-                raise SessionError(f"TrainerAdapter({field}={value!r}): write 'module:name'")
+        _check_fields(self, "trainer")
         if not isinstance(self.method, str) or not self.method.isidentifier():
             raise SessionError(f"TrainerAdapter(method={self.method!r}): give the method's name")
         if not (self.accepts is None or callable(self.accepts)):
             raise SessionError(f"TrainerAdapter(accepts={self.accepts!r}): give a function")
-        if isinstance(self.versions, str):
-            raise SessionError(f"TrainerAdapter(versions={self.versions!r}): give a list")
-        for requirement in self.versions:
-            parse_requirement(requirement)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FunctionAdapter:
+    """Declares an adapter for a function that trains.  It is named like a :class:`TrainerAdapter`.
+
+    Attributes:
+        function: ``"module:name"``, with the module that defines it.  ftrain does not import that,
+            and it can't be the program itself.
+        connect: as for a trainer, but called as ``connect(attachment)``.  The ``run`` that it
+            returns is called in place of the function, and gets that first.
+        versions: as for a trainer.
+    """
+
+    function: str
+    connect: str | Callable[[Attachment], Callable[..., Any]]
+    versions: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        _check_fields(self, "function")
+
+
+AnyAdapter = TrainerAdapter | FunctionAdapter
+
+
+def _check_fields(adapter: AnyAdapter, target: str) -> None:
+    kind = type(adapter).__name__
+    for field in (target,) if callable(adapter.connect) else (target, "connect"):
+        if not isinstance(value := getattr(adapter, field), str) or not _REFERENCE.fullmatch(value):
+            raise SessionError(f"{kind}({field}={value!r}): write 'module:name'")
+    if isinstance(adapter.versions, str):
+        raise SessionError(f"{kind}(versions={adapter.versions!r}): give a list")
+    for requirement in adapter.versions:
+        parse_requirement(requirement)
+
+
+def target_of(adapter: AnyAdapter) -> str:
+    """The ``"module:name"`` of its class or function."""
+    return adapter.function if isinstance(adapter, FunctionAdapter) else adapter.trainer
 
 
 def trainer_classes(adapter: TrainerAdapter) -> list[type]:

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import importlib
+import inspect
+import sys
 from collections.abc import Iterable
 from functools import cache
 from typing import TYPE_CHECKING
 
-from ftrain.runtime.integrations.interface import TrainerAdapter, trainer_classes
+from ftrain.runtime.framework_packages import PACKAGES
+from ftrain.runtime.integrations.interface import (
+    AnyAdapter,
+    FunctionAdapter,
+    TrainerAdapter,
+    trainer_classes,
+)
 from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.integrations.versions import requirement
 
@@ -16,7 +25,7 @@ if TYPE_CHECKING:
 GROUP = "ftrain.adapters"
 
 # Not entry points: those are missing from a checkout until it is installed again.
-BUILT_IN = (
+BUILT_IN: tuple[AnyAdapter, ...] = (
     TrainerAdapter(
         trainer="transformers.trainer:Trainer",
         method="train",
@@ -38,11 +47,12 @@ BUILT_IN = (
         connect="ftrain.runtime.integrations.torchtitan:TitanAdapter",
         versions=[requirement("torchtitan")],
     ),
+    *(importlib.import_module(package).ADAPTER for package in PACKAGES.values()),
 )
 
 
 @cache
-def all_adapters() -> tuple[TrainerAdapter, ...]:
+def all_adapters() -> tuple[AnyAdapter, ...]:
     """Those of the entry points, then the built-in ones.  Warns of entry points that are broken."""
     found = []
     for point in _entry_points():
@@ -51,7 +61,7 @@ def all_adapters() -> tuple[TrainerAdapter, ...]:
             problem = f"it is a {type(adapter).__name__}, not a ftrain.adapters.TrainerAdapter"
         except (Exception, SystemExit) as error:  # an import runs anybody's code
             adapter, problem = None, f"{type(error).__name__}: {error}"
-        if isinstance(adapter, TrainerAdapter):
+        if isinstance(adapter, AnyAdapter):
             found.append(adapter)
         else:
             package = point.dist.name if point.dist else "its package"
@@ -76,7 +86,19 @@ def _entry_points() -> list[EntryPoint]:
     return [points[key] for key in sorted(points)]
 
 
-def adapter_for(kind: type, adapters: Iterable[TrainerAdapter]) -> TrainerAdapter | None:
+def adapter_for(kind: type, adapters: Iterable[AnyAdapter]) -> TrainerAdapter | None:
     """The first adapter for the nearest of this class's bases that has one."""
-    classes = [(base, adapter) for adapter in adapters for base in trainer_classes(adapter)]
+    trainers = (one for one in adapters if isinstance(one, TrainerAdapter))
+    classes = [(base, adapter) for adapter in trainers for base in trainer_classes(adapter)]
     return next((adapter for one in kind.__mro__ for base, adapter in classes if base is one), None)
+
+
+def function_adapter(function: object, adapters: Iterable[AnyAdapter]) -> FunctionAdapter | None:
+    """The first adapter for this function, which may have decorators."""
+    for adapter in adapters:
+        if isinstance(adapter, FunctionAdapter) and inspect.isfunction(function):
+            module, _, name = adapter.function.partition(":")
+            known = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+            if known is not None and inspect.unwrap(known) is inspect.unwrap(function):
+                return adapter
+    return None

@@ -25,6 +25,7 @@ def describe(model: torch.nn.Module, *, pretrained: bool) -> dict[str, Any]:
     ``tied``: the first name of each tensor that has further ones, by those.  ``shapes``: of the
     parameters that ZeRO-3 stores flattened.  ``pretrained``, if asked for: each Transformers or
     PEFT model in it, by the prefix of its tensors' names.  ``refused``: why it can't be exported.
+    ``parts``, from a :class:`ModelPart`: where the saved tensors lie in whole ones of other names.
     """
     if is_flattened([model]):
         return {"refused": {"reason": "it was trained with FSDP version 1"}}
@@ -36,8 +37,11 @@ def describe(model: torch.nn.Module, *, pretrained: bool) -> dict[str, Any]:
             tied[name] = first[id(tensor)]
         elif hasattr(tensor, "ds_shape"):
             shapes[name] = tuple(tensor.ds_shape)
-    whole = model.whole_model() if isinstance(model, ModelPart) else model
-    return {"tied": tied, "shapes": shapes, "pretrained": _pretrained(whole) if pretrained else {}}
+    whole, further = model, {}
+    if isinstance(model, ModelPart):
+        whole, further = model.whole_model(), model.description()
+    files = _pretrained(whole) if pretrained else {}
+    return {"tied": tied, "shapes": shapes, "pretrained": files, **further}
 
 
 def state_dict_name(name: str) -> str:

@@ -7,9 +7,10 @@ parameter groups and step counts are in the small state.  Put together, they are
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from math import prod
 from typing import Any
 
 import torch
@@ -19,12 +20,13 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import UsageError
+from ftrain.runtime.interop.parts import Part, Source, assembled, whole_tensors
 from ftrain.runtime.interop.whole import WholeVersion
 from ftrain.runtime.restore.imported import IMPORTED
 from ftrain.runtime.restore.released_names import renamed_state
 from ftrain.runtime.state.modules import current_name
 from ftrain.runtime.state.nested import exported
-from ftrain.runtime.state.sharding import ranks_of
+from ftrain.runtime.state.sharding import PartPlace, ranks_of
 
 DCP = "dcp"  # the key of the small state of a version that torch's DCP saved (runtime/dcp.py)
 
@@ -38,8 +40,11 @@ class Item:
     path: Path
     tensor: SavedTensor | None = None
     value: Any = None
-    unflattened: tuple[int, ...] | None = None  # the shape of a tensor that ZeRO saved flat
+    unflattened: tuple[int, ...] | None = (
+        None  # the shape of a tensor that was saved flat or in parts
+    )
     tied_to: str = ""  # the name of the model's item that this is another name for
+    parts: tuple[Part, ...] = ()  # in place of ``tensor``: it is put together from these
 
     @property
     def name(self) -> str:
@@ -49,12 +54,13 @@ class Item:
     @property
     def is_tensor(self) -> bool:
         """Whether the value is a tensor."""
-        return self.tensor is not None or isinstance(self.value, torch.Tensor)
+        return bool(self.tensor or self.parts) or isinstance(self.value, torch.Tensor)
 
     @property
     def dtype(self) -> str:
         """Of a tensor: the type of its elements, without torch's prefix."""
-        return self.tensor.dtype if self.tensor else str(self.value.dtype).removeprefix("torch.")
+        source = self.parts[0].source if self.parts else self.tensor or self.value
+        return str(source.dtype).removeprefix("torch.")
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -66,7 +72,8 @@ class Item:
     @property
     def nbytes(self) -> int:
         """Of a tensor: size of its elements."""
-        return self.tensor.nbytes if self.tensor else self.value.numel() * self.value.element_size()
+        size: int = getattr(torch, self.dtype).itemsize
+        return prod(self.shape) * size
 
 
 def model_items(version: WholeVersion, model: str = "") -> list[Item]:
@@ -90,6 +97,9 @@ def model_items(version: WholeVersion, model: str = "") -> list[Item]:
             f"{chosen} can't be exported, because {refused['reason']}: save it from the script, "
             "or use the trainer's own checkpoint"
         )
+    if "parts" in described:
+        found = whole_tensors(_model_parts(version, chosen))
+        return [Item((name,), unflattened=shape, parts=parts) for name, shape, parts in found]
     items: dict[str, Item] = {}
     for tensor in version.tensors:
         if tensor.name.startswith(f"{chosen}/"):
@@ -125,6 +135,17 @@ def all_items(version: WholeVersion) -> list[Item]:
     for model in models:
         items += [replace(item, path=(model, *item.path)) for item in model_items(version, model)]
     shapes = {"/".join(map(str, item.path)): item.shape for item in items}
+    places = {
+        f"{model}/{name}": [(_fqn(f"{model}/{key}", models, main), *rest) for key, *rest in parts]
+        for model in models
+        for name, parts in description_of(version, model).get("parts", {}).items()
+    }
+
+    def fqns(*saved: str) -> list[str]:
+        """A parameter that was saved in parts has the names of the whole tensors."""
+        parts = (places.get(name) or [(_fqn(name, models, main),)] for name in saved)
+        return list(dict.fromkeys(part[0] for some in parts for part in some))
+
     partitioned: set[str] = set()
     numbers: dict[str, dict[str, Any]] = {}
     optimizers: dict[str, list[dict[str, Any]]] = {}
@@ -134,28 +155,59 @@ def all_items(version: WholeVersion) -> list[Item]:
         partitioned.update(layouts)
         for optimizer, groups in state["groups"].items():
             members = (layouts.get(optimizer) or decode_tree(state["layout"])[optimizer])["groups"]
-            names = [[_fqn(inner, models, main) for inner in group] for group in members]
+            names = [fqns(*group) for group in members]
             _merge_groups(optimizers.setdefault(optimizer, []), groups, names)
     for optimizer, groups in optimizers.items():
         prefix = f"{optimizer}/"
+        in_parts: dict[str, list[Any]] = {}
+        found: dict[Path, Item] = {}
         for tensor in _merge_equal(version, prefix):
             if not _is_parameter(tensor.name, models):
                 inner, _, key = current_name(tensor.label).removeprefix(prefix).rpartition("/")
+                if inner in places and tensor.shape:
+                    in_parts.setdefault(key.partition("@")[0], []).append((tensor, places[inner]))
+                    continue
                 shape = shapes[inner] if optimizer in partitioned else None
-                place = (optimizer, "state", _fqn(inner, models, main), key)
-                items.append(Item(place, tensor, unflattened=shape))
-        for path, values in numbers.items():
-            if path.startswith(prefix):
-                fqn = _fqn(path.removeprefix(prefix), models, main)
-                items += [
-                    Item((optimizer, "state", fqn, key), value=rest)
-                    for key, value in values.items()
-                    if (rest := exported(value)) is not None or value is None
-                ]
-        for number, group in enumerate(groups):
-            at = (optimizer, "param_groups", number)
-            items += [Item((*at, key), value=value) for key, value in group.items()]
+                for at in ((optimizer, "state", fqn, key) for fqn in fqns(inner)):
+                    found.setdefault(at, Item(at, tensor, unflattened=shape))
+        items += found.values()
+        items += [
+            Item((optimizer, "state", fqn, key), unflattened=shape, parts=parts)
+            for key, saved in in_parts.items()
+            for fqn, shape, parts in whole_tensors(saved)
+        ]
+        items += _values_of(optimizer, groups, numbers, fqns)
     return items
+
+
+def _values_of(
+    optimizer: str,
+    groups: Sequence[Mapping[str, Any]],
+    numbers: Mapping[str, Mapping[str, Any]],
+    fqns: Callable[[str], list[str]],
+) -> Iterator[Item]:
+    """What an optimizer has besides its tensors."""
+    own = (path for path in numbers if path.startswith(f"{optimizer}/"))
+    by_name = {fqn: numbers[path] for path in own for fqn in fqns(path.partition("/")[2])}
+    for fqn, values in by_name.items():
+        for key, value in values.items():
+            if (rest := exported(value)) is not None or value is None:
+                yield Item((optimizer, "state", fqn, key), value=rest)
+    for number, group in enumerate(groups):
+        for key, value in group.items():
+            yield Item((optimizer, "param_groups", number, key), value=value)
+
+
+def _model_parts(version: WholeVersion, model: str) -> Iterator[tuple[Source, list[PartPlace]]]:
+    """Each rank's parameters and buffers, with their places in the whole tensors."""
+    saved = {tensor.name: tensor for tensor in reversed(version.tensors)}
+    seen: set[bytes] = set()
+    for state in _states(version):
+        if (encoded := state["descriptions"]) not in seen:  # replicas have the same
+            seen.add(encoded)
+            for name, places in decode_tree(encoded)[model]["parts"].items():
+                if places:
+                    yield saved.get(f"{model}/{name}") or state["buffers"][model][name], places
 
 
 def _merge_equal(version: WholeVersion, prefix: str) -> Iterator[SavedTensor]:
@@ -202,9 +254,12 @@ def each(version: WholeVersion, items: Sequence[Item]) -> Iterator[tuple[Item, t
     Each has a storage of its own, of just its elements; what it holds is gone when the next one is
     asked for.
     """
-    stored = version.read(item.tensor for item in items if item.tensor is not None)
+    sources = (one for item in items for one in (item.tensor, *(p.source for p in item.parts)))
+    stored = version.read(one for one in sources if isinstance(one, SavedTensor))
     for item in items:
-        if item.tensor is not None:
+        if item.parts:
+            yield item, assembled(item.shape, item.dtype, item.parts, stored)
+        elif item.tensor is not None:
             yield item, next(stored).view(item.shape)
         elif item.is_tensor:
             yield item, item.value.contiguous().clone()
@@ -232,15 +287,15 @@ def _states(version: WholeVersion) -> Iterator[dict[str, Any]]:
 
 
 def _partitioned_optimizers(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The layout of each DeepSpeed optimizer, and its step counts by parameter."""
-    if "deepspeed" not in state:
+    """The layout of each optimizer with master weights, and its step counts by parameter."""
+    if not (found := state.get("deepspeed") or state.get("partitioned")):
         return {}, {}
-    layouts = decode_tree(state["deepspeed"]["layout"])
+    layouts = decode_tree(found["layout"])
     numbers = {
         f"{optimizer}/{name}": {
             key: one for key, one in values.items() if not getattr(one, "ndim", 0)
         }
-        for optimizer, saved in state["deepspeed"]["values"].items()
+        for optimizer, saved in found["values"].items()
         for partition, values in zip(layouts[optimizer]["partitions"], saved, strict=True)
         for name in partition["params"]
     }

@@ -13,7 +13,6 @@ import torch
 
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import StateError
-from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.modules import buffers_of, plain_name
 from ftrain.runtime.state.sharding import ModelPart, key_of, local_part
 from ftrain.runtime.state.training_state import TrainingState
@@ -53,10 +52,10 @@ def take_model(
             f"the checkpoint was imported as {name!r}, this script registers "
             f"{sorted(state.models)}: import it again with --model"
         )
-    if is_flattened([module]):
+    if where := state.import_obstacle(name):
         raise StateError(
-            "imported weights can't be loaded under FSDP version 1: load them in the script, and "
-            "use a new run directory"
+            f"imported weights can't be loaded {where}: load them in the script, and use a new run "
+            "directory"
         )
     aliases: dict[int, list[str]] = {}
     for inner, parameter in module.named_parameters(remove_duplicate=False):

@@ -457,6 +457,8 @@ def restore(
         restoration.own = own
         return [{**one, "state": renamed_state(one["state"])} for one in found]
 
+    read = partial(restoration.small, device=state.device)
+    small = state.counterpart(small, read, restoration.world_size)
     small["state"] = renamed_state(small["state"])
     stage, resized = StageState.of(state), restoration.world_size != state.world_size
     if resized and is_flattened(state.models.values()):

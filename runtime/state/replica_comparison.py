@@ -13,6 +13,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Sequence
+from itertools import product
 from typing import Any
 
 import torch.distributed as dist
@@ -58,25 +59,24 @@ class ReplicaObserver(StepObserver):
     def before_snapshot(self) -> None:
         """Compare, if this is one of the run's first updates."""
         lifecycle, training = self._lifecycle, self._run.training
-        if training.comparisons >= _COMPARISONS or not self._run.ddp.modules:
+        if training.comparisons >= _COMPARISONS:
             return
         # Replica groups exchange their state, so all must store it in the same way.
         if lifecycle.strategy.connected or not (lifecycle.stepped and lifecycle.in_lockstep):
             return
-        module = self._run.ddp.modules[0]
-        ranks = dist.get_process_group_ranks(module.process_group)
-        if len(ranks) == 1 or declared_replicated(module) is not None:
+        group, shares = self._compared()
+        if group is None:
             return
         training.comparisons += 1
         epoch = self._generation.backend.epoch
         _made[epoch] += 1
         prefix = f"ftrain/replicas/{epoch}/{_made[epoch]}"
         with lifecycle.in_phase(Phase.UNTRACKED):
-            digests = [start_digest(part) for part in training.shared_with(key_of(ranks))]
+            digests = [start_digest(part) for one in shares for part in training.shared_with(one)]
             for arrived, _ in digests:
                 arrived.synchronize()
-            store = current_group(module.process_group).get_group_store()
-            found = compare(store, prefix, len(ranks), [result() for _, result in digests])
+            store, results = current_group(group).get_group_store(), [get() for _, get in digests]
+            found = compare(store, prefix, group.size(), results, shares=shares)
         if found > training.unequal:
             training.set_unequal(found)
             lifecycle.warn(
@@ -85,19 +85,35 @@ class ReplicaObserver(StepObserver):
                 "after backward, updates under no_sync() and per-rank hyperparameters"
             )
 
+    def _compared(self) -> tuple[Any, Sequence[str]]:
+        """The process group that comes to one verdict, and this rank's sets of replicas in it."""
+        if (shares := self._run.training.compared_shares()) is not None:
+            return dist.group.WORLD, shares
+        for module in self._run.ddp.modules[:1]:
+            ranks = dist.get_process_group_ranks(module.process_group)
+            if len(ranks) > 1 and declared_replicated(module) is None:
+                return module.process_group, [key_of(ranks)]
+        return None, ()
+
 
 def compare(
-    store: Any, prefix: str, ranks: int, digests: Sequence[int], timeout_s: float = _TIMEOUT_S
+    store: Any,
+    prefix: str,
+    ranks: int,
+    digests: Sequence[int],
+    timeout_s: float = _TIMEOUT_S,
+    shares: Sequence[str] = ("",),
 ) -> Unequal:
-    """What differs, given each rank's digests of its parameters and its optimizer state.
+    """What differs, given each rank's digests of its parameters and its optimizer state, in turn
+    for each of its ``shares``.
 
     The first verdict in the store counts, so a rank that comes too late gets the same one.
     """
     key = f"{prefix}/verdict"
     try:
         votes = 1
-        for number, digest in enumerate(digests, 1):
-            first = store.compare_set(f"{prefix}/digest{number}", "", str(digest))
+        for (share, number), digest in zip(product(shares, (1, 2)), digests, strict=True):
+            first = store.compare_set(f"{prefix}/{share}/digest{number}", "", str(digest))
             votes |= (int(first) != digest) << (number * _BITS)
         total = store.add(f"{prefix}/votes", votes)
         count, parameters, state = ((total >> n * _BITS) % 2**_BITS for n in range(3))

@@ -147,7 +147,8 @@ class RunState:
             if rank == 0:
                 note(telling(small[IMPORTED]))
             return
-        self._load_own(small, None if rank < small["world"][1] else rank)
+        is_new = rank >= small["world"][1] and self.training.derives_random_state
+        self._load_own(small, rank if is_new else None)
         same_ranks = small["world"] == [rank, self.training.world_size]
 
         self._note_differences(small)

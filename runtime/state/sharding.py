@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
 DECLARATION = "state_is_replicated"  # of an optimizer or DDP module: it overrides ftrain's rules
+# Of a part: the whole tensor's name and shape, the part's origin in that, its first element in the
+# rank's tensor, and its shape.
+PartPlace = tuple[str, list[int], list[int], int, list[int]]
 _PLAIN = frozenset({torch.Tensor, torch.nn.Parameter})
 
 
@@ -54,6 +57,10 @@ class ModelPart(torch.nn.Module, ABC):
     def whole_model(self) -> torch.nn.Module:
         """The module whose class and configuration an export describes."""
         return self
+
+    def description(self) -> dict[str, Any]:
+        """Further entries for exports; see runtime/interop/description.py."""
+        return {}
 
     @abstractmethod
     def held_elsewhere(self, name: str) -> bool:

@@ -80,6 +80,8 @@ class TrainingState:
     objects without state.
     """
 
+    derives_random_state = True  # a rank that a resize adds gets RNG state that no other has
+
     def __init__(
         self,
         models: Mapping[str, torch.nn.Module],
@@ -133,6 +135,15 @@ class TrainingState:
     def device(self) -> torch.device:
         """The device of the first parameter that is not on the CPU, or else the CPU."""
         return next((p.device for p in self._parameters if not p.is_cpu), torch.device("cpu"))
+
+    @property
+    def data_place(self) -> tuple[int, int]:
+        """This rank's number among those that read different data, and how many they are."""
+        return self.rank, self.world_size
+
+    def wrappers(self) -> list[Any]:
+        """A framework's objects that a restore sets through the registered ones."""
+        return []
 
     def hookable(self) -> list[torch.optim.Optimizer]:
         """The optimizers to put step hooks on.  A wrapper that did not call ``Optimizer.__init__``
@@ -291,6 +302,10 @@ class TrainingState:
         """Copy the tensors that the newest small tree refers to, for :meth:`reload_small`."""
         return self._extraction.keep()
 
+    def compared_shares(self) -> list[str] | None:
+        """The sets of replicas that all ranks compare, this rank's of them; None: only DDP's."""
+        return None
+
     def shared_with(self, ranks: str) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         """The trainable parameters and the optimizer state that are stored once for ``ranks``."""
         layout, parameters = self.layout(), self.named_parameters()
@@ -331,6 +346,10 @@ class TrainingState:
             if is_zero(optimizer):
                 return f"{name} is a {type(optimizer).__name__}"
         return ""
+
+    def import_obstacle(self, model: str) -> str:
+        """Where imported weights can't be loaded, if that holds for this model; else ""."""
+        return "under FSDP version 1" if is_flattened([self.models[model]]) else ""
 
     def _inline_bytes(self, name: str) -> float:
         if name in self.objects and self._keeps_tensors(self.objects[name]):
@@ -454,6 +473,13 @@ class TrainingState:
 
     # ---- restore
 
+    def counterpart(
+        self, small: dict[str, Any], read: Callable[[int], dict[str, Any]], ranks: int
+    ) -> dict[str, Any]:
+        """The small state to continue from: ``small``, which is that of this rank's number, or
+        what ``read`` gives for another of the saved ``ranks``."""
+        return small
+
     def load_small(self, small: Mapping[str, Any], *, from_peer: bool = False) -> None:
         """Load the small tree, and create the optimizers' state tensors.  The caller then fills
         :meth:`unfilled` and calls :meth:`finish_load`.
@@ -574,7 +600,10 @@ class TrainingState:
         self._entries = insertion.insert(small["state_dict"])
         self.finish_load()
 
-    # ---- how parameters are stored; DeepSpeed's are stored another way
+    # ---- how parameters are stored; a framework's may be stored another way
+
+    def _path(self, model: str, inner: str, parameter: torch.Tensor) -> str:
+        return f"{model}/{plain_name(inner)}"
 
     def _find_holdings(self) -> dict[int, Holding]:
         differs = self.unequal is Unequal.PARAMETERS
@@ -646,7 +675,7 @@ class TrainingState:
             paths: set[str] = set()
             for inner, parameter in model.named_parameters():
                 if first or not sharded or id(parameter) in missing:
-                    path = f"{name}/{plain_name(inner)}"
+                    path = self._path(name, inner, parameter)
                     if path in paths:
                         raise SessionError(
                             f"two parameters are called {path} once the names of wrappers are left "

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from ftrain.runtime.framework_packages import PACKAGES
 from ftrain.runtime.state.fsdp1 import is_gathered_weight
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import local_variables, script_frames
@@ -35,7 +36,7 @@ from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, is_atom
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
 _FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning"}
-_FRAMEWORKS |= {"lightning_fabric", *sys.stdlib_module_names}
+_FRAMEWORKS |= {"lightning_fabric", *PACKAGES, *sys.stdlib_module_names}
 _TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
 _ITEMS_MAX = 256  # of one container of registered objects
 _DATA_ITEMS_MAX = 32  # of one container in the data
@@ -240,7 +241,7 @@ def _saved(run: RunState, layers: list[Module]) -> set[int]:
     for optimizer in training.optimizers.values():
         held = attributes(optimizer)
         found += [optimizer, held.get("state"), *_each([held.get("param_groups")])]
-    found += _each(training.objects.values())
+    found += [*_each(training.objects.values()), *training.wrappers()]
     for one in [*training.models.values(), *training.objects.values()]:  # such as an engine's
         if not own_classes(type(one)):
             parts = (part for part in attributes(one).values() if not is_atom(part))

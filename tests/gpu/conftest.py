@@ -12,7 +12,12 @@ HERE = Path(__file__).parent
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
 HELPER_FOLDERS = ("launch", "checkpoint", "runtime")
 # These files take about a minute or more. They start first, so that no worker is left with one.
-LONG_FILES = ("test_gpu_diagnosis", "test_resume_torch", "test_gpu_accelerate_launch")
+LONG_FILES = (
+    "test_megatron",
+    "test_gpu_diagnosis",
+    "test_resume_torch",
+    "test_gpu_accelerate_launch",
+)
 LONG_FILES += ("test_torchtitan", "test_resume_deepspeed", "test_resume_strategies")
 LONG_FILES += ("test_gpu_failures", "test_gpu_idle_hangs", "test_gpu_survivors")
 # One warm image serves all tests of frameworks. It has what their ranks would import on first use.

@@ -10,7 +10,7 @@ from acme_package import install_acme, install_entry_point
 from framework_runs import FRAMEWORKS
 
 import ftrain
-from ftrain.adapters import TrainerAdapter
+from ftrain.adapters import FunctionAdapter, Patches, TrainerAdapter
 from ftrain.runtime.integrations import attach, automatic, notices
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
 from ftrain.runtime.integrations.versions import check_version
@@ -139,6 +139,54 @@ def test_an_object_that_the_adapter_does_not_accept_is_left_alone(monkeypatch, c
     assert "not attached" not in capsys.readouterr().err
     with pytest.raises(ftrain.SessionError, match="does not accept this Engine"):
         ftrain.attach(Engine(False))
+
+
+@pytest.fixture
+def loops(monkeypatch):
+    """A module with a training function, its package, and the adapter's watch, not yet begun."""
+    module, package = ModuleType("loops.inner"), ModuleType("loops")
+    module.train = package.run = lambda steps: f"{steps} steps"
+    for one in (module, package):
+        monkeypatch.setitem(sys.modules, one.__name__, one)
+
+    def connect(attachment):
+        calls = []
+        return lambda train, steps: calls.append(steps) or f"{train(steps)}, call {len(calls)}"
+
+    adapter = FunctionAdapter(function="loops.inner:train", connect=connect)
+    for user in (attach, automatic):
+        monkeypatch.setattr(user, "all_adapters", lambda: [adapter])
+    monkeypatch.setattr(attach, "_first", "")
+    monkeypatch.setattr(attach, "_functions", set())
+    monkeypatch.setattr(automatic, "has_session", lambda: False)
+    with Patches() as patches:
+        monkeypatch.setattr(automatic, "_patches", patches)
+        yield module, package, lambda: automatic._watch_function(adapter, module)
+
+
+def test_a_function_is_attached_under_each_of_its_names(loops):
+    module, package, watch = loops
+    watch()
+    assert [package.run(3), module.train(4)] == ["3 steps, call 1", "4 steps, call 2"]
+
+
+def test_a_function_that_the_script_attaches_is_attached_once(loops, capsys):
+    _, package, watch = loops
+    watch()
+    assert ftrain.attach(package.run)(3) == "3 steps, call 1"
+    assert not capsys.readouterr().err
+    with pytest.raises(ftrain.SessionError, match=r"called twice for train\(\)"):
+        ftrain.attach(package.run)
+    with pytest.raises(ftrain.SessionError, match="has an adapter"):
+        ftrain.attach(lambda steps: None)
+
+
+def test_a_function_after_a_session_is_left_alone(loops, monkeypatch, capsys):
+    module, _, watch = loops
+    monkeypatch.setattr(automatic, "has_session", lambda: True)
+    watch()
+    assert module.train(3) == "3 steps"
+    assert "train() is not attached, because this process already" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,8 @@ from ftrain.runtime.features import catalog as private
 
 ROOT = Path(__file__).parents[2]
 # Of Python, NumPy, Hydra and transformers.  The adapters' frameworks have a version check.
-NOT_TORCH = ("config", "integrations", "libraries", "trackers")  # they deal with other packages
+# They deal with other packages.
+NOT_TORCH = ("config", "integrations", "libraries", "megatron", "trackers")
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_undone _get_layout
     _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module

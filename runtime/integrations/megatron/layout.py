@@ -1,0 +1,226 @@
+"""A rank's model chunks: which part of the model they are, and which ranks have the same part.
+
+Replicas are the ranks of a parameter's data-parallel group.  Megatron's copies on other tensor and
+pipeline ranks, such as of norms and tied embeddings, are updated separately and may drift apart.
+So a tensor's name has the rank's position, which another data-parallel size does not change.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from math import prod
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ftrain.comms.errors import SessionError, StateError
+from ftrain.runtime.integrations.megatron import is_a
+from ftrain.runtime.state.modules import buffers_of, plain_name
+from ftrain.runtime.state.sharding import ModelPart, PartPlace, is_dtensor
+from ftrain.runtime.state.tensor_parts import is_wrapper
+
+OTHER_LAYOUT = (
+    "launch with the saved layout, in which only the data-parallel size may change. For another "
+    "one, have that launch write Megatron's own checkpoint (--save DIR --exit-interval 1 "
+    "--dist-ckpt-optim-fully-reshardable), and start from it with --load DIR and a new --run-dir"
+)
+_DIMENSIONS = {
+    "tp": "tensor-parallel size",
+    "pp": "pipeline-parallel size",
+    "cp": "context-parallel size",
+    "ep": "expert-parallel size",
+    "expt_tp": "expert tensor-parallel size",
+}
+_CHUNKS = "number of model chunks"
+
+
+def unsupported(what: str, remedy: str) -> SessionError:
+    """The error for a setting of Megatron's whose state ftrain can't save."""
+    return SessionError(f"ftrain does not support Megatron with {what}: {remedy}")
+
+
+def unwrapped(model: Any) -> Any:
+    """The module inside Megatron's data-parallel and precision wrappers."""
+    while is_a(model, "_BaseDataParallel") or is_a(model, "Float16Module"):
+        model = model.module
+    return model
+
+
+class ModelChunks(ModelPart):
+    """One model's chunks on this rank, without their wrappers."""
+
+    def __init__(self, chunks: Sequence[Any]) -> None:
+        super().__init__()
+        for chunk in chunks:
+            _require_supported(chunk)
+        self.chunks = torch.nn.ModuleList(map(unwrapped, chunks))
+        self.wrappers = [chunk for chunk in chunks if is_a(chunk, "DistributedDataParallel")]
+        self.replicas_differ = False  # as a comparison has found
+        groups, self._rank = _groups_of(self.chunks[0]), dist.get_rank()
+        sizes = {key: getattr(groups, key).size() for key in _DIMENSIONS}
+        self.sizes = {_DIMENSIONS[key]: sizes[key] for key in sizes} | {_CHUNKS: len(chunks)}
+        self.position = {key: getattr(groups, key).rank() for key in _DIMENSIONS}
+        self.stages = sizes["pp"]
+        self.data_place = groups.dp.rank(), groups.dp.size()
+        self.dense_ranks = dist.get_process_group_ranks(groups.dp_cp)
+        self.expert_ranks = dist.get_process_group_ranks(groups.expt_dp)
+        if len(self.dense_ranks) * sizes["tp"] * sizes["pp"] != dist.get_world_size():
+            raise unsupported(
+                "weight rematerialization (GTP), or modules on separate sets of ranks",
+                "divide the ranks by data, tensor, pipeline, context and expert parallelism only",
+            )
+        self._dense, self._expert = (
+            [f"{key}={self.position[key]}" for key in keys if sizes[key] > 1]
+            for keys in (("pp", "tp"), ("pp", "ep", "expt_tp"))
+        )
+        self.reduced = {id(p) for one in self.wrappers for p in one.params_with_grad}
+        self._own = {id(p) for p in self.parameters() if p.requires_grad} - self.reduced
+        self._gathered_late = {id(p) for one in self.overlapped for p in one.params_with_grad}
+        self.names: dict[int, str] = {}  # of the parameters in a snapshot, by id
+        self._parts: dict[str, list[PartPlace]] = {}
+        self._problem = ""  # why an export can't have whole tensors
+        self._read_sharding(groups.dp_cp)
+
+    @property
+    def overlapped(self) -> list[Any]:
+        """The wrappers that gather updated parameters only during the next forward pass."""
+        return [one for one in self.wrappers if one.ddp_config.overlap_param_gather]
+
+    def is_gathered_late(self, parameter: torch.Tensor) -> bool:
+        """Whether only the optimizer's slice of it is up to date between two steps."""
+        return id(parameter) in self._gathered_late
+
+    def is_own(self, parameter: torch.Tensor) -> bool:
+        """Whether it is trained outside Megatron's DDP, so that nothing keeps replicas equal."""
+        return id(parameter) in self._own
+
+    def replicas(self, parameter: torch.Tensor) -> list[int]:
+        """The ranks that have this part of the model."""
+        if self.is_own(parameter):
+            return [self._rank]
+        return self.expert_ranks if _is_expert(parameter) else self.dense_ranks
+
+    def holders(self) -> Iterable[tuple[torch.Tensor, Collection[int]]]:
+        """See :meth:`ModelPart.holders`."""
+        for parameter in self.parameters():
+            alone = self.replicas_differ or self.is_gathered_late(parameter)
+            yield parameter, [self._rank] if alone else self.replicas(parameter)
+
+    def held_elsewhere(self, name: str) -> bool:
+        """See :meth:`ModelPart.held_elsewhere`."""
+        return name not in self._parts
+
+    def description(self) -> dict[str, Any]:
+        """See :meth:`ModelPart.description`."""
+        return {"refused": {"reason": self._problem}} if self._problem else {"parts": self._parts}
+
+    def record(self) -> dict[str, Any]:
+        """What :meth:`require_fit` compares."""
+        shapes = {self.names[id(p)]: list(p.shape) for p in self.parameters()}
+        return {"sizes": self.sizes, "position": self.position, "shapes": shapes}
+
+    def require_sizes(self, saved: dict[str, Any]) -> None:
+        """Raise StateError unless a saved rank's :meth:`record` has this model parallelism."""
+        changes = [
+            f"the {name} is {size} here and {saved['sizes'][name]} in the saved run"
+            for name, size in self.sizes.items()
+            if size != saved["sizes"][name]
+        ]
+        if changes:
+            raise StateError(f"{'; '.join(changes)}: {OTHER_LAYOUT}")
+
+    def require_fit(self, saved: dict[str, Any]) -> None:
+        """Raise StateError unless the saved rank had the same part of the same model."""
+        self.require_sizes(saved)
+        mine, theirs = self.record()["shapes"], saved["shapes"]
+        for name in sorted(mine.keys() | theirs.keys()):
+            if mine.get(name) != theirs.get(name):
+                raise StateError(
+                    f"on rank {self._rank}, {name} is {mine.get(name, 'missing')} here and "
+                    f"{theirs.get(name, 'missing')} in the saved run. Another model needs another "
+                    f"run directory. If the layers have moved between the stages, {OTHER_LAYOUT}"
+                )
+
+    def _read_sharding(self, group: Any) -> None:
+        """Name each parameter by its key in ``sharded_state_dict``, and find its parts."""
+        entries: dict[int, Any] = {}
+        for chunk in self.chunks:
+            try:  # with a key for each layer: all of them in one tensor may not fit into memory
+                metadata = {"dp_cp_group": group, "non_homogeneous_layers": True}
+                found = _leaves(chunk.sharded_state_dict(metadata=metadata))  # type: ignore[operator]
+                entries |= {one.data.data_ptr(): one for one in found if _has_tensor(one)}
+            except Exception as error:  # a model with checkpoints of the older format trains too
+                self._problem = f"its sharded_state_dict() raises {type(error).__name__}: {error}"
+        for local, parameter in self.named_parameters():
+            parts = self._parts_of(local, parameter, entries)
+            position = self._expert if _is_expert(parameter) else self._dense
+            name = _name(plain_name(local), position)
+            if parts:  # several experts have one key
+                key, _, origin, _, shape = parts[0]
+                expert = list(map(str, origin[: len(shape) - parameter.dim()]))
+                if (sharded := _name(plain_name(key), [*expert, *position])) not in self._parts:
+                    name = sharded
+            self.names[id(parameter)], self._parts[name] = name, parts
+        for local, buffer in buffers_of(self.named_modules()):
+            self._parts[local] = self._parts_of(local, buffer, entries)
+
+    def _parts_of(
+        self, name: str, tensor: torch.Tensor, entries: dict[int, Any]
+    ) -> list[PartPlace]:
+        """A gated layer's weight has two, which lie apart in the whole tensor."""
+        entry, parts = entries.get(tensor.data_ptr()), []
+        for one in _leaves(entry.build() if is_a(entry, "ShardedTensorFactory") else entry):  # type: ignore[union-attr]
+            if is_a(one, "ShardedTensor") and one.data.is_contiguous():
+                start = (one.data.data_ptr() - tensor.data_ptr()) // tensor.element_size()
+                shape = [*[1] * one.prepend_axis_num, *one.local_shape]
+                whole, origin = list(map(int, one.global_shape)), list(map(int, one.global_offset))
+                if 0 <= start <= tensor.numel() - prod(shape):
+                    parts.append((one.key, whole, origin, start, shape))
+        if sum(prod(part[-1]) for part in parts) == tensor.numel():
+            return parts
+        self._problem = self._problem or f"sharded_state_dict() rearranges or leaves out {name}"
+        return []
+
+
+def _name(key: str, position: Sequence[str]) -> str:
+    return f"{key}[{','.join(position)}]" if position else key
+
+
+def _is_expert(parameter: torch.Tensor) -> bool:
+    return not getattr(parameter, "allreduce", True)
+
+
+def _has_tensor(entry: Any) -> bool:
+    return is_a(entry, "ShardedTensor") or is_a(entry, "ShardedTensorFactory")
+
+
+def _leaves(tree: Any) -> Iterator[Any]:
+    if isinstance(tree, dict | list):
+        for value in tree.values() if isinstance(tree, dict) else tree:
+            yield from _leaves(value)
+    else:
+        yield tree
+
+
+def _groups_of(module: Any) -> Any:
+    """A module may have been given only the process groups that it uses."""
+    own = getattr(module, "pg_collection", None)
+    if all(getattr(own, key, None) is not None for key in (*_DIMENSIONS, "dp", "dp_cp", "expt_dp")):
+        return own
+    groups = importlib.import_module("megatron.core.process_groups_config")
+    return groups.ProcessGroupCollection.use_mpu_process_groups()
+
+
+def _require_supported(chunk: Any) -> None:
+    if is_a(chunk, "_BaseDataParallel") and not is_a(chunk, "DistributedDataParallel"):
+        raise unsupported(
+            type(chunk).__name__, "use its DistributedDataParallel and the distributed optimizer"
+        )
+    for name, parameter in chunk.named_parameters():
+        if is_wrapper(parameter) or is_dtensor(parameter):
+            raise unsupported(
+                f"quantized or fully sharded parameters ({name} is a {type(parameter).__name__})",
+                "leave out --fp8-param-gather, --fp4-param-gather and FSDP",
+            )

@@ -1,0 +1,64 @@
+"""A torch optimizer's step hooks, for an update that a framework wraps around its own."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from torch.utils.hooks import RemovableHandle
+
+from ftrain.runtime.features.catalog import SESSION, Feature
+from ftrain.runtime.features.patches import Patches
+
+_Hook = Callable[..., None]
+
+
+class StepHooks:
+    """Runs the hooks once around the outermost of the methods that were given to :meth:`around`."""
+
+    def __init__(self, feature: Feature = SESSION) -> None:
+        self._before: OrderedDict[int, _Hook] = OrderedDict()
+        self._after: OrderedDict[int, _Hook] = OrderedDict()
+        self._cancelled = self._updating = False
+        self._patches = Patches(feature)
+
+    def around(self, owner: Any, name: str, cancelled: Any = None) -> None:
+        """This method updates the weights.  ``cancelled``: what it returns if it may not."""
+        self._patches.wrap(owner, name, partial(self._step, cancelled))
+
+    def register_step_pre_hook(self, hook: _Hook) -> RemovableHandle:
+        """Call ``hook(self)`` before each update."""
+        return _register(self._before, hook)
+
+    def register_step_post_hook(self, hook: _Hook) -> RemovableHandle:
+        """Call ``hook(self)`` after each update."""
+        return _register(self._after, hook)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """From a pre-hook: leave the weights as they are in this update."""
+        self._cancelled = True
+
+    def _step(
+        self, cancelled: Any, update: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._updating:
+            return update(*args, **kwargs)
+        self._cancelled = False
+        for hook in self._before.values():
+            hook(self)
+        self._updating = True
+        try:
+            result = cancelled if self._cancelled else update(*args, **kwargs)
+        finally:
+            self._updating = False
+        for hook in self._after.values():
+            hook(self)
+        return result
+
+
+def _register(hooks: OrderedDict[int, _Hook], hook: _Hook) -> RemovableHandle:
+    handle = RemovableHandle(hooks)
+    hooks[handle.id] = hook
+    return handle
