@@ -135,7 +135,7 @@ def all_items(version: WholeVersion) -> list[Item]:
     for model in models:
         items += [replace(item, path=(model, *item.path)) for item in model_items(version, model)]
     shapes = {"/".join(map(str, item.path)): item.shape for item in items}
-    places = {
+    places: dict[str, list[Any]] = {
         f"{model}/{name}": [(_fqn(f"{model}/{key}", models, main), *rest) for key, *rest in parts]
         for model in models
         for name, parts in description_of(version, model).get("parts", {}).items()
@@ -155,8 +155,8 @@ def all_items(version: WholeVersion) -> list[Item]:
         partitioned.update(layouts)
         for optimizer, groups in state["groups"].items():
             members = (layouts.get(optimizer) or decode_tree(state["layout"])[optimizer])["groups"]
-            names = [fqns(*group) for group in members]
-            _merge_groups(optimizers.setdefault(optimizer, []), groups, names)
+            merged = optimizers.setdefault(optimizer, [])
+            _merge_groups(merged, groups, [fqns(*group) for group in members])
     for optimizer, groups in optimizers.items():
         prefix = f"{optimizer}/"
         in_parts: dict[str, list[Any]] = {}
@@ -164,11 +164,13 @@ def all_items(version: WholeVersion) -> list[Item]:
         for tensor in _merge_equal(version, prefix):
             if not _is_parameter(tensor.name, models):
                 inner, _, key = current_name(tensor.label).removeprefix(prefix).rpartition("/")
-                if inner in places and tensor.shape:
+                size = sum(prod(part[-1]) for part in places.get(inner, ()))
+                if tensor.shape and prod(tensor.shape) == size > 0:
                     in_parts.setdefault(key.partition("@")[0], []).append((tensor, places[inner]))
                     continue
                 shape = shapes[inner] if optimizer in partitioned else None
-                for at in ((optimizer, "state", fqn, key) for fqn in fqns(inner)):
+                names = [_fqn(inner, models, main)] if tensor.shape else fqns(inner)
+                for at in ((optimizer, "state", fqn, key) for fqn in names):
                     found.setdefault(at, Item(at, tensor, unflattened=shape))
         items += found.values()
         items += [

@@ -114,7 +114,7 @@ def _roots(run: RunState) -> list[Any]:
     training = run.training
     roots = [*training.models.values(), *training.optimizers.values(), run.data.data]
     for one in training.objects.values():
-        if "StepDriver" in _class_names(one) and type(one).__module__.startswith("ftrain."):
+        if type(one).__module__.startswith("ftrain.") and hasattr(one, "watched"):
             roots += [*(held for held, _ in one.watched()), one.position and one.position.data]
         else:
             roots.append(one)

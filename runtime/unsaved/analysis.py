@@ -14,20 +14,20 @@ from ftrain.runtime.unsaved.liveness import Accesses, Liveness
 from ftrain.runtime.unsaved.program import Name, Program, Scope, last_name, paired, words
 from ftrain.runtime.unsaved.values import Look
 
-# The hooks of Hugging Face's and Lightning's trainers, in the order of their calls.
+# The hooks of the trainers that have a built-in adapter, in the order of their calls.
 _STEP_HOOKS = (
     "get_batch_samples on_before_batch_transfer transfer_batch_to_device on_after_batch_transfer",
-    "on_step_begin on_train_batch_start",
+    "on_step_begin on_train_batch_start on_train_step_start",
     "training_step _prepare_inputs compute_loss forward",
     "on_before_zero_grad on_before_backward backward on_after_backward on_substep_end",
     "on_pre_optimizer_step on_before_optimizer_step configure_gradient_clipping optimizer_step",
-    "on_optimizer_step lr_scheduler_step on_step_end on_train_batch_end",
+    "on_optimizer_step lr_scheduler_step on_step_end on_train_batch_end on_train_step_end",
 )
 _PERIODIC_HOOKS = (
     "log on_log",
-    "evaluate on_validation_start on_validation_epoch_start",
+    "evaluate on_validation_start on_validation_epoch_start on_eval_start",
     "prediction_step on_prediction_step validation_step on_validation_batch_end",
-    "on_validation_epoch_end on_validation_end on_evaluate on_save",
+    "on_validation_epoch_end on_validation_end on_evaluate on_eval_end on_save",
 )
 _EPOCH_HOOKS = ("on_epoch_begin on_train_epoch_start", "on_epoch_end on_train_epoch_end")
 STATE_METHODS = (

@@ -200,7 +200,8 @@ def _add_owners(look: Look, pending: list[Owner], instances: int) -> None:
 
 def is_driver(value: object) -> bool:
     """Whether it is what ``ftrain.attach`` registers."""
-    return module_of(type(value)) == "ftrain.runtime.integrations.driver"
+    kind = type(value)
+    return module_of(kind).startswith("ftrain.runtime.integrations.") and defines(kind, "watched")
 
 
 def own_classes(kind: type) -> list[type]:

@@ -9,7 +9,14 @@ import megatron_stand_ins
 import torch
 from megatron.core import mpu, tensor_parallel
 from megatron.core.enums import ModelType
-from megatron.training import get_run_config, get_train_state, pretrain
+from megatron.training import (
+    get_run_config,
+    get_train_state,
+    pretrain,
+    print_rank_0,
+    set_startup_timestamps,
+    training,
+)
 from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
 from megatron.training.arguments import parse_and_validate_args
 from megatron.training.callbacks import Callback
@@ -76,6 +83,23 @@ class StageGenerators(Callback):
         torch.save(states, f"written-{args.rank}.pt")
 
 
+class Counting(Callback):
+    """Counts the steps twice, and reports that and the program's start time at each start."""
+
+    def __init__(self):
+        self.count = 0
+
+    def on_train_start(self, context):
+        context.user_state["count"] = 0
+        print_rank_0(f"started at {training._TRAIN_START_TIME}")
+
+    def on_train_step_end(self, context):
+        self.count += 1
+        context.user_state["count"] += 1
+        print_rank_0(f"counted {self.count} and {context.user_state['count']}")
+
+
+set_startup_timestamps(program_start=time.time())
 megatron_stand_ins.install()
 datasets.is_distributed = True
 args = parse_and_validate_args()
@@ -86,5 +110,5 @@ pretrain(
     datasets,
     ModelType.encoder_or_decoder,
     forward_step,
-    callbacks=[Waiting(), StageGenerators()],
+    callbacks=[Waiting(), StageGenerators(), Counting()],
 )

@@ -76,6 +76,7 @@ def torchrun(folder, ranks, script, *arguments):
 def attached(folder, arguments, *tokens, **harness):
     """Diagnosis compares the replicas in every step, and must find no difference."""
     tokens = "--attach", "launch.threads_per_rank=1", "detection.digest_every_steps=1", *tokens
+    tokens += ("recovery.keep=[Counting.count]",)
     return Launch(
         folder, *tokens, script=PRETRAIN, arguments=[*GPT, *arguments], env=SHORT_DELAYS, **harness
     )
@@ -174,6 +175,15 @@ def test_a_stop_writes_megatrons_checkpoint_if_its_signal_handler_is_on(experts)
 
 
 @pytest.mark.gpus(4)
+def test_callbacks_continue_and_only_a_new_launch_resets_the_exit_duration(experts):
+    *_, first, second = experts
+    assert "counted 12 and 12" in second.shown
+    starts, (later,) = (re.findall(r"started at (\S+)", one.shown) for one in (first, second))
+    assert starts == [starts[0]] * 3
+    assert later != starts[0]
+
+
+@pytest.mark.gpus(4)
 def test_an_export_has_the_whole_tensors_of_megatrons_checkpoint(experts):
     folder, *_ = experts
     export = ["checkpoints", "export", "--to=torch", "--all", "run", "all.pt"]
@@ -231,6 +241,11 @@ def test_tensor_parallelism_is_refused_and_then_starts_from_megatrons_checkpoint
     with attached(tmp_path, TENSOR, "--nproc-per-node=2", kill) as launch:
         finish(launch)
     assert [one["check"] for one in launch.events("incident")] == ["exact"]
+    assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
+
+    shutil.rmtree(tmp_path / "own")  # as if a failure had interrupted the final checkpoint
+    with attached(tmp_path, TENSOR, "--nproc-per-node=2") as launch:
+        finish(launch)
     assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
 
 

@@ -12,6 +12,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+import torch
+
+from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.messages import FailureKind
@@ -20,7 +23,7 @@ from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.megatron.layout import unsupported
 from ftrain.runtime.integrations.notices import notice
-from ftrain.runtime.integrations.pauses import is_later_launch, launch_of
+from ftrain.runtime.integrations.pauses import is_later_launch, launch_of, small_parts
 from ftrain.runtime.lifecycle import StepLifecycle
 from ftrain.runtime.session import driven
 
@@ -30,6 +33,7 @@ _Call = Callable[..., Any]
 class PretrainAdapter:
     """One ``pretrain()`` call."""
 
+    _loop: _LoopState  # once it is called
     _lifecycle: StepLifecycle  # once the model is built
 
     def __init__(self, attachment: Attachment) -> None:
@@ -51,7 +55,10 @@ class PretrainAdapter:
         megatron, call = self._megatron, inspect.signature(pretrain).bind(*arguments, **named)
         given = call.arguments
         self._config = given["cfg_container"]
-        if self._config.validation.skip_train or given.get("run_train_loop_without_updates"):
+        no_training = (
+            self._config.validation.skip_train or self._config.checkpoint.ckpt_convert_format
+        )
+        if no_training or given.get("run_train_loop_without_updates"):
             notice("this pretrain() call makes no updates, so ftrain saves and restores nothing")
             return pretrain(*arguments, **named)
         if given.get("inprocess_call_wrapper") is not None:
@@ -61,6 +68,7 @@ class PretrainAdapter:
         self._check_data(has_hook=given.get("next_train_iterator") is not None)
         callbacks = given["callbacks"] = megatron.normalize_callbacks(given.get("callbacks"))
         self._context = callbacks.callback_context
+        self._loop = _LoopState(megatron, callbacks, self._attachment.driver.environment)
         callbacks.register("on_train_start", self._start)
         callbacks.register("on_train_end", self._finish)
         with Patches() as patches, self._after_update:
@@ -104,7 +112,7 @@ class PretrainAdapter:
             scheduler=scheduler,
             total_steps=settings.train_iters,
             train_state=state,
-            launch_start=_LaunchStart(self._megatron, self._attachment.driver.environment),
+            trainer=self._loop,
         )
         self._lifecycle = lifecycle = driven(session)
         lifecycle.enters_skips = True
@@ -130,6 +138,7 @@ class PretrainAdapter:
         return result
 
     def _start(self, _: Any) -> None:
+        self._loop.loop_started(self._lifecycle.run.training.device)
         self._lifecycle.begin_step(lambda: None)
 
     # ---- steps
@@ -221,15 +230,41 @@ class PretrainAdapter:
             )
 
 
-class _LaunchStart:
-    """The time from which ``--exit-duration-in-mins`` counts, which a restart must not reset."""
+class _LoopState:
+    """What ``pretrain()`` keeps outside its checkpoints: the callbacks' ``user_state``, and the
+    time from which ``--exit-duration-in-mins`` counts, which a restart must not reset."""
 
-    def __init__(self, megatron: Any, environment: RankEnvironment) -> None:
-        self._megatron, self._environment = megatron, environment
+    position = attributes = None  # the loaders save nothing, and there is no subclass
+
+    def __init__(self, megatron: Any, callbacks: Any, environment: RankEnvironment) -> None:
+        self._megatron, self._callbacks, self._environment = megatron, callbacks, environment
+        self._saved: dict[str, bytes] = {}
 
     def state_dict(self) -> dict[str, Any]:
-        return {"launch": launch_of(self._environment), "time": self._megatron._TRAIN_START_TIME}
+        named = {key: one for key, one in self._callbacks.user_state.items() if type(key) is str}
+        return {
+            "launch": launch_of(self._environment),
+            "start_time": self._megatron._TRAIN_START_TIME,
+            "user_state": small_parts(named),
+        }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         if not is_later_launch(self._environment, saved["launch"]):
-            self._megatron.set_startup_timestamps(program_start=saved["time"])
+            self._megatron.set_startup_timestamps(program_start=saved["start_time"])
+        self._saved = saved["user_state"]
+
+    def loop_started(self, device: torch.device) -> None:
+        """After the callbacks for the start of training, which set their entries anew."""
+        for key, encoded in self._saved.items():
+            self._callbacks.user_state[key] = decode_tree(encoded, device)
+
+    def watched(self) -> list[tuple[Any, bool]]:
+        """The program's callbacks, for the restart check and ``recovery.keep``; none is saved."""
+        manager = self._callbacks
+        calls = (call for event in sorted(manager.events) for call in manager.list_callbacks(event))
+        owners = [
+            *(getattr(call, "__self__", call) for call in calls),
+            *manager.user_state.values(),
+        ]
+        distinct = {id(one): one for one in owners if not isinstance(one, PretrainAdapter)}
+        return [(one, False) for one in distinct.values()]

@@ -258,12 +258,10 @@ class MegatronState(TrainingState):
                 wrapper.start_param_sync(force_sync=True)
 
     def _load_settings(self, small: Mapping[str, Any]) -> None:
-        skeletons, scales = (
-            decode_tree(small["partitioned"]["layout"]),
-            small["megatron"]["loss_scales"],
-        )
+        skeletons = decode_tree(small["partitioned"]["layout"])
         for name, one in self._wrapped.items():
-            one.load_settings(small["groups"][name], skeletons[name], scales[name])
+            scales = small["megatron"]["loss_scales"][name]
+            one.load_settings(small["groups"][name], skeletons[name], scales)
         for scheduler in self._schedulers.values():
             if notice := scheduler.apply_changes():
                 self.hyperparameters.message, self.hyperparameters.overridden = notice, True
@@ -349,7 +347,7 @@ def _state_type(
     models: Mapping[str, torch.nn.Module], optimizers: Mapping[str, Any], replicas: str | None
 ) -> type[TrainingState] | None:
     """A bare model with a torch optimizer is saved like any other."""
-    wrapped = any(is_a(one, "_BaseDataParallel") for one in models.values())
+    wrapped = any(is_a(one, "DistributedDataParallel") for one in models.values())
     if not (wrapped or any(is_a(one, "MegatronOptimizer") for one in optimizers.values())):
         return None
     if replicas is not None:
