@@ -216,10 +216,12 @@ def test_more_data_parallel_ranks_continue_as_from_megatrons_checkpoint(paused, 
         shutil.copy(paused / f"written-{stage}.pt", tmp_path / "plain" / f"given-{stage}.pt")
     torchrun(tmp_path / "plain", 4, PRETRAIN, *GPT, *skipping, "6")
     shutil.copytree(paused / "run" / "checkpoints", tmp_path / "run" / "checkpoints")
+    shutil.copytree(tmp_path / "plain" / "own", tmp_path / "own")
+    shutil.rmtree(tmp_path / "own" / "iter_0000008")  # so that the one compared is not this copy
     (tmp_path / "nan-5").touch()
     with attached(tmp_path, skipping, "--nproc-per-node=4", "numerics=skip") as launch:
         assert launch.wait(TIMEOUT_S) == 0
-    assert "resumes at step 2" in launch.shown
+    assert launch.shown.count("iteration 8, but this run continues from its own step 2") == 1
     assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
     assert "rejected step 5: found NaN in local forward loss" in launch.shown
     assert [one["data"]["action"] for one in launch.events("numerics")] == ["replay", "skip"]
@@ -228,6 +230,9 @@ def test_more_data_parallel_ranks_continue_as_from_megatrons_checkpoint(paused, 
 @pytest.mark.gpus(2)
 def test_tensor_parallelism_is_refused_and_then_starts_from_megatrons_checkpoint(paused, tmp_path):
     shutil.copytree(paused / "run" / "checkpoints", tmp_path / "old" / "checkpoints")
+    with attached(tmp_path, [*SHORT, "--skip-train"], run_dir="old") as launch:
+        assert launch.wait(TIMEOUT_S) == 2
+    assert "with --skip-train, Megatron would use its own checkpoint" in launch.shown
     with attached(tmp_path, TENSOR, "--nproc-per-node=2", run_dir="old") as launch:
         assert launch.wait(TIMEOUT_S) == 2
     assert "the tensor-parallel size is 2 here and 1 in the saved run" in launch.shown

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import importlib
 import inspect
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -55,11 +56,14 @@ class PretrainAdapter:
         megatron, call = self._megatron, inspect.signature(pretrain).bind(*arguments, **named)
         given = call.arguments
         self._config = given["cfg_container"]
-        no_training = (
-            self._config.validation.skip_train or self._config.checkpoint.ckpt_convert_format
-        )
-        if no_training or given.get("run_train_loop_without_updates"):
-            notice("this pretrain() call makes no updates, so ftrain saves and restores nothing")
+        if option := self._without_updates(given):
+            if self._attachment.will_resume():
+                raise SessionError(
+                    f"with {option}, Megatron would use its own checkpoint and not this run's "
+                    "state: if it has one of the step that you want, launch with a new --run-dir. "
+                    "To write one, launch without that option, with --save DIR --exit-interval 1"
+                )
+            notice(f"with {option}, pretrain() makes no updates, so ftrain saves nothing")
             return pretrain(*arguments, **named)
         if given.get("inprocess_call_wrapper") is not None:
             raise unsupported(
@@ -83,8 +87,16 @@ class PretrainAdapter:
             patches.wrap(megatron, "checkpoint_and_decide_exit", self._end_iteration)
             try:
                 return pretrain(*call.args, **call.kwargs)
-            except SystemExit as error:  # Megatron has exited in its own way, with code 0
+            except SystemExit as error:  # after a stop, Megatron's code is 0
                 raise self._stop or error from None
+
+    def _without_updates(self, given: Mapping[str, Any]) -> str:
+        options = {
+            "--skip-train": self._config.validation.skip_train,
+            "--ckpt-convert-format": self._config.checkpoint.ckpt_convert_format,
+            "run_train_loop_without_updates": given.get("run_train_loop_without_updates"),
+        }
+        return next((name for name, value in options.items() if value), "")
 
     def _check_data(self, *, has_hook: bool) -> None:
         loader = self._config.data.dataloader
@@ -127,7 +139,23 @@ class PretrainAdapter:
             state.resume_num_floating_point_operations = state.num_floating_point_operations_so_far
             self._checkpoints.set_loaded_iteration(state.iteration)
             self._megatron.update_num_microbatches(state.consumed_train_samples)
+            self._warn_of_later_checkpoint(state.iteration)
         return built
+
+    def _warn_of_later_checkpoint(self, step: int) -> None:
+        """In a restart that is usual, but between two launches it may have trained elsewhere."""
+        folder, saved = self._config.checkpoint.save, 0
+        if folder and not self._attachment.driver.environment.restart_count:
+            with suppress(OSError, ValueError):
+                saved = int(
+                    Path(self._checkpoints.get_checkpoint_tracker_filename(folder)).read_text()
+                )
+        if saved > step:
+            notice(
+                f"Megatron's checkpoint in {folder} is of iteration {saved}, but this run "
+                f"continues from its own step {step}, and will save there again. To continue from "
+                "that checkpoint, stop now and launch with --load and a new --run-dir"
+            )
 
     def _train(self, original: _Call, *arguments: Any, **named: Any) -> Any:
         """A failure may have interrupted the final checkpoint, which Megatron would leave out."""
