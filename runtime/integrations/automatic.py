@@ -132,11 +132,8 @@ def _watch_function(adapter: FunctionAdapter, module: ModuleType) -> None:
     _wrappers.add(wrapper := _patches.wrap(module, name, around))
     for other in list(sys.modules.values()):  # a preloaded module may have imported the function
         if issubclass(type(other), ModuleType):
-            for alias in [
-                key
-                for key, value in object.__getattribute__(other, "__dict__").copy().items()
-                if value is original
-            ]:
+            names = object.__getattribute__(other, "__dict__").copy()  # a lazy one imports nothing
+            for alias in (key for key, value in names.items() if value is original):
                 _patches.replace(other, alias, wrapper)
 
 

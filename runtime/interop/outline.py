@@ -7,9 +7,10 @@ parameter groups and step counts are in the small state.  Put together, they are
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from functools import partial
+from itertools import chain, pairwise
 from math import prod
 from typing import Any
 
@@ -40,9 +41,7 @@ class Item:
     path: Path
     tensor: SavedTensor | None = None
     value: Any = None
-    unflattened: tuple[int, ...] | None = (
-        None  # the shape of a tensor that was saved flat or in parts
-    )
+    unflattened: tuple[int, ...] | None = None  # the shape of a tensor saved flat or in parts
     tied_to: str = ""  # the name of the model's item that this is another name for
     parts: tuple[Part, ...] = ()  # in place of ``tensor``: it is put together from these
 
@@ -135,17 +134,7 @@ def all_items(version: WholeVersion) -> list[Item]:
     for model in models:
         items += [replace(item, path=(model, *item.path)) for item in model_items(version, model)]
     shapes = {"/".join(map(str, item.path)): item.shape for item in items}
-    places: dict[str, list[Any]] = {
-        f"{model}/{name}": [(_fqn(f"{model}/{key}", models, main), *rest) for key, *rest in parts]
-        for model in models
-        for name, parts in description_of(version, model).get("parts", {}).items()
-    }
-
-    def fqns(*saved: str) -> list[str]:
-        """A parameter that was saved in parts has the names of the whole tensors."""
-        parts = (places.get(name) or [(_fqn(name, models, main),)] for name in saved)
-        return list(dict.fromkeys(part[0] for some in parts for part in some))
-
+    names = _Names(version, models, main)
     partitioned: set[str] = set()
     numbers: dict[str, dict[str, Any]] = {}
     optimizers: dict[str, list[dict[str, Any]]] = {}
@@ -156,41 +145,69 @@ def all_items(version: WholeVersion) -> list[Item]:
         for optimizer, groups in state["groups"].items():
             members = (layouts.get(optimizer) or decode_tree(state["layout"])[optimizer])["groups"]
             merged = optimizers.setdefault(optimizer, [])
-            _merge_groups(merged, groups, [fqns(*group) for group in members])
+            _merge_groups(merged, groups, [names.whole(*group) for group in members])
     for optimizer, groups in optimizers.items():
-        prefix = f"{optimizer}/"
-        in_parts: dict[str, list[Any]] = {}
-        found: dict[Path, Item] = {}
-        for tensor in _merge_equal(version, prefix):
-            if not _is_parameter(tensor.name, models):
-                inner, _, key = current_name(tensor.label).removeprefix(prefix).rpartition("/")
-                size = sum(prod(part[-1]) for part in places.get(inner, ()))
-                if tensor.shape and prod(tensor.shape) == size > 0:
-                    in_parts.setdefault(key.partition("@")[0], []).append((tensor, places[inner]))
-                    continue
-                shape = shapes[inner] if optimizer in partitioned else None
-                names = [_fqn(inner, models, main)] if tensor.shape else fqns(inner)
-                for at in ((optimizer, "state", fqn, key) for fqn in names):
-                    found.setdefault(at, Item(at, tensor, unflattened=shape))
-        items += found.values()
-        items += [
-            Item((optimizer, "state", fqn, key), unflattened=shape, parts=parts)
-            for key, saved in in_parts.items()
-            for fqn, shape, parts in whole_tensors(saved)
-        ]
-        items += _values_of(optimizer, groups, numbers, fqns)
+        tensors = _merge_equal(version, f"{optimizer}/")
+        own = (one for one in tensors if not _is_parameter(one.name, models))
+        items += _tensors_of(optimizer, own, names, shapes if optimizer in partitioned else None)
+        items += _values_of(optimizer, groups, numbers, names)
     return items
+
+
+class _Names:
+    """What saved parameters are called in torch's state of an optimizer."""
+
+    def __init__(self, version: WholeVersion, models: Sequence[str], main: str) -> None:
+        self.own = partial(_fqn, models=models, main=main)
+        self.places: dict[str, list[PartPlace]] = {  # of those that were saved in parts
+            f"{model}/{name}": [(self.own(f"{model}/{key}"), *rest) for key, *rest in parts]
+            for model in models
+            for name, parts in description_of(version, model).get("parts", {}).items()
+        }
+
+    def whole(self, *saved: str) -> list[str]:
+        """A part has the name of its whole tensor."""
+        found = (
+            [one[0] for one in self.places.get(name, ())] or [self.own(name)] for name in saved
+        )
+        return list(dict.fromkeys(chain.from_iterable(found)))
+
+
+def _tensors_of(
+    optimizer: str,
+    tensors: Iterable[SavedTensor],
+    names: _Names,
+    shapes: Mapping[str, tuple[int, ...]] | None,
+) -> Iterator[Item]:
+    """An optimizer's.  ``shapes``: of the parameters, if its state was saved flat."""
+    in_parts: dict[str, list[tuple[SavedTensor, list[PartPlace]]]] = {}
+    found: dict[Path, Item] = {}
+    for tensor in tensors:
+        inner, _, key = current_name(tensor.label).removeprefix(f"{optimizer}/").rpartition("/")
+        places = names.places.get(inner, [])
+        if tensor.shape and prod(tensor.shape) == sum(prod(one[-1]) for one in places) > 0:
+            in_parts.setdefault(key.partition("@")[0], []).append((tensor, places))
+            continue
+        for fqn in [names.own(inner)] if tensor.shape else names.whole(inner):
+            path = optimizer, "state", fqn, key
+            found.setdefault(
+                path, Item(path, tensor, unflattened=shapes[inner] if shapes else None)
+            )
+    yield from found.values()
+    for key, saved in in_parts.items():
+        for fqn, shape, parts in whole_tensors(saved):
+            yield Item((optimizer, "state", fqn, key), unflattened=shape, parts=parts)
 
 
 def _values_of(
     optimizer: str,
     groups: Sequence[Mapping[str, Any]],
     numbers: Mapping[str, Mapping[str, Any]],
-    fqns: Callable[[str], list[str]],
+    names: _Names,
 ) -> Iterator[Item]:
     """What an optimizer has besides its tensors."""
     own = (path for path in numbers if path.startswith(f"{optimizer}/"))
-    by_name = {fqn: numbers[path] for path in own for fqn in fqns(path.partition("/")[2])}
+    by_name = {fqn: numbers[path] for path in own for fqn in names.whole(path.partition("/")[2])}
     for fqn, values in by_name.items():
         for key, value in values.items():
             if (rest := exported(value)) is not None or value is None:

@@ -13,12 +13,13 @@ from unittest import mock
 
 import pytest
 import torch
-from launching import FTRAIN, Launch
+from launching import Launch
 from resume_runs import DELAYS, TIMEOUT_S, until
 from torch.distributed.checkpoint import FileSystemReader, TensorStorageMetadata, load
 
 from ftrain.checkpoint.catalogue import catalogue
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.launch.cli.commands import main
 
 pytestmark = [
     pytest.mark.timeout(900),
@@ -186,8 +187,8 @@ def test_callbacks_continue_and_only_a_new_launch_resets_the_exit_duration(exper
 @pytest.mark.gpus(4)
 def test_an_export_has_the_whole_tensors_of_megatrons_checkpoint(experts):
     folder, *_ = experts
-    export = ["checkpoints", "export", "--to=torch", "--all", "run", "all.pt"]
-    subprocess.run([*FTRAIN, *export], cwd=folder, check=True)
+    export = "checkpoints", "export", "--to=torch", "--all", f"{folder}/run", f"{folder}/all.pt"
+    assert main(export) == 0
     state = torch.load(folder / "all.pt", weights_only=True)
     found = listed(state["model"])
     assert any(name.endswith("router.expert_bias") for name in found)  # a buffer

@@ -143,13 +143,12 @@ class PretrainAdapter:
         return built
 
     def _warn_of_later_checkpoint(self, step: int) -> None:
-        """In a restart that is usual, but between two launches it may have trained elsewhere."""
+        """A restart often finds one. A new launch may follow training without ftrain."""
         folder, saved = self._config.checkpoint.save, 0
         if folder and not self._attachment.driver.environment.restart_count:
+            newest = Path(self._checkpoints.get_checkpoint_tracker_filename(folder))
             with suppress(OSError, ValueError):
-                saved = int(
-                    Path(self._checkpoints.get_checkpoint_tracker_filename(folder)).read_text()
-                )
+                saved = int(newest.read_text())
         if saved > step:
             notice(
                 f"Megatron's checkpoint in {folder} is of iteration {saved}, but this run "

@@ -95,18 +95,15 @@ class MegatronState(TrainingState):
 
     def saves(self, optimizer: torch.optim.Optimizer) -> bool:
         """See :meth:`TrainingState.saves`."""
-        return any(one.inner is optimizer for one in self._slices.values()) or super().saves(
-            optimizer
-        )
+        is_inner = any(one.inner is optimizer for one in self._slices.values())
+        return is_inner or super().saves(optimizer)
 
     def wrappers(self) -> list[Any]:
         """See :meth:`TrainingState.wrappers`."""
         leaves = [leaf for one in self._wrapped.values() for leaf in one.leaves]
-        wrapped = (
-            one for one in self.objects.values() if type(one) in (TrackerState, SchedulerState)
-        )
-        inner = [leaf.optimizer for leaf in leaves]
-        return [*self._given, *leaves, *inner, *(one.wrapped for one in wrapped)]
+        held = (o for o in self.objects.values() if isinstance(o, TrackerState | SchedulerState))
+        inner = (leaf.optimizer for leaf in leaves)
+        return [*self._given, *leaves, *inner, *(one.wrapped for one in held)]
 
     def topology(self, saved_names: Mapping[str, str] | None = None) -> str:
         """The same on all ranks, whose parameters :meth:`load_small` compares one by one."""
@@ -267,9 +264,8 @@ class MegatronState(TrainingState):
                 self.hyperparameters.message, self.hyperparameters.overridden = notice, True
 
     def _saved_records(self, small: Mapping[str, Any]) -> dict[str, Any]:
-        records: dict[str, Any] = (
-            decode_tree(small["megatron"]["models"]) if "megatron" in small else {}
-        )
+        saved = small.get("megatron")
+        records: dict[str, Any] = decode_tree(saved["models"]) if saved else {}
         if records.keys() != self._chunks.keys():
             raise StateError(
                 f"the saved run has the Megatron models {sorted(records)}, and this script "
@@ -308,7 +304,9 @@ class MegatronState(TrainingState):
         known = {id(chunk) for one in chained for chunk in getattr(one, "model_chunks", ())}
         for name, model in self._chunks.items():
             for wrapper in model.wrappers:
-                if wrapper.ddp_config.use_distributed_optimizer and id(wrapper) not in known:
+                config = wrapper.ddp_config
+                sliced = config.use_distributed_optimizer or config.overlap_param_gather
+                if sliced and wrapper.params_with_grad and id(wrapper) not in known:
                     raise SessionError(
                         f"{name} is trained by Megatron's distributed optimizer, which the Session "
                         "lacks: pass what get_megatron_optimizer() returned, not the one in it"
