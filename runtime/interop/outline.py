@@ -160,7 +160,10 @@ class _Names:
     def __init__(self, version: WholeVersion, models: Sequence[str], main: str) -> None:
         self.own = partial(_fqn, models=models, main=main)
         self.places: dict[str, list[PartPlace]] = {  # of those that were saved in parts
-            f"{model}/{name}": [(self.own(f"{model}/{key}"), *rest) for key, *rest in parts]
+            f"{model}/{name}": [
+                (self.own(f"{model}/{key}"), whole, origin, start, shape)
+                for key, whole, origin, start, shape in parts
+            ]
             for model in models
             for name, parts in description_of(version, model).get("parts", {}).items()
         }
