@@ -83,9 +83,8 @@ def require_engines(models: Mapping[str, torch.nn.Module], optimizers: Mapping[s
                 stacklevel=1,
             )
     for name, optimizer in optimizers.items():
-        if isinstance(optimizer, optimizer_types()) and not isinstance(
-            optimizer, torch.optim.Optimizer
-        ):
+        is_torchs = isinstance(optimizer, torch.optim.Optimizer)
+        if not is_torchs and isinstance(optimizer, optimizer_types()):
             raise SessionError(
                 f"{name} is a {type(optimizer).__name__}, and no model is its DeepSpeed engine: "
                 "pass Session(model=engine, optimizer=optimizer)"

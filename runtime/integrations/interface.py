@@ -52,7 +52,7 @@ class TrainerAdapter:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FunctionAdapter:
-    """Declares an adapter for a function that trains.  It is named like a :class:`TrainerAdapter`.
+    """Declares an adapter for a training function, in the entry point group ``ftrain.adapters``.
 
     Attributes:
         function: ``"module:name"``, with the module that defines it.  ftrain does not import that,

@@ -62,9 +62,9 @@ class ModelPart(torch.nn.Module, ABC):
         """Further entries for exports; see runtime/interop/description.py."""
         return {}
 
-    @abstractmethod
     def held_elsewhere(self, name: str) -> bool:
         """Whether the model has a tensor or module of this name on other ranks only."""
+        return False
 
 
 def is_dtensor(tensor: torch.Tensor) -> TypeGuard[DTensor]:

@@ -108,10 +108,6 @@ class ModelChunks(ModelPart):
             alone = self.replicas_differ or self.is_gathered_late(parameter)
             yield parameter, [self._rank] if alone else self.replicas(parameter)
 
-    def held_elsewhere(self, name: str) -> bool:
-        """See :meth:`ModelPart.held_elsewhere`."""
-        return name not in self._parts
-
     def description(self) -> dict[str, Any]:
         """See :meth:`ModelPart.description`."""
         return {"refused": {"reason": self._problem}} if self._problem else {"parts": self._parts}

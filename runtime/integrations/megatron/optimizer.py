@@ -6,7 +6,7 @@ tensors, each placed in its flattened parameter, so it does not depend on the da
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -155,9 +155,7 @@ class WrappedOptimizer:
             one.inner.state.pop(one.main, None)
             name = names[id(one.parameter)]
             if name not in saved:  # another data-parallel rank had it
-                name = self._like(
-                    one, skeleton["groups"], group_of[id(one.main)], saved.__getitem__
-                )
+                name = self._template(group_of[id(one.main)], skeleton["groups"], saved)
             dtypes, own = saved[name]
             state = {key: _copied(value) for key, value in own.items()}
             state |= {key: torch.empty_like(one.main, dtype=kind) for key, kind in dtypes.items()}
@@ -183,21 +181,17 @@ class WrappedOptimizer:
 
     # ---- details
 
-    def _like(
-        self,
-        one: Slice,
-        groups: Sequence[Sequence[str]],
-        group: int,
-        saved: Callable[[str], tuple[Any, Mapping[str, Any]]],
+    def _template(
+        self, group: int, groups: Sequence[Sequence[str]], saved: Mapping[str, tuple[Any, Any]]
     ) -> str:
-        """A saved parameter with the same kind of state.  Megatron updates all in every step."""
+        """A saved parameter whose state has the keys and the step count of those in ``group``."""
         kinds = [type(leaf.optimizer) for leaf in self.leaves for _ in leaf.param_groups]
         alike = (names for names, kind in zip(groups, kinds, strict=True) if kind is kinds[group])
         for name in (name for names in (groups[group], *alike) for name in names):
-            if not any(map(_is_shaped, saved(name)[1].values())):
+            if not any(map(_is_shaped, saved[name][1].values())):
                 return name
         raise StateError(
-            f"the state of {self.name} ({type(one.inner).__name__}) can't be divided anew among "
+            f"the state of {self.name} ({kinds[group].__name__}) can't be divided anew among "
             "the data-parallel ranks: launch with as many ranks as the saved run had"
         )
 

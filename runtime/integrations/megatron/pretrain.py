@@ -42,7 +42,7 @@ class PretrainAdapter:
         self._megatron: Any = importlib.import_module("megatron.training.training")
         self._checkpoints: Any = importlib.import_module("megatron.training.checkpointing")
         self._config: Any = None
-        self._context: Any = None  # of Megatron's callbacks
+        self._callbacks: Any = None  # Megatron's manager of them
         self._after_update = ExitStack()
         self._stop: SystemExit | None = None
 
@@ -71,7 +71,7 @@ class PretrainAdapter:
             )
         self._check_data(has_hook=given.get("next_train_iterator") is not None)
         callbacks = given["callbacks"] = megatron.normalize_callbacks(given.get("callbacks"))
-        self._context = callbacks.callback_context
+        self._callbacks = callbacks
         self._loop = _LoopState(megatron, callbacks, self._attachment.driver.environment)
         callbacks.register("on_train_start", self._start)
         callbacks.register("on_train_end", self._finish)
@@ -82,8 +82,8 @@ class PretrainAdapter:
             patches.wrap(megatron, "setup_model_and_optimizer", self._set_up)
             patches.wrap(megatron, "train", self._train)
             patches.wrap(megatron, "train_step", self._train_step)
-            patches.wrap(megatron, "evaluate_and_print_results", self._if_sound)
-            patches.wrap(megatron, "save_checkpoint_and_time", self._if_sound)
+            patches.wrap(megatron, "evaluate_and_print_results", self._if_finite)
+            patches.wrap(megatron, "save_checkpoint_and_time", self._if_finite)
             patches.wrap(megatron, "checkpoint_and_decide_exit", self._end_iteration)
             try:
                 return pretrain(*call.args, **call.kwargs)
@@ -188,8 +188,8 @@ class PretrainAdapter:
 
     def _count_skipped(self) -> None:
         """Megatron passes over ``--iterations-to-skip`` without calling a hook."""
-        lifecycle = self._lifecycle
-        while lifecycle.in_step_body and lifecycle.run.step < self._context.train_state.iteration:
+        lifecycle, iteration = self._lifecycle, self._megatron.get_train_state().iteration
+        while lifecycle.in_step_body and lifecycle.run.step < iteration:
             lifecycle.skips.counted(lifecycle.run.step + 1, stepped=False, skipped=True)
             lifecycle.end_step()
             lifecycle.begin_step(lambda: None)
@@ -210,7 +210,7 @@ class PretrainAdapter:
         text = f"Megatron's result validation has rejected step {step}{why}"
         return NumericsError(text, FailureKind.NON_FINITE, step, origin=call is not None)
 
-    def _if_sound(self, original: _Call, *arguments: Any, **named: Any) -> Any:
+    def _if_finite(self, original: _Call, *arguments: Any, **named: Any) -> Any:
         self._lifecycle.check_state()
         return original(*arguments, **named)
 
@@ -239,7 +239,7 @@ class PretrainAdapter:
         lifecycle.finish(paused=not lifecycle.run.finished)
 
     def _save_unless_saved(self) -> None:
-        context, folder = self._context, self._config.checkpoint.save
+        context, folder = self._callbacks.callback_context, self._config.checkpoint.save
         state, checkpoints = context.train_state, self._checkpoints
         if not folder:
             return
@@ -254,6 +254,7 @@ class PretrainAdapter:
                 context.scheduler,
                 state.num_floating_point_operations_so_far,
                 context.checkpointing_context,
+                callback_manager=self._callbacks,
             )
 
 
