@@ -7,8 +7,6 @@ import select
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Thread
@@ -225,13 +223,3 @@ class Group:
             rank.client.close()
         for node in self.nodes:
             node.close()
-
-
-@contextmanager
-def grouped(folder: Path, nodes: int, parity: int, nbytes: int) -> Iterator[Group]:
-    """A group that is ended."""
-    group = Group(folder, nodes, parity, nbytes)
-    try:
-        yield group
-    finally:
-        group.close()

@@ -150,21 +150,3 @@ def test_checkpoint_runs(tmp_path: Path) -> None:
         assert entry["arms"][name]["checkpoints"] > 0, name
     assert entry["arms"]["torch.save"]["durable"] == 3
     assert entry["arms"]["ours, every 5 steps"]["capture_ms"] > 0
-
-
-@pytest.mark.slow
-@pytest.mark.soak
-def test_reshard_runs(tmp_path: Path) -> None:
-    words = ("--size", "tiny", "--worlds", "2", "1", "--rounds", "1")
-    shown, found = run("reshard.py", tmp_path, *words)
-    assert "load 2 -> 1" in shown
-    assert set(found["s"]) == {"ours", "DCP"}
-
-
-@pytest.mark.soak
-def test_codec_runs(tmp_path: Path) -> None:
-    cache = ("--cache", str(tmp_path / "corpus"))
-    words = ("--preset", "0.5m", "--steps", "3", "--rounds", "1", *cache)
-    shown, found = run("codec.py", tmp_path, *words)
-    assert "weights bf16" in shown
-    assert found["data"]["weights bf16"]["ours"]["ratio"] > 1.1

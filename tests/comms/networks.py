@@ -14,7 +14,7 @@ import pytest
 
 @contextmanager
 def benchmark(name: str) -> Iterator[ModuleType]:
-    """A module of the benchmarks that makes networks; skips the test where that is not allowed."""
+    """Import a module that uses the benchmarks' networks; skips where they are not allowed."""
     folder = str(Path(__file__).resolve().parents[2] / "benchmarks")
     sys.path.insert(0, folder)
     try:

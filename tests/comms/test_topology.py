@@ -123,7 +123,7 @@ def test_only_who_was_asked_can_answer_and_only_what_can_be() -> None:
 @pytest.mark.slow
 @pytest.mark.exclusive  # on a busy machine every link is measured as slow
 def test_a_real_fleet_goes_round_a_slow_link() -> None:
-    with benchmark("slow_link") as slow_link:
+    with benchmark("slow_link_fleet") as slow_link:
         found = slow_link.measure(members=4, nbytes=1 << 20, seconds=200, enough=5)
     first, *_, last = found["rings"]
     assert frozenset((0, 1)) in neighbours(first["order"])

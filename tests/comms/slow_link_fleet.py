@@ -1,9 +1,5 @@
 """A fleet in which one link is slow: what sums take before and after its ring goes round that.
 
-::
-
-    python benchmarks/slow_link.py [--members 4] [--mib 1] [--seconds 60]
-
 Members in network namespaces (wan_net.py) add up one tensor after the other.  The link between the
 first two has a tenth of the others' rate, which nobody tells the fleet: its coordinator has links
 measured meanwhile.  It needs root.
@@ -11,19 +7,14 @@ measured meanwhile.  It needs root.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import math
-import sys
 import time
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
-from statistics import median
 
-from common import Record, print_table, write_results
-from summaries import condensed
-from wan_net import NotAllowedError, Quality, Wan, enter
+from wan_net import Quality, Wan, enter
 
 SECRET = bytes(32)
 FAST, SLOW = Quality(rate_mbit=50, delay_ms=5), Quality(rate_mbit=5, delay_ms=5)
@@ -93,7 +84,7 @@ def add_up(
     fleet.close()
 
 
-def measure(members: int, nbytes: int, seconds: float, enough: float = math.inf) -> Record:
+def measure(members: int, nbytes: int, seconds: float, enough: float = math.inf) -> dict:
     """Sums for so long, or until ``enough`` have been made without the slow link."""
     context = get_context("spawn")
     pipes, processes = [], []
@@ -125,45 +116,12 @@ def measure(members: int, nbytes: int, seconds: float, enough: float = math.inf)
     return {"members": members, "mib": nbytes / (1 << 20), "news": news, "rings": by_ring(sums)}
 
 
-def by_ring(sums: list[tuple[float, float, tuple[int, ...]]]) -> list[Record]:
+def by_ring(sums: list[tuple[float, float, tuple[int, ...]]]) -> list[dict]:
     """For each order of the ring when it began, and what its sums took."""
-    found: list[Record] = []
+    found: list[dict] = []
     first_s = sums[0][0]
     for began_s, ended_s, order in sums:
         if not found or found[-1]["order"] != order:
             found.append({"order": order, "since_s": began_s - first_s, "walls_s": []})
         found[-1]["walls_s"].append(ended_s - began_s)
     return found
-
-
-def main() -> None:
-    """Measure, print, write."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
-    parser.add_argument("--members", type=int, default=4)
-    parser.add_argument("--mib", type=float, default=1)
-    parser.add_argument("--seconds", type=float, default=60)
-    parser.add_argument("--no-results", action="store_true")
-    options = parser.parse_args()
-    try:
-        record = measure(options.members, int(options.mib * (1 << 20)), options.seconds)
-    except NotAllowedError as error:
-        sys.exit(str(error))
-    rows = [
-        (
-            " ".join(map(str, ring["order"])),
-            f"{ring['since_s']:.0f} s",
-            len(ring["walls_s"]),
-            f"{median(ring['walls_s']) * 1e3:.0f} ms",
-            f"{max(ring['walls_s']) * 1e3:.0f} ms",
-        )
-        for ring in record["rings"]
-    ]
-    title = f"sums of {options.mib:g} MiB; the link between 0 and 1 has a tenth of the others' rate"
-    print_table(title, ("ring", "since", "sums", "median", "longest"), rows)
-    print("\n".join(record["news"]))
-    if not options.no_results:
-        write_results("slow_link", condensed(record, "walls_s"))
-
-
-if __name__ == "__main__":
-    main()
