@@ -66,7 +66,7 @@ __all__ = [
     "keep",
     "replica_group",
 ]
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 sys.meta_path.append(MovedModules())
 
