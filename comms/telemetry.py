@@ -171,10 +171,11 @@ class TelemetryPage:
 
     def clear(self) -> None:
         """Zero the page, but for what the last process broke, for the next one in its place."""
-        kept = {word: self._words[word] for word in _OUTLIVING}
-        self._map[:] = bytes(PAGE_BYTES)
-        for word, value in kept.items():
-            self._words[word] = value
+        # Those words are not written at all, because the injector may be reading them.
+        start, size = 0, self._words.itemsize
+        for end in (*sorted(word * size for word in _OUTLIVING), PAGE_BYTES):
+            self._map[start:end] = bytes(end - start)
+            start = end + size
         self._words[Word.MAGIC] = _MAGIC
 
     @property
