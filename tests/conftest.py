@@ -51,6 +51,9 @@ for _number in (signal.SIGQUIT, signal.SIGHUP):
 
 def pytest_configure(config: pytest.Config) -> None:
     """Declare the opt-out, and have the tests' processes start warm (warm_start/README.md)."""
+    folder = str(Path(__file__).with_name("warm_start"))  # it also counts launches
+    others = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+    os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([folder, *others]))
     if platform.machine() == "x86_64" and not os.environ.get("COLD_START"):
         _start_warm()
     config.addinivalue_line("markers", "may_leak(why): exempt from the leak check")
@@ -59,11 +62,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def _start_warm() -> None:
     from ftrain.launch.worker.fork_server import PRELOADED
 
-    folder = str(Path(__file__).with_name("warm_start"))
-    others = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
-    paths = os.pathsep.join(dict.fromkeys([folder, *others]))
     libraries = " ".join(name for name in PRELOADED if not name.startswith("ftrain"))
-    os.environ.update(PYTHONPATH=paths, WARM_START_PATH=paths, WARM_START_LIBRARIES=libraries)
+    os.environ.update(WARM_START_PATH=os.environ["PYTHONPATH"], WARM_START_LIBRARIES=libraries)
 
 
 @pytest.fixture(scope="session")

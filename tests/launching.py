@@ -19,6 +19,7 @@ from typing import Any
 
 from launch_checks import Expected, check_launch
 from launch_checks import rows as rows
+from tier_costs import COUNTER, count_launch
 
 MARK = "LAUNCH_UNDER_TEST"  # inherited by every process of a launch
 FTRAIN = (sys.executable, "-m", "ftrain.launch.cli")
@@ -74,12 +75,13 @@ class Launch:
         self._log = folder / f"launch-{value}.err"
         command = [*prefix, *FTRAIN, "launch", *(["--run-dir", run_dir] if run_dir else [])]
         command += [*with_settings(tokens, settings), *([script] if script else []), *arguments]
+        count_launch()  # here, because the test may hide sitecustomize.py, or kill it too early
         with self._log.open("wb") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": subprocess.STDOUT}
             self.popen = subprocess.Popen(
                 list(map(str, command)),
                 cwd=folder,
-                env={**os.environ, **(env or {}), name: value},
+                env={**os.environ, **(env or {}), name: value, COUNTER: ""},
                 **streams | (popen or {}),
             )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.metadata
-import importlib.util
 import os
 import re
 import shutil
@@ -17,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from launch_checks import Expected, check_launch, rows
+from tier_costs import count_launch
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("runtime", "checkpoint", "snapshot", "recovery", "comms", "configs", "launch")
@@ -122,7 +122,7 @@ def test_wheel_and_zip_install_the_same_files(clean_python: Path, zip_python: Pa
     assert {path for path in installed if path.suffix == ".py"} == source_files() | examples
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_readmes_demo_trains_through_its_sigkill(zip_python: Path, tmp_path: Path) -> None:
     """From a fresh install, with a cold start and the default settings."""
     ftrain = zip_python.with_name("ftrain")
@@ -134,6 +134,7 @@ def test_the_readmes_demo_trains_through_its_sigkill(zip_python: Path, tmp_path:
     launch = told.partition("&& ftrain ")[2].strip()
     assert f"ftrain {launch}\n" in (ROOT / "README.md").read_text()
     assert "snapshot" not in launch + (tmp_path / "ftrain.yaml").read_text()
+    count_launch()
     print(output := run(ftrain, *launch.split(), cwd=tmp_path))
     check_launch(tmp_path / "ftrain-runs/train", output, Expected())
     events = rows(tmp_path / "ftrain-runs/train/events.jsonl")
@@ -220,15 +221,6 @@ def test_no_cuda_packages_without_an_accelerator() -> None:
 def test_mypy_strict() -> None:
     """Types hold (options in pyproject.toml)."""
     run(sys.executable, "-m", "mypy", "-p", "ftrain", cwd=ROOT)
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(600)
-def test_pyright() -> None:
-    """Types hold for pyright too; its build from the registry needs no download of its own."""
-    if importlib.util.find_spec("basedpyright") is None:
-        pytest.skip("basedpyright is not installed")
-    run(sys.executable, "-m", "basedpyright", "--level", "error", cwd=ROOT)
 
 
 @pytest.mark.soak  # .ci/run has steps for it

@@ -45,7 +45,7 @@ def comparable(output):
     return " ".join(re.sub(varying, "_", output).split())
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_tutorial_works_as_written(tmp_path):
     script, output = tmp_path / "train.py", ""
     for language, text in re.findall(r"^```(\w*)\n(.*?)^```", PAGE.read_text(), re.M | re.S):

@@ -14,6 +14,7 @@ SOAK, SLOW = pytest.mark.soak, pytest.mark.slow
 JOB = Path(__file__).with_name("broken_link_job.py")
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "arguments",  # scenario, members, connections
     [

@@ -20,7 +20,7 @@ from ftrain.comms.telemetry import Word
 from ftrain.launch.coordinator.state import RecoveryStore
 from ftrain.recovery.injection.job_view import JobView
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 def holding(*snapshots: int) -> list[str]:

@@ -17,7 +17,7 @@ from campaign import JOB, Campaign
 from campaign_checks import check_campaign
 from campaign_plans import Fault, Features, Plan, draw
 
-pytestmark = [pytest.mark.slow, pytest.mark.waits, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.end_to_end, pytest.mark.waits, pytest.mark.timeout(600)]
 
 FIRST = int(os.environ.get("FTRAIN_CHAOS_SEED", "100"))
 FURTHER = range(FIRST, FIRST + int(os.environ.get("FTRAIN_CHAOS_COUNT", "60")))

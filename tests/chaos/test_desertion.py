@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from small_runs import events, last_losses, run
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 SENTENCE = "it ended with code 0 while others wait for it in a collective"
 

@@ -148,7 +148,7 @@ def kill_at_points(run_dir: Path, points: int, seed: int) -> None:
     print(f"\n{points} SIGKILLs ({dict(struck)}): {len(job.published())} versions published")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_few_kills(tmp_path: Path) -> None:
     kill_at_points(tmp_path / "run", len(VICTIMS), 0)

@@ -14,7 +14,7 @@ from small_runs import events, node_file, slots, start
 
 from ftrain.recovery.node_file import node_file_path
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 def newest_step(run_dir: Path) -> int:

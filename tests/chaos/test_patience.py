@@ -24,7 +24,7 @@ def incidents(run_dir: Path) -> list[dict[str, Any]]:
     return events(run_dir, "incident")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_slow_user_code_is_left_alone_and_a_rank_that_leaves_is_named(tmp_path: Path) -> None:
     """Each slow part exceeds the hang timeout, and none is declared.
 
@@ -56,7 +56,7 @@ def noticed_after(run_dir: Path) -> list[float]:
     return [(b - a) / 1e9 for a, b in zip(struck, noticed, strict=True)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_skipped_collective_is_noticed_without_waiting_for_the_hang_timeout(
     tmp_path: Path, undisturbed: list[dict[int, float]]
 ) -> None:

@@ -170,6 +170,7 @@ def test_a_slow_write_stretches_the_default_interval_for_the_next_coordinator_to
     assert [event["data"]["every_s"] for event in job.events("checkpoint_interval")] == [1680]
 
 
+@pytest.mark.slow
 def test_fences_uploads_requested_saves_and_the_total_outlive_a_coordinator(job):
     async def story():
         await until(lambda: job.events("copied") and job.events("running"))

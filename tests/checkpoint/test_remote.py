@@ -286,6 +286,7 @@ def test_of_two_writers_the_second_changes_nothing(
     assert store.versions() == (sent,)
 
 
+@pytest.mark.slow
 def test_a_copy_that_lost_an_object_is_made_good(
     remote: tuple[RemoteStore, Path], local: DurableStore
 ) -> None:

@@ -317,6 +317,7 @@ def test_what_to_do_fits_the_store(place: str, error: OSError, advice: str) -> N
     assert advice in str(sentence(place, error))
 
 
+@pytest.mark.slow
 def test_a_server_over_http_and_requests_without_credentials(
     s3: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

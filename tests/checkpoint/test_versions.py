@@ -162,6 +162,7 @@ def test_what_can_not_be_opened_is_an_error_in_its_place(case: Case) -> None:
     assert str(damage).startswith(f"{case.store.name}/1/5/rank3.seg: chunk 0")
 
 
+@pytest.mark.slow
 def test_pins_stay_until_they_are_taken_away(case: Case) -> None:
     for step in (5, 6):
         case.save(1, step)
@@ -176,6 +177,7 @@ def test_pins_stay_until_they_are_taken_away(case: Case) -> None:
     case.store.pin(case.store.find(6).key, pinned=False)
 
 
+@pytest.mark.slow
 def test_a_removed_version_is_gone_its_manifest_first(case: Case) -> None:
     for step in (5, 6):
         case.save(1, step, world_size=4)

@@ -243,7 +243,7 @@ class Pods(Run):
         print(self.shown)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 @pytest.mark.parametrize(  # the test with etcd runs the Indexed Job's command too
     "manifest", [kubeflow_job, pytest.param(indexed_job, marks=pytest.mark.soak)]
@@ -271,7 +271,7 @@ def etcd(tmp_path):
     cluster.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_with_etcd_an_elastic_job_shrinks_until_its_evicted_first_pod_is_back(tmp_path, etcd):
     job, endpoint = indexed_job()

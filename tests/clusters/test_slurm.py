@@ -11,7 +11,7 @@ from launch_checks import Expected, check_launch
 from launching import INTERVAL, wait_for
 from slurm_cluster import SlurmCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.waits]
+pytestmark = [pytest.mark.end_to_end, pytest.mark.waits]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
 REPLICA_GROUP = """

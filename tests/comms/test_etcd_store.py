@@ -331,6 +331,7 @@ def test_a_broken_variant_is_caught(
             check(opened)
 
 
+@pytest.mark.slow
 def test_the_description_is_that_of_the_proto_files(tmp_path: Path) -> None:
     """``rpc.proto`` says how to make it."""
     if importlib.util.find_spec("grpc_tools") is None:

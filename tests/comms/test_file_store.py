@@ -45,6 +45,7 @@ def check_killed_savers(folder: Path) -> None:
         assert last >= saved
 
 
+@pytest.mark.slow
 def test_the_state_is_whole_whenever_its_writer_is_killed(tmp_path: Path) -> None:
     check_killed_savers(tmp_path)
 

@@ -129,6 +129,7 @@ def test_a_group_that_makes_one_average_fewer_takes_nothing_from_the_others() ->
             assert torch.equal(group.weight.grad, torch.full((1000,), 1.5))
 
 
+@pytest.mark.slow
 def test_the_last_one_says_that_the_run_has_ended_though_too_few_are_there_to_go_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -143,6 +144,7 @@ def test_the_last_one_says_that_the_run_has_ended_though_too_few_are_there_to_go
         late.member.close()
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_ever_behind_the_last_step_for_a_coordinator_that_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

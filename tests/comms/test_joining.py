@@ -17,6 +17,7 @@ def give_up_after(group, timeout_s):
     link.place = replace(link.place, join_timeout_s=timeout_s)
 
 
+@pytest.mark.slow
 def test_the_first_group_waits_for_others_as_long_as_it_takes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -120,7 +120,7 @@ def test_only_who_was_asked_can_answer_and_only_what_can_be() -> None:
         topology.measured(peer, LinkMeasured(wanted.number, 10**9, 1.0))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.exclusive  # on a busy machine every link is measured as slow
 def test_a_real_fleet_goes_round_a_slow_link() -> None:
     with benchmark("slow_link_fleet") as slow_link:

@@ -19,7 +19,7 @@ HANGS = "import time; print('READY', flush=True); time.sleep(600)"
 TWO_INTERRUPTS = [("READY", signal.SIGINT), ("stopping", signal.SIGINT)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("code", "option", "script", "signals"),
     [

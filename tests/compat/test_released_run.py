@@ -93,7 +93,7 @@ def assert_resumed(stored, folder, rank=0, expected=None):
     torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @each_stored("session", "frozen")
 def test_a_session_run_resumes_mid_epoch(stored, tmp_path, capsys):
     resume(stored, tmp_path)
@@ -103,6 +103,7 @@ def test_a_session_run_resumes_mid_epoch(stored, tmp_path, capsys):
     assert re.findall(r"launch \d.*exit code (\d+)", report) == ["75", "0"]
 
 
+@pytest.mark.end_to_end
 @each_stored("kept")
 def test_a_run_resumes_with_its_kept_values_seed_and_skips(stored, tmp_path):
     resume(stored, tmp_path)
@@ -113,7 +114,7 @@ def test_a_run_resumes_with_its_kept_values_seed_and_skips(stored, tmp_path):
         assert others == [38 * stored_job.BATCH_SIZE, steps, [38 * (1 + rank)] * 2, 38]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @each_stored("attach")
 def test_a_trainer_resumes_under_attach(stored, tmp_path, warm_imports):
     with warm_imports(*FRAMEWORKS):
@@ -122,7 +123,7 @@ def test_a_trainer_resumes_under_attach(stored, tmp_path, warm_imports):
     assert load(tmp_path / "final-0.json")["others"] == [stored_job.STEPS] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @each_stored("diloco")
 def test_a_diloco_run_resumes_with_a_pending_exchange(stored, tmp_path):
     resume(stored, tmp_path)
@@ -153,6 +154,7 @@ def test_a_deepspeed_tag_and_a_session_on_the_inner_optimizer_resume(kind, tmp_p
             assert_resumed(release / kind, folder)
 
 
+@pytest.mark.slow
 @each_stored("deepspeed")
 def test_a_deepspeed_tag_is_listed_verified_and_exported(stored, tmp_path):
     unpack(stored, tmp_path)

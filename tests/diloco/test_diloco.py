@@ -16,7 +16,7 @@ from launching import wait_for
 
 from ftrain.comms.fleet.protocol.peers import Limits
 
-slow, soak = pytest.mark.slow, pytest.mark.soak
+soak = pytest.mark.soak
 
 
 def train(folder, config, batches=(4, 4), **options):
@@ -30,8 +30,9 @@ def assert_close(found, expected):
     torch.testing.assert_close(found, expected, rtol=0, atol=5e-6)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("mode", ["default", "streaming", "async", "async_mix", "feedback"])
-@pytest.mark.parametrize("steps", [15, pytest.param(16, marks=slow)])
+@pytest.mark.parametrize("steps", [15, 16])
 def test_each_mode_matches_the_reference_with_unequal_batches(tmp_path, mode, steps):
     config, batches = settings(mode), (2, 6, 3)
     found = train(tmp_path, config, batches, steps=steps)
@@ -39,6 +40,7 @@ def test_each_mode_matches_the_reference_with_unequal_batches(tmp_path, mode, st
     check_history(tmp_path)
 
 
+@pytest.mark.end_to_end
 def test_one_inner_step_without_momentum_is_parameter_averaging(tmp_path):
     config = settings("default", inner_steps=1, outer_lr=1.0, outer_momentum=0.0)
     found = train(tmp_path, config, steps=8)
@@ -61,7 +63,8 @@ def test_one_inner_step_without_momentum_is_parameter_averaging(tmp_path):
     assert received == sent + 4 * len(found)  # the initial weights
 
 
-@pytest.mark.parametrize(("bits", "error"), [(4, 0.15), pytest.param(8, 0.01, marks=slow)])
+@pytest.mark.end_to_end
+@pytest.mark.parametrize(("bits", "error"), [(4, 0.15), (8, 0.01)])
 def test_a_quantised_run_stays_near_the_exact_one(tmp_path, bits, error):
     config = settings("4-bit", bits=bits)
     found, exact = train(tmp_path, config, steps=15), Reference(config, (4, 4)).train(15)
@@ -69,10 +72,11 @@ def test_a_quantised_run_stays_near_the_exact_one(tmp_path, bits, error):
     assert error / 30 < (found - exact).norm() / moved.norm() < error
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("parallel", "mode"),
     [
-        pytest.param("ddp", "streaming", marks=slow),
+        ("ddp", "streaming"),
         ("fsdp", "async"),
         pytest.param("fsdp", "streaming", marks=soak),
     ],
@@ -82,13 +86,13 @@ def test_groups_of_two_ranks_match_the_reference(tmp_path, parallel, mode):
     assert_close(found, Reference(settings(mode), (4, 8)).train(11))
 
 
-@slow
+@pytest.mark.end_to_end
 def test_inner_steps_count_optimizer_steps(tmp_path):
     found = train(tmp_path, settings("streaming"), steps=27, accumulate=3)
     assert_close(found, Reference(settings("streaming"), (4, 4)).train(9, accumulate=3))
 
 
-@slow
+@pytest.mark.end_to_end
 def test_epochs_without_total_steps_cover_the_data_and_end_in_sync(tmp_path):
     train(tmp_path, settings("async"), (2, 6), steps=None, epochs=2, samples=56, dtype="bfloat16")
     drawn = [s for group in (0, 1) for row in log(tmp_path, group) for s in row.get("batch", ())]
@@ -104,16 +108,17 @@ def stop(folder, config, stops, **options):
         assert fleet.wait() == {0}
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("mode", "stops"),
     [
         ("async", (6, 10)),  # one group has merged an exchange that the other has not
         ("default", (8, 5)),  # one group waits in an exchange that the other has not reached
-        pytest.param("async_mix", (10, 6), marks=slow),
+        ("async_mix", (10, 6)),
         pytest.param("async", (12, 7), marks=soak),
         pytest.param("streaming", (7, 7), marks=soak),
-        pytest.param("4-bit", (7, 9), marks=slow),
-        pytest.param("feedback", (9, 7), marks=slow),
+        ("4-bit", (7, 9)),
+        ("feedback", (9, 7)),
     ],
 )
 def test_a_stopped_and_resumed_fleet_equals_an_uninterrupted_one(tmp_path, mode, stops):
@@ -124,7 +129,7 @@ def test_a_stopped_and_resumed_fleet_equals_an_uninterrupted_one(tmp_path, mode,
         assert [row["step"] for row in log(tmp_path, group)[:-1]] == list(range(19))
 
 
-@slow
+@pytest.mark.end_to_end
 def test_the_outer_state_is_resharded_and_a_finished_run_can_be_extended(tmp_path):
     config = settings("default")
     stop(tmp_path, config, (6, 7), ranks=2, parallel="ddp")
@@ -138,6 +143,7 @@ def test_the_outer_state_is_resharded_and_a_finished_run_can_be_extended(tmp_pat
         assert "diloco.eager is True here and False in the saved run" in fleet.output(0)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("mode", "ranks"), [("streaming", 1), pytest.param("async", 2, marks=soak)]
 )
@@ -155,7 +161,7 @@ def test_the_others_train_while_a_newcomer_fetches_its_state(tmp_path, mode, ran
     check_history(tmp_path)
 
 
-@slow
+@pytest.mark.end_to_end
 def test_a_hung_group_is_removed_at_the_deadline(tmp_path):
     limits = replace(PATIENT, silence_ticks=50)  # a late group is removed so long after a deadline
     with fleet_in(tmp_path, 2, limits=limits, diloco=settings("default"), steps=16) as fleet:
@@ -169,7 +175,7 @@ def test_a_hung_group_is_removed_at_the_deadline(tmp_path):
         assert "FleetLeftError" in fleet.output(1)
 
 
-@slow
+@pytest.mark.end_to_end
 def test_a_group_that_missed_no_exchange_loses_nothing_by_a_kill(tmp_path):
     config = settings("async")
     with fleet_in(tmp_path, 2, diloco=config, steps=19, save_every=1) as fleet:
@@ -182,9 +188,8 @@ def test_a_group_that_missed_no_exchange_loses_nothing_by_a_kill(tmp_path):
         assert_close(fleet.finish(), Reference(config, (4, 4)).train(19))
 
 
-@pytest.mark.parametrize(
-    "mode", ["default", *(pytest.param(m, marks=slow) for m in ("async", "4-bit", "feedback"))]
-)
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("mode", ["default", "async", "4-bit", "feedback"])
 def test_a_non_finite_pseudo_gradient_is_left_out_and_reported(tmp_path, mode):
     with fleet_in(tmp_path, 2, diloco=settings(mode), steps=19) as fleet:
         fleet.start(0)
@@ -196,7 +201,7 @@ def test_a_non_finite_pseudo_gradient_is_left_out_and_reported(tmp_path, mode):
     check_history(tmp_path)
 
 
-@slow
+@pytest.mark.end_to_end
 def test_a_group_with_corrupt_outer_weights_is_outvoted(tmp_path):
     with fleet_in(tmp_path, 3, diloco=settings("default", deadline_s=1), steps=12) as fleet:
         for group in range(3):
@@ -206,6 +211,7 @@ def test_a_group_with_corrupt_outer_weights_is_outvoted(tmp_path):
         assert "at step 8 this replica group's outer weights differ" in fleet.output(0)
 
 
+@pytest.mark.end_to_end
 def test_other_settings_and_another_model_are_refused_by_name(tmp_path):
     with fleet_in(tmp_path, 1, diloco=settings("default"), steps=8, hang_at=2) as fleet:
         fleet.start(0)
@@ -218,9 +224,8 @@ def test_other_settings_and_another_model_are_refused_by_name(tmp_path):
         assert_close(fleet.finish(0), Reference(settings("default"), (4,)).train(8))
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=slow if n == 1 else soak) for n in range(30)]
-)
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=() if n == 1 else soak) for n in range(30)])
 def test_kills_stops_and_joins_keep_the_outer_state_equal(tmp_path, seed):
     rng, config = random.Random(seed), settings([*MODES][seed % len(MODES)], deadline_s=5)
     options = {"steps": 200, "pace_s": 0.05, "save_every": 7, "piece_s": 0.01}

@@ -25,7 +25,7 @@ def write_options(folder, steps):
     (folder / "options.json").write_text(json.dumps(options))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_killed_group_returns_and_all_end_with_the_same_weights(tmp_path):
     write_options(tmp_path, 100)
     streaming = "diloco=streaming", "diloco.fragments=2", "diloco.overlap_steps=2"
@@ -41,7 +41,7 @@ def test_a_killed_group_returns_and_all_end_with_the_same_weights(tmp_path):
     check_history(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_sigterm_and_a_second_launch_give_the_uninterrupted_result(tmp_path):
     write_options(tmp_path, 50)
     with launched(tmp_path, SOURCE, *FLEET, "diloco=async", *OUTER) as launch:
@@ -55,7 +55,7 @@ def test_sigterm_and_a_second_launch_give_the_uninterrupted_result(tmp_path):
     torch.testing.assert_close(final_weights(tmp_path, (0, 1)), expected, rtol=0, atol=2e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_example_trains_with_fsdp2_and_streaming(tmp_path):
     arguments = f"--replicas diloco --fsdp --steps 14 --seq 8 --batch-size 64 --cache {tmp_path}"
     source = (

@@ -22,7 +22,7 @@ from ftrain.launch.reporting.status import show_status
 sys.path.append(str(Path(__file__).parents[1] / "launch"))
 from test_node_namespaces import hosts  # noqa: F401
 
-slow, soak = pytest.mark.slow, pytest.mark.soak
+soak = pytest.mark.soak
 SITES = {0: {"ranks": 1}, 1: {"ranks": 2, "parallel": "fsdp"}, 2: {"ranks": 3, "parallel": "ddp"}}
 
 
@@ -62,7 +62,7 @@ def stall(folder, group, run_dir, misses):
 
 
 @pytest.mark.parametrize("mode", ["streaming", pytest.param("async", marks=soak)])
-@slow
+@pytest.mark.end_to_end
 def test_one_process_fsdp2_and_ddp_match_the_reference(tmp_path, mode):
     config, batches = settings(mode, mixed_sizes=True), (2, 4, 9)
     with fleet_in(tmp_path, 3, diloco=config, steps=11) as fleet:
@@ -72,7 +72,7 @@ def test_one_process_fsdp2_and_ddp_match_the_reference(tmp_path, mode):
     check_history(tmp_path)
 
 
-@slow
+@pytest.mark.end_to_end
 def test_a_stored_run_continues_with_mixed_sizes_and_back(tmp_path):
     with fleet_in(tmp_path, 2, 2, diloco=settings("default"), parallel="ddp") as fleet:
         for group in (0, 1):
@@ -88,9 +88,8 @@ def test_a_stored_run_continues_with_mixed_sizes_and_back(tmp_path):
         assert_close(fleet.finish(), Reference(settings("default"), (4, 4)).train(20))
 
 
-@pytest.mark.parametrize(
-    ("mode", "accumulate"), [("default", 1), pytest.param("streaming", 2, marks=slow)]
-)
+@pytest.mark.end_to_end
+@pytest.mark.parametrize(("mode", "accumulate"), [("default", 1), ("streaming", 2)])
 def test_a_slow_group_skips_steps_and_keeps_the_fleets_schedule(tmp_path, mode, accumulate):
     """Its sampler is another kind, it prefetches, and the run ends with the fleet's epochs."""
     config = settings(mode, inner_steps=8, own_pace=True)
@@ -115,9 +114,8 @@ def test_a_slow_group_skips_steps_and_keeps_the_fleets_schedule(tmp_path, mode, 
         assert_close(found, replay(tmp_path, {0: 1, 1: 1}, recorded, config))
 
 
-@pytest.mark.parametrize(
-    "mode", [pytest.param("streaming", marks=slow), pytest.param("default", marks=soak)]
-)
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("mode", ["streaming", pytest.param("default", marks=soak)])
 def test_a_late_group_misses_exchanges_and_even_the_end_without_a_restart(tmp_path, mode):
     config = settings(mode, inner_steps=6, own_pace=True)
     options = {"steps": 10**6, "step_s": 0.02, "replay": True, "decay": 0.999}
@@ -138,9 +136,8 @@ def test_a_late_group_misses_exchanges_and_even_the_end_without_a_restart(tmp_pa
     assert_close(found, replay(tmp_path, {0: 1, 1: 1}, recorded, config, 0.999), 1e-4)
 
 
-@pytest.mark.parametrize(
-    "mode", [pytest.param("streaming", marks=slow), pytest.param("default", marks=soak)]
-)
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("mode", ["streaming", pytest.param("default", marks=soak)])
 def test_groups_at_their_own_pace_are_stopped_and_resumed(tmp_path, mode):
     config = settings(mode, inner_steps=8, own_pace=True)
     options = {"steps": 10**6, "replay": True, "decay": 0.999, "save_every": 1000}
@@ -157,7 +154,7 @@ def test_groups_at_their_own_pace_are_stopped_and_resumed(tmp_path, mode):
     assert_close(final_weights(tmp_path, (0, 1)), expected, 1e-4)
 
 
-@slow
+@pytest.mark.end_to_end
 def test_what_does_not_fit_is_refused_by_name(tmp_path):
     paced = settings("default", own_pace=True)
     with fleet_in(tmp_path, 1, diloco=paced, steps=8, hang_at=2) as fleet:
@@ -172,7 +169,7 @@ def test_what_does_not_fit_is_refused_by_name(tmp_path):
         assert_close(fleet.finish(0), Reference(paced, (4,)).train(8))
 
 
-@slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_three_sites_train_through_a_late_join_a_slowdown_and_a_kill(hosts, tmp_path, capsys):  # noqa: F811
     """1, 2 and 3 ranks at speeds of 1 : 2 : 4, with the default schedule of snapshots.

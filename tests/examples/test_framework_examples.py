@@ -20,7 +20,7 @@ sizes = dict(vocab_size=384, n_positions=64, n_embd=32, n_layer=1, n_head=2)
 hf.GPT2LMHeadModel(hf.GPT2Config(**sizes, bos_token_id=1, eos_token_id=1)).save_pretrained("tiny")
 hf.ByT5Tokenizer().save_pretrained("tiny")
 """
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 @pytest.fixture(autouse=True)

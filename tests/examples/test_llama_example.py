@@ -124,7 +124,7 @@ def test_windows_cover_the_corpus(example: ModuleType) -> None:
     assert all(windows[i][-1] == windows[i + 1][0] for i in range(9))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_plain_script_learns(cache: Path, tmp_path: Path) -> None:
     """``python train.py``, warnings being errors."""
     options = ["--steps", "30", "--batch-size", "4", "--seq", "32", "--cache", str(cache)]
@@ -135,7 +135,7 @@ def test_plain_script_learns(cache: Path, tmp_path: Path) -> None:
     assert losses[30] < losses[0] - 1.0
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_torchrun_learns(cache: Path, tmp_path: Path) -> None:
     """Two ranks under plain torchrun, with a loader process each."""
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]

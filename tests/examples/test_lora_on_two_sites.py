@@ -73,7 +73,7 @@ def prepare_model(folder, model):
     return [f"--model={folder}/tiny", f"--text={folder}/text"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", ["tiny", pytest.param("distilgpt2", marks=pytest.mark.soak)])
 @pytest.mark.waits

@@ -62,7 +62,7 @@ def edges(result):
     return {(edge["cause"]["fault"], edge["effect"]["fault"]) for edge in result["edges"]}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_ctrl_c_after_a_hung_trial_keeps_it_and_the_real_run_is_untouched(tmp_path):
     real = ["--run-dir", "real", "--log-dir", "logs", "checkpoint.dir=saved"]
@@ -84,7 +84,7 @@ def test_ctrl_c_after_a_hung_trial_keeps_it_and_the_real_run_is_untouched(tmp_pa
     assert os.listdir(tmp_path) == ["out"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("options", "cycle"),
@@ -133,7 +133,7 @@ def test_a_replacement_that_causes_overload_is_found(tmp_path, faults, cycle):
     assert ("snapshot_manager_restart", "slow_snapshot_manager") in edges(result)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 @pytest.mark.timeout(1200)
 def test_a_healthy_job_has_no_cascade(tmp_path):
@@ -182,7 +182,7 @@ def test_a_trial_kills_a_rank_that_outlives_its_launch(tmp_path):
             rank.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("source", "problem"),
     [("raise KeyError('oops')", "failed without any fault"), ("pass", "made 0 steps")],

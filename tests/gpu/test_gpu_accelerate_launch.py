@@ -30,6 +30,7 @@ def start_ranks_warm(monkeypatch, kind, folder):
         monkeypatch.setenv("WARM_START_PATH", f"{os.environ['PYTHONPATH']}{os.pathsep}{folder}")
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("kind", "version"), FILES)

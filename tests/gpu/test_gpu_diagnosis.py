@@ -42,6 +42,7 @@ def step_records(launch, rank=0):
     return [record for record in records if record["kind"] == "step"]
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("tokens", "options"),
     [(("snapshot=off",), {"fsdp": True}), ((), {"log_from": 0})],
@@ -64,6 +65,7 @@ def test_steps_longer_than_hang_s_are_no_hang_and_are_timed(tmp_path, tokens, op
     assert min(medians) > CLOCK * 2.2
 
 
+@pytest.mark.end_to_end
 @pytest.mark.emulated_only
 def test_a_gpu_that_waits_for_a_slow_snapshot_is_not_stuck(tmp_path):
     tokens = "--nproc-per-node=2", "detection.hang_s=2", "snapshot.chunk_bytes=128KiB"
@@ -82,6 +84,7 @@ def plain_weights(tmp_path_factory):
     return results(folder, "weights")
 
 
+@pytest.mark.end_to_end
 def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, capsys):
     options = {"steps": 12, "fault_at": 5, "faulty_s": 3600, "log_from": 0}
     launch = run(tmp_path, *WITH_A_SPARE, *IMPATIENT, **options)
@@ -98,6 +101,7 @@ def test_a_stuck_gpu_is_named_and_its_node_is_replaced(tmp_path, plain_weights, 
     assert verdicts[0]["text"] in launch.shown
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "options",
     [{"backend": "nccl2", "fsdp": True, "evaluation_at": 4}, {"item": True}],
@@ -113,6 +117,7 @@ def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, op
     assert "can't follow" not in launch.shown
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("fsdp", [False, True], ids=["DDP is swapped", "FSDP is reported"])
 def test_a_slow_gpu_is_named(tmp_path, fsdp):
     tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")

@@ -48,6 +48,7 @@ def plain(tmp_path_factory):
     return weights(folder)
 
 
+@pytest.mark.end_to_end
 def test_gpu_errors_are_named_wherever_they_surface(tmp_path, plain):
     failures = ["watchdog", "python", "backward", "snapshot", "memory"]
     launch = run(tmp_path, "--nproc-per-node=2", failures=failures)
@@ -102,6 +103,7 @@ for step, _ in session.steps():
 """
 
 
+@pytest.mark.end_to_end
 def test_a_rank_with_logged_tensors_and_buffers_does_not_abort_after_a_cuda_error(tmp_path):
     with launched(tmp_path, FAULT_WITH_PINNED_COPIES, "--max-restarts=0") as launch:
         assert launch.wait(TIMEOUT_S) == 1
@@ -110,6 +112,7 @@ def test_a_rank_with_logged_tensors_and_buffers_does_not_abort_after_a_cuda_erro
     assert "dropped the pinned tensors" in launch.shown
 
 
+@pytest.mark.end_to_end
 @pytest.mark.emulated_only
 def test_a_node_whose_gpu_needs_a_reset_is_replaced_at_its_first_failure(tmp_path, plain):
     """The spare gets the same GPU, as local nodes share them.  With no spare left it trains on."""
@@ -136,6 +139,7 @@ def test_a_node_whose_gpu_needs_a_reset_is_replaced_at_its_first_failure(tmp_pat
     assert ("hardware_finding", labels, 1) in samples
 
 
+@pytest.mark.end_to_end
 def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
     if EMULATED:  # neither a start, nor a recovery, nor the exit waits for these queries
         set_health(0, hangs=True)
@@ -145,12 +149,14 @@ def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
     assert f"quarantined: its ranks failed 2 times, last with CUDA error: {FAULT}" in launch.shown
 
 
+@pytest.mark.end_to_end
 def test_a_cuda_error_that_follows_the_rank_leaves_no_node_in_quarantine(tmp_path):
     launch = run(tmp_path, "--local-nodes=2", "--spares=2", code=1, bad_rank=1)
     assert quarantines(launch) == [(1, False), (1, True)]
     assert f"raised CUDA error: {FAULT}: 4 failures in a row" in launch.shown
 
 
+@pytest.mark.end_to_end
 @pytest.mark.emulated_only
 @pytest.mark.parametrize("case", ["container", "overdue"])
 def test_new_ranks_wait_for_the_old_ones_memory(tmp_path, monkeypatch, plain, case):

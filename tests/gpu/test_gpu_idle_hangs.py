@@ -66,6 +66,7 @@ for step, _ in session.steps():
 """
 
 
+@pytest.mark.end_to_end
 def test_idle_ranks_and_one_that_outlasts_the_timeout_of_nccl_are_named(tmp_path):
     tokens = "--nproc-per-node=2", "detection.hang_s=3", "detection.node_failures_max=0"
     timeouts = "detection.user_warn_s=4", "detection.user_stall_s=8", "--max-restarts=5"
@@ -101,6 +102,7 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=6).s
 """
 
 
+@pytest.mark.end_to_end
 def test_the_gpu_work_of_a_single_rank_is_no_hang(tmp_path):
     timeouts = "detection.user_stall_s=5", "detection.user_warn_s=2", "detection.hang_s=2"
     with launched(tmp_path, ONE_RANK, *timeouts, checks=[]) as launch:

@@ -9,6 +9,7 @@ from resume_runs import DELAYS
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 
 
+@pytest.mark.end_to_end
 def test_a_rollback_in_place_ends_with_the_undisturbed_weights(tmp_path):
     faults, options = {4: {"ranks": [1]}, 12: {"ranks": [0, 1]}}, {"gpu": True, "epochs": False}
     with (

@@ -30,6 +30,7 @@ assert all(map(torch.equal, model.parameters(), plain.parameters()))
 """
 
 
+@pytest.mark.end_to_end
 @pytest.mark.emulated_only
 def test_its_updates_do_not_overtake_a_snapshot(tmp_path):
     shutil.copy(Path(__file__).with_name("gpu_controls.py"), tmp_path)

@@ -30,6 +30,7 @@ print("finite:", bool(model[0].weight.isfinite().all()))
 """
 
 
+@pytest.mark.end_to_end
 @pytest.mark.emulated_only
 def test_detection_adds_no_synchronisation_and_finds_the_step(tmp_path, request):
     script = tmp_path / "train.py"

@@ -278,6 +278,7 @@ assert all(map(torch.equal, model.parameters(), plain[0].parameters()))
 """
 
 
+@pytest.mark.end_to_end
 def test_a_job_that_is_offloaded_between_its_steps_stops_and_resumes_exactly(tmp_path):
     shutil.copy(Path(__file__).with_name("offloading.py"), tmp_path)
     with launched(tmp_path, SCRIPT) as launch:

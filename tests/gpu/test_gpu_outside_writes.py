@@ -8,6 +8,7 @@ from launching import run_launch
 from test_outside_writes import JOB, run
 
 
+@pytest.mark.end_to_end
 @pytest.mark.emulated_only
 def test_a_killed_job_ends_as_without_ftrain(tmp_path):
     job = shutil.copy(JOB, tmp_path)

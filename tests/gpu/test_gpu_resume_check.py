@@ -45,6 +45,7 @@ for step, _ in session.steps():
 """
 
 
+@pytest.mark.end_to_end
 def test_rounding_is_close_and_lost_values_are_named(tmp_path):
     (packages := tmp_path / "site-packages").mkdir()
     (packages / "library.py").write_text(LIBRARY)

@@ -1,5 +1,6 @@
 """An unseeded script draws the same numbers on its GPU in every attempt."""
 
+import pytest
 from launching import launched, rows
 
 SCRIPT = """
@@ -12,6 +13,7 @@ raise SystemExit(os.environ["TORCHELASTIC_RESTART_COUNT"] == "0")
 """
 
 
+@pytest.mark.end_to_end
 def test_the_gpu_is_seeded_without_initializing_cuda(tmp_path):
     with launched(tmp_path, SCRIPT) as launch:
         assert launch.wait(280) == 0

@@ -11,6 +11,7 @@ from gpu_controls import EMULATED
 from gpu_health import set_health
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(600)
 def test_selftest_passes_on_two_gpus(tmp_path):

@@ -29,6 +29,7 @@ for step, _ in session.steps():
 """
 
 
+@pytest.mark.end_to_end
 @pytest.mark.emulated_only
 def test_a_spike_is_dated_and_rewound_without_a_synchronisation(tmp_path, request):
     script = tmp_path / "train.py"

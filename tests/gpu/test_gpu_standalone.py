@@ -13,6 +13,7 @@ from ftrain.runtime.monitor.records import StepRecords
 SCRIPT, CASE = "standalone_job.py", "standalone"
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(600)
 def test_without_set_device_or_a_named_backend(tmp_path):

@@ -19,6 +19,7 @@ from ftrain.runtime.in_place.groups import Groups
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(("backend", "compiled"), [("nccl", True), ("nccl2", False)])
 def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled):
     faults = {

@@ -154,6 +154,7 @@ def experts(tmp_path_factory):
     return folder, printed, first, second
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(4)
 def test_experts_in_an_interleaved_pipeline_end_as_under_torchrun(experts):
     folder, printed, first, second = experts
@@ -167,6 +168,7 @@ def test_experts_in_an_interleaved_pipeline_end_as_under_torchrun(experts):
     assert "loading distributed checkpoint" not in rank_logs(second)  # ftrain's state wins
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(4)
 def test_a_stop_writes_megatrons_checkpoint_if_its_signal_handler_is_on(experts):
     folder, _, first, _ = experts
@@ -175,6 +177,7 @@ def test_a_stop_writes_megatrons_checkpoint_if_its_signal_handler_is_on(experts)
     assert own(folder, stopped)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(4)
 def test_callbacks_continue_and_only_a_new_launch_resets_the_exit_duration(experts):
     *_, first, second = experts
@@ -184,6 +187,7 @@ def test_callbacks_continue_and_only_a_new_launch_resets_the_exit_duration(exper
     assert later != starts[0]
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(4)
 def test_an_export_has_the_whole_tensors_of_megatrons_checkpoint(experts):
     folder, *_ = experts
@@ -208,6 +212,7 @@ def paused(tmp_path_factory):
     return folder
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(4)
 def test_more_data_parallel_ranks_continue_as_from_megatrons_checkpoint(paused, tmp_path):
     """Both skip iteration 3. ftrain finds a NaN in the sixth, which the reference skips too."""
@@ -228,6 +233,7 @@ def test_more_data_parallel_ranks_continue_as_from_megatrons_checkpoint(paused, 
     assert [one["data"]["action"] for one in launch.events("numerics")] == ["replay", "skip"]
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 def test_tensor_parallelism_is_refused_and_then_starts_from_megatrons_checkpoint(paused, tmp_path):
     shutil.copytree(paused / "run" / "checkpoints", tmp_path / "old" / "checkpoints")
@@ -263,6 +269,7 @@ def cases(tmp_path_factory):
     return folder, printed, results
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("case", CASES)
 def test_a_session_resumes_exactly(cases, case):
@@ -272,6 +279,7 @@ def test_a_session_resumes_exactly(cases, case):
     assert results["fp16"]["found"][-1] < 2**19  # updates have overflowed
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 def test_only_true_replicas_are_compared_and_stored_once(cases):
     folder, printed, results = cases
@@ -287,6 +295,7 @@ def test_only_true_replicas_are_compared_and_stored_once(cases):
         assert stored == copies * weights * (12 if case == "fp32" else 14)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 def test_a_session_refuses_what_it_would_not_save_and_follows_a_new_schedule(cases):
     results = cases[-1][0]
@@ -296,6 +305,7 @@ def test_a_session_refuses_what_it_would_not_save_and_follows_a_new_schedule(cas
     assert results["rates"][0] == results["rates"][1]
 
 
+@pytest.mark.end_to_end
 def test_the_check_names_the_rng_tracker_when_it_is_left_out(tmp_path):
     kill = "faults.schedule=[{kind:sigkill,at_step:5,rank:0}]"
     options = {"script": SESSION, "arguments": ["tracker_left_out"], "checks": "differs"}

@@ -41,6 +41,7 @@ def plain(tmp_path_factory, warm_frameworks):
         return torchrun(tmp_path_factory.mktemp("plain"), SCRIPT, cases, steps=STEPS_WITHOUT_DDP)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.usefixtures("warm")
 @pytest.mark.parametrize(
     ("case", "source"),
@@ -52,12 +53,14 @@ def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
     assert found[0]["state"]["skipped"] == (2 if case == "zero1" else 0)  # which is in float16
 
 
+@pytest.mark.end_to_end
 @pytest.mark.usefixtures("warm")
 def test_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain):
     found = with_nans(tmp_path, SCRIPT, "zero2_skipping", STEPS_WITHOUT_DDP)
     assert_same(found, plain["zero2_skipping"])
 
 
+@pytest.mark.end_to_end
 def test_the_checkpoint_engine_resumes_a_killed_job(tmp_path, plain):
     """DeepSpeed is imported as in a real job here, and does not come from a warm image."""
     write_options(

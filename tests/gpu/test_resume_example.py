@@ -32,6 +32,7 @@ def launch(folder, example, command, **environment):
     return run_launch(folder, *shlex.split(command), **options)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
@@ -55,6 +56,7 @@ def test_the_readme_command_trains_through_a_sigkill_on_two_gpus(tmp_path, examp
     assert "rank 1: nccl, GPU 1." in done.shown
 
 
+@pytest.mark.end_to_end
 @pytest.mark.timeout(600)
 def test_it_trains_on_the_cpu_without_a_gpu(tmp_path):
     done = launch(tmp_path, "starter/train.py", COMMAND + " --steps=70", CUDA_VISIBLE_DEVICES="")
@@ -62,6 +64,7 @@ def test_it_trains_on_the_cpu_without_a_gpu(tmp_path):
     assert "rank 1: gloo," in done.shown
 
 
+@pytest.mark.end_to_end
 @pytest.mark.timeout(600)
 def test_it_trains_on_the_cpu_with_too_few_gpus(tmp_path):
     command = "--nproc-per-node=2 train.py --steps=2" + SMALL

@@ -4,6 +4,7 @@ import pytest
 from resume_runs import assert_same, killed, torchrun
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ def weights_in(folder):
     return {path.relative_to(folder): path.read_bytes() for path in paths}
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ STREAMING = ("diloco=streaming", "diloco.inner_steps=4", "diloco.fragments=2")
 pytestmark = pytest.mark.gpus(1)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize(
     ("case", "tokens", "long_kernel_s"),

@@ -35,6 +35,7 @@ def files_in(folder):
     return {path.relative_to(folder) for path in folder.rglob("*")}
 
 
+@pytest.mark.end_to_end
 def test_lightning_and_fabric_with_fsdp_and_with_deepspeed(tmp_path):
     cases = ["lightning_bf16_recompute", "fabric_hybrid_flat_fp16", "fabric_zero2_bf16"]
     cases += ["lightning_zero3_bf16"]  # last, because ZeRO-3 patches torch for good

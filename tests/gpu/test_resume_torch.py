@@ -57,6 +57,7 @@ def crashed_fsdp(tmp_path_factory):
     return folder
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("case", "source"),
     [
@@ -71,22 +72,26 @@ def test_a_killed_job_ends_as_without_ftrain(tmp_path, plain, case, source):
     assert_same(killed(tmp_path, SCRIPT, case, source), plain[case])
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("case", SKIPPING)
 def test_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain, case):
     assert_same(with_nans(tmp_path, SCRIPT, case), plain[case])
 
 
+@pytest.mark.end_to_end
 def test_fp16_skips_the_same_steps_before_and_after_the_kill(tmp_path, plain):
     found = killed(tmp_path, SCRIPT, "fp16", "memory")
     assert_same(found, plain["fp16"])
     assert found[0]["state"]["updates"] == STEPS - 2
 
 
+@pytest.mark.end_to_end
 def test_a_checkpoint_of_fsdp2_resumes_with_tensor_parallelism(tmp_path, plain, crashed_fsdp):
     shutil.copytree(crashed_fsdp / "run", tmp_path / "run")
     assert_same(resume(tmp_path, SCRIPT, "tp_resharded"), plain["tp_resharded"])
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(3)
 @pytest.mark.usefixtures("plain")
 def test_a_checkpoint_of_two_gpus_resumes_on_three(tmp_path, whole, crashed_fsdp):
@@ -96,6 +101,7 @@ def test_a_checkpoint_of_two_gpus_resumes_on_three(tmp_path, whole, crashed_fsdp
     assert_same(resume(tmp_path, SCRIPT, case, ranks=3), expected[case])
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(4)
 def test_checkfree_averages_the_neighbours_and_a_step_never_waits_for_the_gpu(tmp_path):
     write_options(tmp_path, ftrain=True, fault_at=FAULT_AT)

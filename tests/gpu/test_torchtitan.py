@@ -133,6 +133,7 @@ def rank_logs(launch):
     return "".join(path.read_text() for path in sorted(launch.run_dir.glob("logs/*/*/*/*.log")))
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(4)
 def test_fsdp_with_tensor_and_expert_parallelism_ends_as_under_torchrun(tmp_path):
     printed = torchrun(tmp_path / "plain", "fsdp_tp_ep", 4)
@@ -146,6 +147,7 @@ def test_fsdp_with_tensor_and_expert_parallelism_ends_as_under_torchrun(tmp_path
     assert "Loading the checkpoint" not in rank_logs(launch)  # ftrain's state wins
 
 
+@pytest.mark.end_to_end
 @pytest.mark.gpus(2)
 def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchrun(tmp_path):
     """At the kill, torchtitan's newest checkpoint is newer than ftrain's snapshot."""
@@ -161,6 +163,7 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
     assert rank_logs(launch).count("Loading the checkpoint") == 2  # once on each rank
 
 
+@pytest.mark.end_to_end
 def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monkeypatch):
     """The first launch starts cold and is stopped. The second has the default settings."""
     torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)

@@ -19,7 +19,7 @@ def _warm(warm_imports):
         yield
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_documented_port_ends_as_the_unported_script(tmp_path):
     unported, ported = scripts(tmp_path, "Accelerate", ACCELERATOR, "completed_steps")
     expected = under_torchrun(tmp_path / "torchrun", unported)
@@ -45,7 +45,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant(tmp_path, variant):
     expected = plain(tmp_path / "plain", JOB, **VARIANTS[variant])

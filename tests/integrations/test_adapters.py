@@ -27,13 +27,13 @@ def _fresh(monkeypatch):
     all_adapters.cache_clear()
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_example_conforms(tmp_path):
     install_acme(tmp_path)
     assert_adapter_conforms("--nproc-per-node=2", tmp_path / "acme_trainer.py")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_an_adapter_that_loses_state_does_not(tmp_path):
     install_acme(tmp_path)
     adapter = tmp_path / "acme_adapter.py"
@@ -65,7 +65,7 @@ Resuming(model, arguments, train_dataset=[{"x": row} for row in rows]).train()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_adapter_for_hugging_face_conforms(tmp_path, warm_imports):
     (tmp_path / "train.py").write_text(HUGGING_FACE)
     with warm_imports(*FRAMEWORKS):

@@ -66,7 +66,7 @@ def restores(launch):
     return [one["formation"]["restore"]["level"] for one in launch.events("formation")]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_command_on_two_nodes_ends_as_without_kills(tmp_path, monkeypatch):
     folder = tmp_path / "bin"
     folder.mkdir()
@@ -111,7 +111,7 @@ print("updates:", updates.count)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_script_that_attaches_by_itself_and_refuses_its_output_directory(tmp_path):
     install_acme(tmp_path)
     with launched(tmp_path, OWN_CALL, "--attach", "--max-restarts=1") as launch:
@@ -126,7 +126,7 @@ def test_a_script_that_attaches_by_itself_and_refuses_its_output_directory(tmp_p
         assert "not attached" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_verify_of_a_module(tmp_path, monkeypatch):
     install_acme(tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -169,7 +169,7 @@ subprocess.run([sys.executable, "acme_trainer.py"])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_rank_that_starts_launchers_and_a_trainer_in_a_child(tmp_path, warm_imports):
     install_acme(tmp_path)
     options = "--attach", "launch.threads_per_rank=1"
@@ -188,7 +188,7 @@ def test_a_rank_that_starts_launchers_and_a_trainer_in_a_child(tmp_path, warm_im
         assert "mean loss" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_program_that_ends_without_a_trainer(tmp_path):
     with launched(tmp_path, "print('done')", "--attach") as launch:
         assert launch.wait() == 0
@@ -209,7 +209,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_launch_without_the_flag_suggests_it_once(tmp_path, warm_imports):
     option = "launch.threads_per_rank=1"
     with warm_imports(*FRAMEWORKS), launched(tmp_path, UNPROTECTED, option) as launch:

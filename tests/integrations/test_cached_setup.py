@@ -50,7 +50,7 @@ assert torch.equal(trained, train(enumerate(range(12)), *set_up(tokenize)))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_restart_does_not_tokenize_again(tmp_path, warm_imports):
     (tmp_path / "text").write_text("a b\nc d a b\nd\nb b c\na c")
     fault = "faults.kind=sigkill", "faults.rank=1", "faults.at_step=8"

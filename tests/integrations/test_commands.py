@@ -46,7 +46,7 @@ with open("wrapper.log", "a") as log:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_trainer_in_a_child_process_ends_as_under_torchrun(tmp_path):
     for folder in (tmp_path / "job", tmp_path / "plain"):
         folder.mkdir()
@@ -88,7 +88,7 @@ def shown(folder, *names):
     return [(arguments, [variables.get(n) for n in names]) for arguments, variables in found]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_shell_script_continues_after_its_job_but_not_after_a_stop(tmp_path):
     (tmp_path / "train.sh").write_text(SHELL_SCRIPT)
     (tmp_path / "show.py").write_text(SHOW)
@@ -111,7 +111,7 @@ def test_a_shell_script_continues_after_its_job_but_not_after_a_stop(tmp_path):
     assert "ended with exit code 1 after its job had finished" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_deepspeed_with_a_hostfile_gives_each_hosts_command(tmp_path, monkeypatch):
     (tmp_path / "show.py").write_text(SHOW)
     (tmp_path / "hosts").write_text("127.0.0.1 slots=4\nlocalhost slots=4\n127.0.0.3 slots=4\n")
@@ -147,6 +147,7 @@ sys.exit(1)
 """
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("line", "code", "text"),
     [

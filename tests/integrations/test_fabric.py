@@ -17,7 +17,7 @@ from framework_runs import (
 
 from ftrain.launch.cli import main
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 FABRIC = """
 import lightning, torch
 scaler = torch.amp.GradScaler("cpu", 2.0**24, backoff_factor=2.0**-6, growth_interval=4)

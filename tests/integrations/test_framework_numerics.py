@@ -19,7 +19,7 @@ TRAINER, LIGHTNING = "huggingface_job.py", "lightning_job.py"
 SKIP = "numerics=skip"
 TRAINERS_LOG = ("log", "loss")  # in which the reference counts a step that it leaves out as 0
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 @pytest.fixture(autouse=True)

@@ -35,6 +35,7 @@ def reference(tmp_path_factory):
     return plain(folder, JOB, arguments={"save_total_limit": None}), folder
 
 
+@pytest.mark.end_to_end
 def test_kills_change_nothing(tmp_path, reference):
     expected = reference[0]
     assert expected[0]["steps"] == 21
@@ -43,7 +44,7 @@ def test_kills_change_nothing(tmp_path, reference):
     assert most_loads(tmp_path / "killed") <= 12  # no resume loads the epoch again
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_surviving_trainer_goes_on_and_its_callbacks_see_no_discarded_step(tmp_path, reference):
     """Saving step 5 changes the model's config, and step 18 logs.  No evaluation is discarded, so
     the kill there leads to a restart."""
@@ -95,7 +96,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant(tmp_path, variant):
     options, kills = VARIANTS[variant]
@@ -108,7 +109,7 @@ def test_variant(tmp_path, variant):
     assert found == wanted
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_zero_2_with_persistent_workers_is_preempted_and_continues(tmp_path):
     options = {"zero": 2, "arguments": NO_SAVES | WORKERS | {"enable_jit_checkpoint": True}}
     expected, run = plain(tmp_path / "plain", JOB, **options), tmp_path / "run"
@@ -116,7 +117,7 @@ def test_zero_2_with_persistent_workers_is_preempted_and_continues(tmp_path):
     assert as_a_user(run, JOB, [], "launch.preload=[deepspeed]", **options) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_new_run_starts_from_the_trainers_checkpoint(tmp_path, reference):
     options = {"resume": str(reference[1] / "output/checkpoint-10"), "arguments": NO_SAVES}
     expected = plain(tmp_path / "plain", JOB, **options)
@@ -124,7 +125,7 @@ def test_a_new_run_starts_from_the_trainers_checkpoint(tmp_path, reference):
     assert killed(tmp_path / "killed", JOB, kills, **options) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_pause_holds_over_a_restart_and_ends_with_the_launch(tmp_path, reference):
     run, smaller = tmp_path / "run", tmp_path / "smaller"
     assert killed(run, JOB, [TRAINED], stop_at=2)[0]["steps"] == 2

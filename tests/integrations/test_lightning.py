@@ -33,7 +33,7 @@ def reference(tmp_path_factory):
     return plain(folder, JOB, saving={"save_top_k": -1}), folder
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_pause_kills_and_a_preemption_change_nothing(tmp_path, reference):
     run, smaller = tmp_path / "run", tmp_path / "smaller"
     assert killed(run, JOB, [TRAINED], stop_at=3)[0]["steps"] == 3
@@ -86,7 +86,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variant(tmp_path, variant):
     options, kills = VARIANTS[variant]
@@ -97,7 +97,7 @@ def test_variant(tmp_path, variant):
     assert checkpoints(tmp_path / "killed") == checkpoints(tmp_path / "plain") != {}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_new_run_starts_from_lightnings_checkpoint(tmp_path, reference):
     first = str(next(reference[1].rglob("epoch=0-*.ckpt")))
     expected = plain(tmp_path / "plain", JOB, resume=first)

@@ -7,7 +7,7 @@ import pytest
 from framework_runs import HERE, libraries_for, start_python
 from launching import launched
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 OWN_HANDLER = """
 import os, signal, time, torch, ftrain

@@ -8,7 +8,7 @@ from framework_runs import FRAMEWORKS, HERE
 sys.path.append(str(HERE.parent / "launch"))
 from initial_weights_runs import ALL, EMBEDDING, REPLICATED, SUMMED, TEACHER, fills
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 def test_ddp_and_fsdp2_initialize_only_what_is_read_or_not_restored(tmp_path):

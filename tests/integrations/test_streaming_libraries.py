@@ -82,6 +82,7 @@ def epochs_of(batches):
     return [[x for epoch, batch, *_ in batches if epoch == one for x in batch] for one in range(3)]
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("library", ["huggingface", "litdata", "mosaic", "webdataset"])
 def test_a_restart_continues_the_plain_loop_or_says_why_not(tmp_path, warm, library):
     cases = [name for name in CASES if name.startswith(library)]
@@ -144,6 +145,7 @@ def assert_kills_change_nothing(folder, library, **options):
     return expected[0]
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("library", LOOPS)
 def test_kills_change_nothing(tmp_path, warm, library):
     found = assert_kills_change_nothing(tmp_path, library, loop="own_loop", **LOOPS[library])
@@ -151,12 +153,14 @@ def test_kills_change_nothing(tmp_path, warm, library):
     assert epochs[0] != epochs[1] != epochs[2]
 
 
+@pytest.mark.end_to_end
 def test_trainer_on_a_shuffled_datasets_stream(tmp_path, warm_imports):
     with warm_imports(*FRAMEWORKS):
         found = assert_kills_change_nothing(tmp_path, "huggingface", loop="trainer")
     assert found["steps"] == 18
 
 
+@pytest.mark.end_to_end
 def test_lightning_on_litdata(tmp_path, warm_imports):
     options = {"loop": "lightning", "loader": {"workers": 1}, "reloaded_max": 0}
     with warm_imports(*LIGHTNING_ONLY):

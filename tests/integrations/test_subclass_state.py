@@ -23,7 +23,7 @@ from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
 JOB = "subclass_job.py"
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_kills_change_nothing_and_a_resize_drops_the_batches(tmp_path, warm_imports):
     with warm_imports(*FRAMEWORKS):
         expected = plain(tmp_path / "plain", JOB)

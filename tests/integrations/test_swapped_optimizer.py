@@ -32,7 +32,7 @@ torch.save(model.state_dict(), "live.pt")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_lightning(tmp_path, warm_imports):
     options = "--attach", "launch.threads_per_rank=1"
     with warm_imports(*LIGHTNING_ONLY), launched(tmp_path, SCRIPT, *options) as launch:

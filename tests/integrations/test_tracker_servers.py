@@ -81,6 +81,7 @@ assert run.resumed and run.config.pid == os.getpid()
 """
 
 
+@pytest.mark.end_to_end
 def test_a_wandb_run_survives_an_outage_and_looks_new_unless_the_script_resumes_it(tmp_path):
     with WandbServer() as server:
         attempt(tmp_path, server, WANDB.format(count=2) + CONFIG)
@@ -103,6 +104,7 @@ for own_id in (None, None, "mine"):
 """
 
 
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_wandb_starts_as_the_script_asked_if_the_resume_fails(tmp_path):
     with WandbServer() as server:

@@ -97,7 +97,7 @@ def test_values_in_a_queue_are_passed_again_after_a_rollback_only_for_a_replay(t
     assert attempt(tmp_path, 0, 1, **again) == ([0] if replay else [])
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
     source = (HERE / "trackers_job.py").read_text()
     tokens = ("--nproc-per-node=2", *OPTIONS)
@@ -124,7 +124,7 @@ def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
     assert "`import wandb` is not preloaded" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_trainer_and_lightning_have_one_run_over_a_kill(tmp_path, warm_imports):
     source = (HERE / "tracked_trainer_job.py").read_text()
     for name, first, events, tag, counter in (

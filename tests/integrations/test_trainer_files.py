@@ -12,7 +12,7 @@ from framework_runs import FRAMEWORKS, HERE, start_python
 from ftrain.runtime.integrations.trainer_files import Journal
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("trainer", ["huggingface", "lightning"])
 def test_the_files_are_those_of_an_undisturbed_run(tmp_path, warm_imports, trainer):
     shutil.copy(HERE / "trainer_files_job.py", tmp_path / "train.py")

@@ -131,7 +131,7 @@ def final_model(folder, trainer, group):
     return folder / f"out-{group}" / ("model.ckpt" if trainer == "lightning" else "")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("trainer", ["huggingface", "lightning"])
 def test_two_unchanged_groups_train_as_two_ranks_do(tmp_path, warm, trainer):
     options = {"trainer": trainer, "scaler": trainer == "lightning"}
@@ -150,7 +150,7 @@ def test_two_unchanged_groups_train_as_two_ranks_do(tmp_path, warm, trainer):
     assert not [*folder.glob("out-1/*"), *folder.glob("logs-1/**/metrics.csv")]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(("trainer", "own_data"), [("huggingface", False), ("lightning", True)])
 def test_diloco_follows_plain_pytorch_and_saves_the_final_average(
     tmp_path, warm, trainer, own_data
@@ -166,7 +166,7 @@ def test_diloco_follows_plain_pytorch_and_saves_the_final_average(
     assert saved_weights(checkpoints(tmp_path, 0)[9]) == found["weights"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_slow_trainer_skips_steps_and_still_writes_every_checkpoint(tmp_path, warm):
     tokens = "--attach", "diloco.own_pace=true", "diloco.inner_steps=8"
     options = {"trainer": "huggingface", "steps": 24, "batch_s": (0.4, 0.02), "logging_steps": 4}
@@ -180,7 +180,7 @@ def test_a_slow_trainer_skips_steps_and_still_writes_every_checkpoint(tmp_path, 
     assert saved_weights(checkpoints(tmp_path, 0)[24]) == found["weights"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("trainer", "replicas", "ranks", "stream"),
     [
@@ -217,7 +217,7 @@ def test_the_writer_is_killed_returns_and_stops_all_groups(
     assert re.search(r"took the fleet's .*state of step \d+ \(0\.0 MB", shown)  # not the base
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_what_a_group_cannot_do_is_refused(tmp_path, warm):
     tokens = "--replica-groups=1", "--max-restarts=0", "launch.threads_per_rank=1"
     with launched(tmp_path, REFUSALS, *tokens) as launch:

@@ -15,7 +15,7 @@ from launching import Launch, run_launch, wait_for
 
 from ftrain.launch.agent.rank_environment import server_environment
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 STEPS = 12
 THREADS = "launch.threads_per_rank=1"

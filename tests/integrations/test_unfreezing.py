@@ -44,7 +44,7 @@ print("equal:", all(map(torch.equal, model.parameters(), plain.parameters())))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_lightning(tmp_path, warm_imports):
     options = "--attach", "launch.threads_per_rank=1"
     with (

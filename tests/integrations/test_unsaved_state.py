@@ -15,7 +15,7 @@ NAMED = {
     "accelerate": "scheduler completed_steps",
     "deepspeed": "memory",
 }
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 @pytest.fixture(autouse=True)

@@ -49,7 +49,7 @@ def test_an_unknown_kind_in_the_error_file_counts_as_an_exception(tmp_path, writ
     assert (failure.kind, failure.cause) == (kind, "E: text")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_rank_that_is_slow_to_die_is_the_cause_and_is_waited_for(tmp_path):
     """The agent can't reap a rank before its tracer does, as if the driver were still busy."""
     with launched(tmp_path, SCRIPT, "--nproc-per-node=2") as launch:

@@ -56,6 +56,7 @@ def steps_run(folder):
     return [int(step) for step in (folder / "steps.0").read_text().split()]
 
 
+@pytest.mark.end_to_end
 def test_a_flipped_gradient_is_outvoted_under_ddp(tmp_path, capsys):
     flip = schedule("gradient_flip,at_step:6,rank:1")
     tokens = "--nproc-per-node=2", "launch.max_restarts=0", "snapshot.every_steps=2", EVERY, flip
@@ -75,7 +76,7 @@ def test_a_flipped_gradient_is_outvoted_under_ddp(tmp_path, capsys):
         assert "audit of step 6: silent corruption" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_node_that_flips_twice_under_fsdp2_is_replaced_although_updates_accumulate(tmp_path):
     flips = schedule("gradient_flip,at_step:4,rank:1", "gradient_flip,at_step:7,rank:1")
     tokens = "--local-nodes=2", "--spares=1", EVERY, flips
@@ -89,7 +90,7 @@ def test_a_node_that_flips_twice_under_fsdp2_is_replaced_although_updates_accumu
     assert "node 1 is quarantined" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_kills_during_audits_raise_no_alarm_and_an_unsaved_counter_ends_them(tmp_path):
     tokens = "--nproc-per-node=2", "snapshot.every_steps=5", EVERY
     with launched(tmp_path, source("ddp", "kills"), *tokens) as launch:
@@ -104,7 +105,7 @@ def test_kills_during_audits_raise_no_alarm_and_an_unsaved_counter_ends_them(tmp
     assert steps_run(tmp_path)[-12:] == [6, 7, 8, 9, *range(9, job.STEPS)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_audits_of_a_nondeterministic_job_end_with_one_warning(tmp_path):
     tokens = "--nproc-per-node=2", EVERY
     with launched(tmp_path, source("ddp", "noise"), *tokens, checks=["differs"]) as launch:

@@ -292,6 +292,7 @@ def test_status_of_nothing(refused: Refused, folder: Path) -> None:
         assert said[1] == f"ftrain: {folder} is not a run directory: it has no run.json\n"
 
 
+@pytest.mark.end_to_end
 def test_as_a_process(folder: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "ftrain.launch.cli", "launch", "gone.py"],

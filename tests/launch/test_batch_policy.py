@@ -29,7 +29,7 @@ def last_of_steps(fleet: Fleet, groups: int) -> dict[int, dict[str, Any]]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_others_take_over_what_a_lost_group_had_to_do(tmp_path: Path) -> None:
     """Every step is of the same samples as if one process alone had made it: 7 passes do not even
     divide by the groups."""
@@ -61,7 +61,7 @@ def test_others_take_over_what_a_lost_group_had_to_do(tmp_path: Path) -> None:
         torch.testing.assert_close(torch.tensor(ends[step]["weights"]), own, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_step_with_a_loss_is_dropped_and_its_samples_come_again(tmp_path: Path) -> None:
     fleet = BatchFleet(
         tmp_path,

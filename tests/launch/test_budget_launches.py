@@ -35,11 +35,12 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_rank_and_a_node_are_lost_while_the_interval_changes(tmp_path):
     require_undisturbed_weights(tmp_path)
 
 
+@pytest.mark.end_to_end
 def test_without_a_budget_for_snapshots_checkpoints_go_on_and_a_stop_saves_the_newest_step(
     tmp_path,
 ):
@@ -55,7 +56,7 @@ def test_without_a_budget_for_snapshots_checkpoints_go_on_and_a_stop_saves_the_n
         assert f"with step {done // 3 * 3} saved" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_drain_takes_a_snapshot_of_its_own(tmp_path):
     tokens = "--local-nodes=2", "--spares=1", "launch.drain=true", "launch.stop_grace_s=300"
     with launched(

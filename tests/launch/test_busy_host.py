@@ -28,7 +28,7 @@ def busy_run(folder, node):
                 process.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_slow_parity_holds_training_within_the_lag(tmp_path):
     """The rate limit makes a parity round last many steps."""
     run = ShardedRun(
@@ -48,7 +48,7 @@ def test_slow_parity_holds_training_within_the_lag(tmp_path):
     assert incident["steps_recomputed"] <= 2 * INTERVAL, run.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_training_continues_with_a_warning_when_parity_cannot_keep_up(tmp_path):
     options = "snapshot.parity_bytes_per_s_max=4000000", "snapshot.parity_wait_s_max=0.1"
     options += ("snapshot.parity_lag_max=1",)

@@ -28,7 +28,7 @@ checkpoint:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_replica_groups_get_the_resolved_file(tmp_path):
     (tmp_path / "fleet.yml").write_text(CONFIG)
     with launched(tmp_path, SCRIPT, "--config-name", "fleet", settings=PATIENT) as launch:

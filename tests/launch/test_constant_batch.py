@@ -52,7 +52,7 @@ def require_reference(folder, launch):
         assert row["weights"] == pytest.approx(by_step[row["step"]]["weights"], abs=1e-10)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_three_nodes_then_two_then_three_follow_one_process(tmp_path, monkeypatch):
     (tmp_path / "slow-2").touch()
     with start(tmp_path, monkeypatch, "session", "2:3", 6, 8) as launch:
@@ -68,7 +68,7 @@ def test_three_nodes_then_two_then_three_follow_one_process(tmp_path, monkeypatc
         require_reference(tmp_path, launch)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("kind", "nodes", "total", "smaller"),
     [("huggingface", "2:3", 6, 2), ("lightning", "1:3", 3, 1)],

@@ -30,7 +30,7 @@ with open("seen.jsonl", "w") as file:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_kills_before_and_after_the_first_snapshot_of_the_new_stage(tmp_path):
     with launched(tmp_path, SCRIPT) as launch:
         assert launch.wait() == 0

@@ -57,6 +57,7 @@ def require_same_verdicts_offline(launch, capsys):
     assert replayed == list(dict.fromkeys(logged))  # a swap logs its verdict again
 
 
+@pytest.mark.end_to_end
 def test_a_deadlock_across_nodes_is_restarted(tmp_path, capsys):
     with job(tmp_path, 12, "--local-nodes=2", HANG, bugs={8: "deadlock"}) as launch:
         ends_undisturbed(launch, 12)
@@ -75,7 +76,7 @@ def test_a_deadlock_across_nodes_is_restarted(tmp_path, capsys):
     assert commands.main(["diagnose", str(tmp_path / "missing")]) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_hangs_are_told_apart_while_the_waiting_host_spins(tmp_path):
     faults = schedule(
         "kind:hung_loader,rank:1,at_step:14",
@@ -118,7 +119,7 @@ def train_on(run_dir, steps):
     wait_for(lambda: done() >= goal, 120)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_flipped_bit_a_slow_loader_and_a_flapping_link_are_located(tmp_path):
     flip = schedule("kind:bit_flip,rank:2,at_step:12")
@@ -135,7 +136,7 @@ def test_a_flipped_bit_a_slow_loader_and_a_flapping_link_are_located(tmp_path):
         assert not events(run_dir, "incident")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_node_behind_a_cut_link_is_swapped(tmp_path):
     cut = schedule("kind:cut_link,node:1,direction:both,at_step:14,peer:0")
     with job(tmp_path, 24, "--local-nodes=2", "--spares=1", HANG, cut, checks="exact") as launch:
@@ -145,7 +146,7 @@ def test_a_node_behind_a_cut_link_is_swapped(tmp_path):
     assert (found["nodes"], found["location"]) == ([0, 1], "link")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_straggler_is_named_and_swapped_on_request(tmp_path, capsys):
     """The swap comes ten seconds after the verdict, and only if the job still trains then."""
@@ -165,7 +166,7 @@ def test_a_straggler_is_named_and_swapped_on_request(tmp_path, capsys):
     assert "noncommunication_slow" not in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.skipif(not shutil.which("tc"), reason="needs iproute2")
 @pytest.mark.waits
 def test_a_link_that_the_kernel_throttles_is_located(hosts, tmp_path):

@@ -13,7 +13,7 @@ from test_last_versions import TWO, saved, script
 
 from ftrain.checkpoint.storage.durable import DurableStore
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 def published(launch: Launch) -> list[int]:

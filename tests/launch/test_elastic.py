@@ -61,7 +61,7 @@ def test_four_nodes_then_three_then_four(tmp_path, monkeypatch, layout, lost):
         require_exact(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_path):  # noqa: F811
     (tmp_path / "train.py").write_text(SOURCE)
@@ -89,7 +89,7 @@ def test_hosts_with_one_command_start_small_grow_are_drained_and_lost(host, tmp_
     require_exact(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "fsdp")
@@ -116,7 +116,7 @@ def test_below_the_minimum_the_job_saves_and_ends_and_a_later_one_resumes(tmp_pa
     require_exact(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_state_that_cannot_be_resharded_waits_for_its_size(tmp_path, monkeypatch):
     monkeypatch.setenv("LAYOUT", "apart")  # no DDP: each rank trains a model of its own
@@ -143,7 +143,7 @@ while os.path.exists("slow"):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
     options = ("--local-nodes=1:2", "launch.last_call_s=0.5", *OPTIONS)
     with launched(tmp_path, PLAIN, *options) as launch:
@@ -159,7 +159,7 @@ def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
     assert sizes(tmp_path)[-2:] == [(2, 1), (1, 2)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_without_snapshots_growth_still_recomputes_nothing(tmp_path):
     options = ("--local-nodes=1:2", "launch.last_call_s=1", "snapshot=off", *OPTIONS)

@@ -38,7 +38,7 @@ def without_ranks(job):
     return next(host for host in job.hosts if host.node not in nodes)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # noqa: F811
     options = [*OPTIONS, "checkpoint.durable_every_steps=0", "snapshot.parity_lag_max=1"]
     options.append(f"notify.command=tee -a {tmp_path}/notified")
@@ -88,7 +88,7 @@ def lose_and_bring_back(job, host, fault):
         assert job.wait_joined(host) == host.node
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_the_leader_is_drained_and_the_next_one_is_cut_off(hosts, tmp_path):  # noqa: F811
     with NamespaceJob(hosts, tmp_path, *OPTIONS, **DDP) as job:
@@ -111,7 +111,7 @@ def test_each_host_in_turn_is_lost_and_comes_back(hosts, tmp_path, fault):  # no
         assert "fresh" not in {event["restore"]["level"] for event in job.events("incident")}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_no_rank_restarts_for_a_lost_spare_that_leads_a_wrong_host_or_an_etcd_outage(
     hosts,  # noqa: F811

@@ -52,7 +52,7 @@ def train(folder, *options, steps, protected=True):
     return list(read_events(job.run_dir / "events.jsonl")), losses
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_frozen_weights_come_back_from_every_tier(tmp_path):
     _, plain = train(tmp_path / "plain", "--nproc-per-node=3", steps=22, protected=False)
     # The second half of node 1's snapshot is rebuilt from parity that rounds have only kept.

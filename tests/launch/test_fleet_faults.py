@@ -22,7 +22,7 @@ def struck(fleet: Fleet) -> list[dict[str, Any]]:
     return sorted((e for e in events if e["kind"] == "fault_end"), key=lambda e: e["struck_ns"])
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) -> None:
     faults = "faults.schedule=[{kind:fleet_coordinator,at_step:10,down_s:2.5}]"
     options = (faults, "faults=kill_rank", "faults.at_step=20")
@@ -44,7 +44,7 @@ def test_one_group_is_killed_while_the_coordinator_is_kept_down(tmp_path: Path) 
     assert (again["sigkill"].group, again["sigkill"].at_step) == (kill["group"], kill["step"])
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_who_is_healed_twice_in_one_incident_has_recomputed_nothing(tmp_path: Path) -> None:
     """It loses its memory, and dies again in its first step."""
     faults = "faults.schedule=[{kind:node,at_step:20,group:1}]"

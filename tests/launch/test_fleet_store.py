@@ -95,7 +95,7 @@ def pids(fleet: Fleet, *groups: int | str) -> set[int]:
     return {row["pid"] for group in groups for row in fleet.rows(group)}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("how", ["killed", pytest.param("stopped", marks=pytest.mark.soak)])
 @pytest.mark.waits
 def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
@@ -138,7 +138,7 @@ def test_a_group_is_lost_for_good_while_the_coordinator_is_gone(
     assert onward_s < RETURN_S_MAX
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_launch_takes_the_place_of_one_whose_host_is_gone(
     tmp_path: Path, started: Callable[..., EtcdCluster]
@@ -226,7 +226,7 @@ def test_all_of_etcd_is_gone_for_long(
     assert onward_s < RETURN_S_MAX
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
     tmp_path: Path, started: Callable[..., EtcdCluster]
@@ -256,7 +256,7 @@ def test_etcd_is_waited_for_at_the_start_and_training_continues_without_it(
     assert next(row for row in fleet.rows(0) if row["pid"] != last["pid"])["step"] >= last["step"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_coordinator_with_certificates_and_a_password_is_replaced_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -286,7 +286,7 @@ def test_a_coordinator_with_certificates_and_a_password_is_replaced_at_once(
     assert PASSWORD not in shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_group_that_spans_hosts_finds_who_leads(
     tmp_path: Path, started: Callable[..., EtcdCluster]

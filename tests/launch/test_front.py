@@ -36,7 +36,7 @@ def began(launch: Launch) -> set[str]:
     return {path.name for path in launch.folder.glob("began-*")}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_scripts_run_to_their_end_and_a_wrappers_sidecar_is_left_alone(tmp_path: Path) -> None:
     wrapper = "bash", "-c", 'sleep 600 & echo $! > sidecar; exec "$@"', "bash"
     with launched(
@@ -51,10 +51,11 @@ def test_scripts_run_to_their_end_and_a_wrappers_sidecar_is_left_alone(tmp_path:
         assert launch.shown.count("the script made no ftrain.Session, so it has no snapshots") == 1
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("source", "words"),
     [
-        pytest.param("import sys; sys.exit(3)", "exit code 3", marks=pytest.mark.slow),
+        ("import sys; sys.exit(3)", "exit code 3"),
         ("x = 1\nraise ValueError('bad shape')", "ValueError: bad shape"),
     ],
 )
@@ -66,6 +67,7 @@ def test_a_failing_script(tmp_path: Path, source: str, words: str) -> None:
         assert launch.shown.count("Traceback") == int("ValueError" in words)
 
 
+@pytest.mark.end_to_end
 def test_nothing_outlives_a_killed_front(tmp_path: Path) -> None:
     with launched(tmp_path, WAITING, "--nproc-per-node", "2") as launch:
         wait_for(lambda: len(began(launch)) == 2)
@@ -76,6 +78,7 @@ def test_nothing_outlives_a_killed_front(tmp_path: Path) -> None:
         assert launch.gone_after(10.0)
 
 
+@pytest.mark.end_to_end
 def test_ranks_notice_neither_a_dead_coordinator_nor_a_second_launch(tmp_path: Path) -> None:
     with launched(tmp_path, STEPPING) as launch:
         # A new coordinator restarts ranks that have not completed a step yet.
@@ -96,7 +99,7 @@ def test_ranks_notice_neither_a_dead_coordinator_nor_a_second_launch(tmp_path: P
         assert len(began(launch)) == 1  # the rank was never restarted
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_full_disk_does_not_end_the_job(tmp_path: Path) -> None:
     """The run directory takes nothing more, and then the coordinator dies, and then the agent."""
     with (
@@ -117,6 +120,7 @@ def test_a_full_disk_does_not_end_the_job(tmp_path: Path) -> None:
         assert launch.gone_after(0)
 
 
+@pytest.mark.end_to_end
 def test_second_interrupt_forces(tmp_path: Path) -> None:
     with launched(tmp_path, WAITING) as launch:
         wait_for(lambda: began(launch))
@@ -128,7 +132,7 @@ def test_second_interrupt_forces(tmp_path: Path) -> None:
         assert "Traceback" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_an_interrupt_after_the_end_says_nothing_more(tmp_path: Path) -> None:
     """An agent that is stopped takes the front a while to end."""
     fails = WAITING + "if os.environ['RANK'] == '1': raise ValueError('told to')"
@@ -147,7 +151,7 @@ def test_an_interrupt_after_the_end_says_nothing_more(tmp_path: Path) -> None:
         assert "forced" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_container_whose_first_process_is_the_launch(tmp_path: Path) -> None:
     """As process 1 it gets the orphans of others; a signal to it stops the job as ever."""
     container = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from launching import launched
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 TALKING = """
 import os

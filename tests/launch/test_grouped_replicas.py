@@ -54,7 +54,7 @@ def averaged(rows: Rows, steps: Sequence[int]) -> Counter[int]:
     return Counter(sample for place in places for sample in drawn.get(place, []))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_a_rank_dies_and_its_group_comes_back(tmp_path: Path, kind: str) -> None:
     """One before its backward; one when some of its gradients have left for the other group."""
@@ -76,7 +76,7 @@ def test_a_rank_dies_and_its_group_comes_back(tmp_path: Path, kind: str) -> None
     assert set(averaged(rows, range(steps)).values()) == {1}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "after_s", [0.05, *(pytest.param(s, marks=pytest.mark.soak) for s in (0.0, 1.0))]
 )

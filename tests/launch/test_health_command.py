@@ -68,7 +68,7 @@ def test_a_command_that_cannot_work_is_refused(command, said):
         require_runnable(command)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_launch_refuses_it_before_anything_starts(tmp_path: Path):
     with launched(tmp_path, "print('began')", "detection.health_command=no-such-check") as launch:
         assert launch.wait() == 2

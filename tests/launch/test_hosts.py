@@ -96,7 +96,7 @@ def test_every_setting_is_compared_unless_it_is_a_hosts_own() -> None:
     assert "torch is not known here and " in difference(older, ours)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_host_that_differs_is_refused_and_one_that_lost_its_directory_comes_back(
     hosts: Hosts,
 ) -> None:
@@ -123,7 +123,7 @@ def test_a_host_that_differs_is_refused_and_one_that_lost_its_directory_comes_ba
     assert "node 1 was lost" in first.events("incident")[0]["text"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_misconfigured_hosts_are_refused_and_nobody_waits_for_ever_for_a_dead_launch(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
@@ -155,6 +155,7 @@ def test_misconfigured_hosts_are_refused_and_nobody_waits_for_ever_for_a_dead_la
     assert second.gone_after(0)
 
 
+@pytest.mark.end_to_end
 def test_nobody_to_join(hosts: Hosts) -> None:
     alone = hosts.launch(1, "launch.join_timeout_s=0.5")
     assert alone.wait(20) == 1
@@ -162,7 +163,7 @@ def test_nobody_to_join(hosts: Hosts) -> None:
     assert alone.gone_after(0)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_spare_host_takes_the_place_of_one_that_is_lost(hosts: Hosts) -> None:
     """Without checkpoints, the hosts need no shared directory."""
     options = "--spares=1", "checkpoint=off", "detection.node_lease_s=3"

@@ -55,7 +55,7 @@ dist.barrier()
 '''
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_hangs_in_each_phase_are_restarted_and_honest_waits_are_not(tmp_path):
     timeouts = "detection.hang_s=2", "detection.user_warn_s=2", "detection.user_stall_s=5"

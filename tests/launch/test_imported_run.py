@@ -28,7 +28,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_every_rank_of_a_launch_begins_with_what_was_imported(tmp_path: Path) -> None:
     weights = {"weight": torch.arange(12.0).reshape(3, 4), "bias": torch.tensor([1.5, -2.0, 0.25])}
     torch.save(weights, tmp_path / "model.pt")

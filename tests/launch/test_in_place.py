@@ -9,7 +9,7 @@ from in_place_runs import disturbed, incidents, plain_pytorch, recorded, results
 from launching import wait_for
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_ranks_keep_their_processes_and_end_with_the_undisturbed_weights(tmp_path):
     """On one rank or all; back into the previous epoch; in the last step."""
     faults = {7: {"ranks": [1]}, 10: {"ranks": [0, 1, 2]}, 17: {"ranks": [0, 1, 2]}}
@@ -27,7 +27,7 @@ def test_ranks_keep_their_processes_and_end_with_the_undisturbed_weights(tmp_pat
     assert results(tmp_path, 3) == plain_pytorch(tmp_path / "plain", 3, **options)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_whatever_gets_in_the_way_leads_to_a_restart(tmp_path):
     both = {"ranks": [0, 1]}
     faults = {

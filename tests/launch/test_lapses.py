@@ -36,7 +36,7 @@ def processes(launch):
     return [rank.pid for node in nodes for rank in node.ranks], {node.smp_pid for node in nodes}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_lapse_is_shown_everywhere_and_repaired_without_losing_live_state(tmp_path):
     port, job = free_port(), ("--local-nodes=2", "checkpoint.every_steps=20")
@@ -82,6 +82,7 @@ def test_a_lapse_is_shown_everywhere_and_repaired_without_losing_live_state(tmp_
         stop_and_resume(launch, "cpu", *job, ranks=2)
 
 
+@pytest.mark.end_to_end
 def test_the_last_line_names_updates_that_no_hook_has_seen(tmp_path):
     with launched(tmp_path, BY_HAND, lapses=("final",)) as launch:
         assert launch.wait() == 0

@@ -192,7 +192,7 @@ main()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_restart_and_spare_inherit_an_import_of_the_first_step(tmp_path):
     write(tmp_path, LIBRARIES)
     tokens = "--local-nodes=2", "--spares=1", "launch.preload=[paths]"
@@ -217,7 +217,7 @@ BLOCKS_FIRST_TRIAL = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_restart_interrupts_the_trials_which_continue_afterwards(tmp_path):
     write(tmp_path, LIBRARIES | {"@slow.py": LIBRARIES["@slow.py"].rstrip() + BLOCKS_FIRST_TRIAL})

@@ -24,7 +24,7 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=12).
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_ranks_wait_for_an_injector_that_stands_still(tmp_path):
     faults = (
         "faults.schedule=[{kind:sigkill,at_step:5},{kind:exit,at_step:8},{kind:exit,at_step:11}]"
@@ -61,7 +61,7 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=4).s
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_nodes_are_killed_together_although_one_reaches_the_step_later(tmp_path):
     faults = "faults.schedule=[{kind:node,node:0,at_step:2},{kind:node,node:1,at_step:2}]"
     with launched(tmp_path, UNEVEN, "--local-nodes=2", "snapshot=off", faults) as launch:

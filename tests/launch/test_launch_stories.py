@@ -35,7 +35,7 @@ print("trained to step", session.step)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     faults = "faults=kill_rank", "faults.at_step=11", "faults.schedule=[{kind:exit,at_step:500}]"
     with launched(tmp_path, TRAINING, *faults, checks=["exact"]) as launch:
@@ -64,6 +64,7 @@ def test_a_fault_is_told_once_and_again(tmp_path: Path, capsys: pytest.CaptureFi
         assert word in told
 
 
+@pytest.mark.end_to_end
 def test_status_and_inject_on_a_running_job(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +107,7 @@ def test_status_and_inject_on_a_running_job(
     assert main(["inject", run, "kind=sigkill"]) == 2
 
 
+@pytest.mark.end_to_end
 def test_a_stop_saves_and_the_next_launch_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,7 +9,7 @@ from sharded_job import ShardedRun, recomputed
 
 from ftrain.comms.process import available_memory_bytes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 WIDTH, NODES = 512, 3
 STATE_BYTES = (WIDTH**2 + 42 * WIDTH + 8) * 12  # weights and AdamW's moments

@@ -135,6 +135,7 @@ def with_server(job: JobSpec, scenario: Callable[[Forking], Awaitable[None]]) ->
     asyncio.run(run())
 
 
+@pytest.mark.end_to_end
 def test_a_request_waits_for_the_next_server_and_not_for_ever_for_one_that_hangs(
     tmp_path: Path,
 ) -> None:
@@ -181,6 +182,7 @@ def test_what_is_called_off_is_not_waited_for(tmp_path: Path) -> None:
     with_server(job_in(tmp_path, 60.0), scenario)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.usefixtures("cold_start")
 def test_servers_that_die_while_ranks_wait_are_given_up(tmp_path: Path) -> None:
     async def scenario(agent: Forking) -> None:
@@ -193,6 +195,7 @@ def test_servers_that_die_while_ranks_wait_are_given_up(tmp_path: Path) -> None:
     with_server(job_in(tmp_path, 60.0), scenario)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.usefixtures("cold_start")
 def test_a_store_that_no_server_lives_to_open_is_given_up(tmp_path: Path) -> None:
     """Before the first formation nothing else waits for a server."""

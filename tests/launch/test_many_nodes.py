@@ -32,7 +32,7 @@ with open(f"draws-{rank}", "a") as out:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.exclusive
 @pytest.mark.timeout(900)
 def test_a_lost_node_gets_its_rng_state_from_one_of_its_holders(tmp_path):

@@ -215,7 +215,7 @@ def test_the_dcp_writer_keeps_the_last_finite_checkpoint_and_verify_names_the_te
     assert (code, text.count("has NaN or infinity in w:"), "mask" in text) == (1, 2, False)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_rollback_with_skips_trains_as_plain_pytorch_without_those_batches(shown, tmp_path):
     config = ["checkpoint.durable_every_steps=5", "checkpoint.keep_last=10"]
     script = TRAINING.format(options={"config": [*config, "launch.run_dir=run"]})

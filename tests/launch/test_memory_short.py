@@ -14,7 +14,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.events import read_events
 from ftrain.comms.process import available_memory_bytes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 WIDTH = 40_000
 # Both ranks get the same batch, so the averaged gradient is exactly that of one process.

@@ -78,7 +78,7 @@ def check_dashboard(prometheus, *, fleet):
     assert {rule["health"] for rule in group["rules"]} == {"ok"}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp_path):
     port = free_port()
     options = ("--nproc-per-node=2", f"metrics.port={port}", "checkpoint.durable_every_s=1")
@@ -126,7 +126,7 @@ def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp
         until(lambda: query("last_over_time(ftrain_exit_code[1h]) == 75"))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_prometheus_scrapes_a_fleet_on_one_port(tmp_path):
     port = free_port()
@@ -151,7 +151,7 @@ def test_prometheus_scrapes_a_fleet_on_one_port(tmp_path):
         assert scraped(port, "fleet_sent_bytes_total", group="0")[0] > 10 * 64 * 64 * 4
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_hang_is_lost_time_and_a_failing_exporter_does_not_disturb_training(tmp_path):
     port = free_port()
     options = ("--local-nodes=2", f"metrics.port={port}", "detection.hang_s=2")
@@ -209,7 +209,7 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_schedule_and_its_cost_reach_the_user_once_across_a_coordinator_kill(tmp_path, capsys):
     port = free_port()
     options = ("--local-nodes=2", f"metrics.port={port}", "snapshot.overhead_max=0.5")
@@ -245,6 +245,7 @@ def test_the_schedule_and_its_cost_reach_the_user_once_across_a_coordinator_kill
     assert time_s["protection"] == max(event["lost_s"] for event in launch.events("overhead")) > 0
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("options", [(), ("--replica-groups=2",)])
 def test_a_busy_port_is_an_error_at_launch(tmp_path, options):
     with socket.create_server(("127.0.0.1", 0)) as busy:

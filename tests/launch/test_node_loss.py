@@ -41,7 +41,7 @@ def test_nodes_that_are_lost_one_after_the_other_cost_an_interval_each(tmp_path,
     assert len(run.events("rebuilt")) == len(run.events("protected")) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_more_nodes_than_parity_stands_is_said_and_the_durable_version_serves(
     tmp_path: Path, undisturbed: ShardedRun
 ) -> None:
@@ -52,7 +52,7 @@ def test_more_nodes_than_parity_stands_is_said_and_the_durable_version_serves(
     assert {i["restore"]["level"] for i in run.events("incident")} <= {"durable", "parity"}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_two_nodes_at_once_with_two_spares(tmp_path: Path, undisturbed: ShardedRun) -> None:
     faults = schedule(kill(0, 14), kill(3, 14))
     options = ["snapshot.parity=2", "--spares=2", *BOUNDED]
@@ -63,7 +63,7 @@ def test_two_nodes_at_once_with_two_spares(tmp_path: Path, undisturbed: ShardedR
     assert max(recomputed(incidents)) <= INTERVAL
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_all_ranks_die_at_once_and_a_node_is_lost_while_there_is_no_coordinator(
     tmp_path: Path, undisturbed: ShardedRun
 ) -> None:

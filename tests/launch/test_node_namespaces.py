@@ -190,7 +190,7 @@ def test_a_donor_goes_dark_while_the_coordinator_stands_still(
     assert max(b - a for a, b in itertools.pairwise(times)) < 6, shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_training_goes_on_around_a_dead_link_and_the_link_comes_back(
     hosts: list[Host], tmp_path: Path

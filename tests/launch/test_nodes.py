@@ -41,6 +41,7 @@ def kill_rank(launch, number=signal.SIGKILL):
     return after
 
 
+@pytest.mark.end_to_end
 def test_killed_and_stopped_ranks_come_back_and_say_so(tmp_path):
     tokens = "--nproc-per-node=2", "--max-restarts=9", "detection.hang_s=2"
     with Launch(tmp_path, *tokens, **STEPPER) as launch:
@@ -73,7 +74,7 @@ def test_killed_and_stopped_ranks_come_back_and_say_so(tmp_path):
     assert summary["incidents"] == 3
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_every_other_process_may_die_and_none_outlives_the_supervisor(tmp_path):
     tokens = "--local-nodes=2", "--max-restarts=9", "detection.node_lease_s=600"
     with Launch(tmp_path, *tokens, **STEPPER) as launch:
@@ -101,7 +102,7 @@ def test_every_other_process_may_die_and_none_outlives_the_supervisor(tmp_path):
         assert launch.gone_after(10)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_exception_is_shown_once_and_ends_the_job(tmp_path):
     (tmp_path / "raise0").touch()
     (tmp_path / "raise1").touch()
@@ -124,7 +125,7 @@ def test_exception_is_shown_once_and_ends_the_job(tmp_path):
     assert any("ValueError: told to" in log.read_text() for log in logs)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_graceful_stop_ends_all_ranks_at_one_boundary(tmp_path):
     with Launch(tmp_path, "--nproc-per-node=2", **STEPPER) as launch:
         running(launch)

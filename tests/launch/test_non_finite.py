@@ -64,7 +64,8 @@ def failures(launch):
     return [f for incident in incidents for f in incident["failures"] if f["kind"] == "non_finite"]
 
 
-@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp2", marks=slow)])
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_nan_gradient_is_traced_to_its_step_and_rank_and_leaves_no_trace(tmp_path, kind):
     """Only a step that follows a snapshot is known to have begun with sound weights."""
     last = job.STEPS - 1
@@ -82,7 +83,7 @@ def test_a_nan_gradient_is_traced_to_its_step_and_rank_and_leaves_no_trace(tmp_p
         assert seen_after_the_loop(tmp_path) == [plain()] * 2
 
 
-@slow
+@pytest.mark.end_to_end
 def test_between_snapshots_a_nan_is_found_at_once_and_its_step_is_replayed_or_skipped(tmp_path):
     faults = schedule("nan_once,at_step:2,rank:0", f"nan_batch,at_step:{BAD_BATCH_AT},rank:1")
     options = "--nproc-per-node=2", "snapshot.every_steps=7", "numerics=skip", faults
@@ -106,7 +107,7 @@ def plain_deepspeed(tmp_path_factory, warm_imports):
     return dict(enumerate(seen_after_the_loop(folder)[:3], start=1))
 
 
-@slow
+@pytest.mark.end_to_end
 @needs_deepspeed
 @pytest.mark.parametrize("stage", [*(pytest.param(n, marks=pytest.mark.soak) for n in (1, 2)), 3])
 def test_under_zero_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain_deepspeed, stage):
@@ -129,7 +130,7 @@ def test_under_zero_nans_leave_no_trace_but_the_skipped_batch(tmp_path, plain_de
         assert seen_after_the_loop(tmp_path) == [plain_deepspeed[stage]] * 2
 
 
-@slow
+@pytest.mark.end_to_end
 def test_no_rank_leaves_the_loop_while_another_has_a_nan_shard(tmp_path):
     with launched(tmp_path, source("fsdp2", "last"), "--nproc-per-node", "2") as launch:
         assert launch.wait() == 0, launch.shown
@@ -137,7 +138,7 @@ def test_no_rank_leaves_the_loop_while_another_has_a_nan_shard(tmp_path):
         assert seen_after_the_loop(tmp_path) == [plain()] * 2
 
 
-@slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("option", ["guard", "break"])
 def test_a_script_that_gives_up_on_nan_weights_is_rolled_back_too(tmp_path, option):
     options = ("--nproc-per-node", "2", schedule("nan_once,at_step:4,rank:1"))
@@ -147,7 +148,7 @@ def test_a_script_that_gives_up_on_nan_weights_is_rolled_back_too(tmp_path, opti
         assert rows(tmp_path / "weights.0.jsonl")[-1]["weights"] == plain()
 
 
-@slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", pytest.param("zero2", marks=needs_deepspeed)])
 def test_a_flipped_gradient_and_a_spike_change_the_update_as_documented(tmp_path, kind):
     faults = schedule("gradient_flip,at_step:3,rank:1", "spike,at_step:9,factor:1.5")
@@ -160,7 +161,7 @@ def test_a_flipped_gradient_and_a_spike_change_the_update_as_documented(tmp_path
         assert {(e["fault"], e["step"]) for e in begun} == {("gradient_flip", 3), ("spike", 9)}
 
 
-@slow
+@pytest.mark.end_to_end
 def test_numerics_off_saves_whatever_training_produces(tmp_path):
     options = ("--nproc-per-node", "2", "numerics=off", schedule("nan_batch,at_step:4"))
     with launched(tmp_path, source("ddp"), *options) as launch:
@@ -170,7 +171,7 @@ def test_numerics_off_saves_whatever_training_produces(tmp_path):
     assert DurableStore(launch.run_dir / "checkpoints").survey().versions[0].step == job.STEPS
 
 
-@slow
+@pytest.mark.end_to_end
 def test_under_torchrun_all_ranks_raise_and_the_earlier_checkpoints_stay(tmp_path):
     command = [*TORCHRUN, "--monitor-interval=2", job.__file__, "fsdp2", "standalone"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)

@@ -46,6 +46,7 @@ def sender_of(launch):
     return pid
 
 
+@pytest.mark.end_to_end
 def test_an_incident_and_the_end_are_sent_and_the_url_is_in_no_file(tmp_path, hook, monkeypatch):
     monkeypatch.delenv("FTRAIN_NOTIFY_URL")
     monkeypatch.setenv("MY_HOOK", hook.url)
@@ -66,7 +67,7 @@ def test_an_incident_and_the_end_are_sent_and_the_url_is_in_no_file(tmp_path, ho
     assert not [path for path in files if TOKEN.encode() in path.read_bytes()]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_launch_that_is_killed_is_reported(tmp_path, hook):
     with launched(tmp_path, "import time; time.sleep(1000)", "snapshot=off") as launch:
         launch.pid_of("ftrain.launch.coordinator")
@@ -75,13 +76,14 @@ def test_a_launch_that_is_killed_is_reported(tmp_path, hook):
     assert hook.kinds == ["failed"]
 
 
+@pytest.mark.end_to_end
 def test_a_launch_that_is_refused_says_why(tmp_path, hook):
     run_launch(tmp_path, script="missing.py", code=2)
     assert hook.kinds == ["failed"]
     assert "missing.py" in hook.messages[0]["text"].partition("exit code 2: ")[2]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_receiver_that_never_answers_delays_only_the_exit_and_not_for_long(tmp_path, hook):
     hook.statuses = [None] * 100
@@ -97,7 +99,7 @@ def test_a_receiver_that_never_answers_delays_only_the_exit_and_not_for_long(tmp
     assert "the webhook failed: no answer within 5 s" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_three_hosts_report_once_also_when_the_coordinators_host_dies(tmp_path, hook, monkeypatch):
     monkeypatch.setenv("FTRAIN_SECRET", SECRET)
@@ -137,7 +139,7 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_replica_groups_report_an_incident_and_their_end_once(tmp_path, hook):
     line = ("--replica-groups=2", "fleet.silence_s=60", "fleet.idle_timeout_s=60")
     with launched(tmp_path, GROUPS, *line, "detection=off") as launch:

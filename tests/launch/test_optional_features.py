@@ -16,7 +16,7 @@ from ftrain.runtime.features.catalog import OPTIONAL
 JOB = Path(__file__).with_name("features_job.py")
 PAGE = Path(__file__).parents[2] / "docs/patches.md"
 IN_RANKS = OPTIONAL.keys() - {"warm_spares"}  # test_survivors.py has a spare whose warm-up fails
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 def result(folder):

@@ -31,6 +31,7 @@ del torch._C._dispatch_keyset_full_after, torch.autograd.graph._engine_run_backw
 REQUIRED = "import torch.distributed.algorithms.join as j; del j.Join._get_num_nonjoined_procs"
 
 
+@pytest.mark.end_to_end
 def test_a_job_warns_and_recovers_without_the_optional_interfaces(tmp_path):
     with launched(
         tmp_path, TRAINS.replace("REMOVE", OPTIONAL), "--nproc-per-node=2", checks="exact"
@@ -41,6 +42,7 @@ def test_a_job_warns_and_recovers_without_the_optional_interfaces(tmp_path):
         assert f"{feature} is off" in launch.shown
 
 
+@pytest.mark.end_to_end
 def test_a_job_without_a_required_interface_is_not_restarted(tmp_path):
     with launched(tmp_path, TRAINS.replace("REMOVE", REQUIRED), "--nproc-per-node=2") as launch:
         assert launch.wait() == 2

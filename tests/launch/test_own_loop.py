@@ -94,7 +94,7 @@ def said(word, shown):
 
 
 @pytest.mark.parametrize("layout", [pytest.param("ddp", marks=pytest.mark.soak), "fsdp2"])
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_kills_in_every_phase_end_with_the_weights_of_torchrun(tmp_path, layout):
     source = script(layout, 40, kills_in_every_phase(layout, 8, (0, 1)))
     with launched(tmp_path, source, "--nproc-per-node=2", "launch.threads_per_rank=1") as launch:
@@ -106,7 +106,7 @@ def test_kills_in_every_phase_end_with_the_weights_of_torchrun(tmp_path, layout)
     assert said("WEIGHTS", launch.shown) == said("WEIGHTS", plain.stdout) != [], plain.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_replica_groups_end_equal_and_hear_of_membership_changes(tmp_path):
     source = script("groups", 30, [(3, 1, "backward")])
     with launched(tmp_path, source, "--replica-groups=2", PATIENT) as launch:
@@ -116,7 +116,7 @@ def test_replica_groups_end_equal_and_hear_of_membership_changes(tmp_path):
         assert said("MEMBERS 0", launch.shown)[:2] == ["[0]", "[0, 1]"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("layout", "option"), [("ddp", "--nproc-per-node=2"), ("groups", "--replica-groups=2")]
 )

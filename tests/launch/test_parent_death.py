@@ -29,18 +29,15 @@ _bind_to_agent(dead, dead)
 """
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("module", "options"),
     [
-        pytest.param("snapshot.manager", "", marks=pytest.mark.slow),
+        ("snapshot.manager", ""),
         ("launch.agent", ""),
-        pytest.param("launch.worker.fork_server", "", marks=pytest.mark.slow),
-        pytest.param(
-            "checkpoint.remote.worker", "checkpoint.remote=file://{}/remote", marks=pytest.mark.slow
-        ),
-        pytest.param(
-            "launch.coordinator.fleet_coordinator", "--replica-groups=1", marks=pytest.mark.slow
-        ),
+        ("launch.worker.fork_server", ""),
+        ("checkpoint.remote.worker", "checkpoint.remote=file://{}/remote"),
+        ("launch.coordinator.fleet_coordinator", "--replica-groups=1"),
     ],
 )
 def test_a_starting_process_dies_with_the_supervisor(tmp_path, monkeypatch, module, options):

@@ -25,7 +25,7 @@ build()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_script_that_resumes_by_itself_is_restarted_while_it_gets_further(tmp_path):
     body = """
 print("attempt", rank, ftrain.attempt())
@@ -56,7 +56,7 @@ for step in range(first, 50):
             assert wrong not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_long_setup_and_warm_up_steps_are_no_part_of_the_run(tmp_path):
     body = """
 time.sleep(2)
@@ -75,7 +75,7 @@ for _ in session.steps():
         assert "5 (5 in this launch)" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("unused", ["", "s = ftrain.Session(model=model, optimizer=optimizer)"])
 def test_a_stop_reaches_the_scripts_own_handler(tmp_path, unused):
     body = """
@@ -97,7 +97,7 @@ while True: train()
         assert "with nothing to save" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_hydra_sweep_is_refused_once(tmp_path):
     body = """
 import hydra
@@ -139,15 +139,14 @@ dist.destroy_process_group()
 KILL = "faults.kind=exit faults.rank=1 faults.at_step=25"
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("batches", "epochs", "options"),
     [
         ((10, 30), 0, KILL),
-        pytest.param(
-            (13, 10), 3, f"{KILL} checkpoint.durable_every_steps=4", marks=pytest.mark.slow
-        ),
-        pytest.param((10, 30), 2, f"{KILL} snapshot=off", marks=pytest.mark.slow),
-        pytest.param((0, 5), 0, "--max-restarts 0", marks=pytest.mark.slow),
+        ((13, 10), 3, f"{KILL} checkpoint.durable_every_steps=4"),
+        ((10, 30), 2, f"{KILL} snapshot=off"),
+        ((0, 5), 0, "--max-restarts 0"),
     ],
 )
 def test_uneven_inputs_train_as_without_a_session(tmp_path, batches, epochs, options):
@@ -166,7 +165,7 @@ def test_uneven_inputs_train_as_without_a_session(tmp_path, batches, epochs, opt
         assert len(list(launch.run_dir.glob("logs/*/attempt_*"))) == 1 + (KILL in options)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(("batches", "saved"), [((5, 20), []), ((5, 5), [5])])
 def test_join_under_torchrun(tmp_path, batches, saved):
     (tmp_path / "train.py").write_text(uneven(batches))

@@ -62,7 +62,7 @@ def test_a_directory_that_takes_no_test_write_gives_no_estimate(tmp_path):
     assert warnings == []
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
     (tmp_path / "bug").touch()
@@ -78,7 +78,7 @@ def test_the_save_after_a_bug_may_take_longer_than_the_grace_period(tmp_path):
     assert launch.shown.count("after a stop signal only 1 s are reserved") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_to_every_process_stops_the_job_quietly(tmp_path, number):
     with launched(tmp_path, TRAINS, "events.progress_every_s=0.1") as launch:

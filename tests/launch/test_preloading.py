@@ -276,7 +276,7 @@ def launch(folder, monkeypatch, script, *tokens):
     return [(row["preloaded"], row["mode"]) for row in found], job.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_restarts_inherit_safe_imports_and_repeat_the_others(tmp_path, monkeypatch):
     found, shown = launch(tmp_path, monkeypatch, SCRIPT.replace("RESTARTS", "1"))
     assert found == [(True, "first")] * 4
@@ -284,7 +284,7 @@ def test_restarts_inherit_safe_imports_and_repeat_the_others(tmp_path, monkeypat
     assert "the fork server ended" not in shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_edited_script_gets_new_imports(tmp_path, monkeypatch):
     script = SCRIPT.replace("RESTARTS", "2").replace(
         "import by_rank", "time.time()\nimport by_rank"
@@ -294,7 +294,7 @@ def test_edited_script_gets_new_imports(tmp_path, monkeypatch):
     assert shown.count("train.py was edited") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_import_that_kills_the_server_is_left_to_the_ranks(tmp_path, monkeypatch):
     script = SCRIPT.replace("RESTARTS", "0").replace("import by_rank", "import crashing, by_rank")
     found, shown = launch(tmp_path, monkeypatch, script)
@@ -302,7 +302,7 @@ def test_import_that_kills_the_server_is_left_to_the_ranks(tmp_path, monkeypatch
     assert "`import crashing` is not preloaded, because it ended the fork server" in shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_preloading_can_be_switched_off(tmp_path, monkeypatch):
     script = SCRIPT.replace("RESTARTS", "0")
     found, shown = launch(tmp_path, monkeypatch, script, "launch.preload_imports=false")

@@ -86,7 +86,7 @@ def undisturbed(tmp_path_factory):
     return weights(launch)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_failing_node_hands_its_state_to_a_healthy_spare(tmp_path, undisturbed):
     health = tmp_path / "health.sh"
     health.write_text(
@@ -109,7 +109,7 @@ def test_a_failing_node_hands_its_state_to_a_healthy_spare(tmp_path, undisturbed
     assert weights(launch) == undisturbed
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("parity", [pytest.param(0, marks=pytest.mark.soak), 1])
 def test_the_injected_bad_node_is_replaced(tmp_path, undisturbed, parity):
     fault = "faults.schedule=[{kind:bad_node,node:0,at_step:5}]"
@@ -122,7 +122,7 @@ def test_the_injected_bad_node_is_replaced(tmp_path, undisturbed, parity):
     assert weights(launch) == undisturbed
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_failure_that_follows_the_rank_ends_the_job_with_its_state_saved(tmp_path, undisturbed):
     buggy = source("rank == 1 and step == 8 and not os.path.exists('fixed')")
     with launched(folder(tmp_path), buggy, *LOCAL, "--spares=2") as launch:
@@ -139,7 +139,7 @@ def test_a_failure_that_follows_the_rank_ends_the_job_with_its_state_saved(tmp_p
     assert weights(again) == undisturbed
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_node_whose_rank_does_not_end_is_replaced(tmp_path, undisturbed):
     """The agent cannot reap a killed rank until its tracer does, as if it hung in a driver."""
     options = (*LOCAL, "--spares=1", "detection.stop_timeout_s=3")
@@ -167,7 +167,7 @@ def test_a_node_whose_rank_does_not_end_is_replaced(tmp_path, undisturbed):
     assert weights(launch) == undisturbed
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_an_unhealthy_node_without_a_spare_is_waited_for_but_not_for_ever(tmp_path):
     command = "detection.health_command='test -e healthy'"
@@ -219,7 +219,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
         yield found
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_drained_hosts_leave_and_the_job_goes_on(hosts, undisturbed):
     hosts.spares = 2
     first, drained, idle, spare = hosts.start_all()
@@ -241,7 +241,7 @@ def test_drained_hosts_leave_and_the_job_goes_on(hosts, undisturbed):
     assert weights(first) == weights(spare) == undisturbed
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "who",
     [

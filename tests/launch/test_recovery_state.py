@@ -65,7 +65,7 @@ def test_a_damaged_file_is_not_taken_for_an_empty_one(tmp_path):
         RecoveryStore(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_launch_skips_a_withdrawn_checkpoint_after_the_log_overflowed(tmp_path):
     run = tmp_path / "run"
     for step in (10, 20):

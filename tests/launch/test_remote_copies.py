@@ -73,6 +73,7 @@ def losses(run_dir: Path) -> dict[int, float]:
     return {record["step"]: record["loss"] for record in steps}
 
 
+@pytest.mark.end_to_end
 def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) -> None:
     undisturbed = tmp_path / "undisturbed"
     undisturbed.mkdir()
@@ -118,6 +119,7 @@ def test_everything_here_is_lost_and_training_goes_on(uri: str, tmp_path: Path) 
     assert damaged.shown.splitlines()[-1].startswith(f"ftrain: no checkpoint in {name}")
 
 
+@pytest.mark.end_to_end
 def test_what_nohup_ignores_does_not_end_the_last_copy(s3: S3Server, tmp_path: Path) -> None:
     (tmp_path / "wait").touch()
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -155,6 +157,7 @@ def flip(file: Path) -> None:
     file.write_bytes(content)
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("cut", "down"), [(True, False), pytest.param(False, True, marks=pytest.mark.soak)]
 )
@@ -195,6 +198,7 @@ def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
     assert sorted(losses(launch.run_dir)) == list(range(120))
 
 
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_store_that_hangs_and_goes_away_stops_nobody(s3: S3Server, tmp_path: Path) -> None:
     tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.remote_end_s=1"]
@@ -214,6 +218,7 @@ def test_a_store_that_hangs_and_goes_away_stops_nobody(s3: S3Server, tmp_path: P
     assert sorted(losses(launch.run_dir)) == list(range(120))
 
 
+@pytest.mark.end_to_end
 def test_an_unfinished_upload_keeps_no_checkpoint_beyond_the_end(tmp_path):
     tokens = [f"checkpoint.remote={(tmp_path / 'mounted').as_uri()}", "checkpoint.remote_end_s=0"]
     tokens += ["checkpoint.remote_every_steps=1", "checkpoint.remote_bytes_per_s_max=1"]
@@ -228,6 +233,7 @@ def test_an_unfinished_upload_keeps_no_checkpoint_beyond_the_end(tmp_path):
     assert [one.step for one in DurableStore(launch.run_dir / "checkpoints").versions()] == [120]
 
 
+@pytest.mark.end_to_end
 def test_a_store_that_refuses_is_said_before_anything_starts(
     s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,7 +46,7 @@ def run_once(place: Path) -> None:
     assert (place / "done0-1").read_text() == "1.0"
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_sigkilled_rank_comes_back_on_the_first_restart(tmp_path: Path) -> None:
     run_once(tmp_path / "run")
 
@@ -59,7 +59,7 @@ def test_a_sigkilled_rank_comes_back_every_time(tmp_path: Path) -> None:
         run_once(tmp_path / f"run{number}")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_two_agents_meet_at_an_endpoint(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(textwrap.dedent(SCRIPT))
     port = free_port()

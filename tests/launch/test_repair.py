@@ -30,7 +30,7 @@ def corruptions(run_dir):
     return [v for v in events(run_dir, "verdict") if v["syndrome"] == "silent_corruption"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_bit_flipped_in_the_last_steps_is_repaired_with_two_replicas(tmp_path):
     flip = schedule("kind:bit_flip,rank:1,at_step:22")
     tokens = "--nproc-per-node=2", "checkpoint.durable_every_steps=10", "checkpoint.keep_last=1"
@@ -42,7 +42,7 @@ def test_a_bit_flipped_in_the_last_steps_is_repaired_with_two_replicas(tmp_path)
     assert [version.key for version in survey.versions] == [(2, 25)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_node_that_corrupts_twice_is_quarantined(tmp_path):
     flips = schedule("kind:bit_flip,rank:2,at_step:12", "kind:bit_flip,rank:2,at_step:32")
     tokens = "--local-nodes=3", "--spares=1", "checkpoint.durable_every_steps=5"
@@ -52,7 +52,7 @@ def test_a_node_that_corrupts_twice_is_quarantined(tmp_path):
     assert "node 2 is quarantined" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_script_that_corrupts_in_every_attempt_stops_with_the_sound_checkpoint(tmp_path, capsys):
     store = tmp_path / "store"
     tokens = "--nproc-per-node=3", "checkpoint.durable_every_steps=10"
@@ -70,7 +70,7 @@ def test_a_script_that_corrupts_in_every_attempt_stops_with_the_sound_checkpoint
         assert "unsound: replicas were last equal after 20 steps" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_script_that_changes_to_local_sgd_trains_to_its_end(tmp_path):
     local = "(model if step < 15 else layer)(torch.ones(64) + dist.get_rank())"
     source = DIVERGING.format(step=-1).replace("model(torch.ones(64))", local)
@@ -84,7 +84,7 @@ def test_a_script_that_changes_to_local_sgd_trains_to_its_end(tmp_path):
     assert all(step < 20 for step in kept[1:])
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("tensor", "step", "numerics", "found_at"),
     [

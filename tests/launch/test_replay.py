@@ -46,6 +46,7 @@ def saved_step(launch):
     return DurableStore(launch.run_dir / "checkpoints").survey().versions[0].step
 
 
+@pytest.mark.end_to_end
 def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path):
     with running(tmp_path, "ddp", *ONE_NODE, NO_RESTARTS, nan=[7], samples=True) as launch:
         assert launch.wait() == 1
@@ -67,7 +68,7 @@ def test_a_bad_batch_ends_the_job_saved_and_the_next_launch_can_skip_it(tmp_path
         assert any("skipping it on all ranks" in line for line in report_lines(found))
 
 
-@slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp2", marks=pytest.mark.soak)])
 def test_transient_node_and_batch_faults_are_told_apart(tmp_path, kind):
     faults = schedule("nan_once,at_step:2,rank:0", "nan_on_node,at_step:10,node:1")
@@ -85,7 +86,7 @@ def test_transient_node_and_batch_faults_are_told_apart(tmp_path, kind):
         assert saved_step(launch) == job.STEPS
 
 
-@slow
+@pytest.mark.end_to_end
 def test_kills_during_the_replays_change_no_decision(tmp_path):
     def held(generation):
         path = tmp_path / f"held-{generation}"
@@ -106,7 +107,7 @@ def test_kills_during_the_replays_change_no_decision(tmp_path):
         assert weights(tmp_path) == [job.plain({4})] * 2
 
 
-@slow
+@pytest.mark.end_to_end
 def test_a_batch_that_raises_or_cannot_be_loaded_is_skipped_with_its_whole_update(tmp_path):
     tokens = (*ONE_NODE, NO_RESTARTS, "numerics=skip")
     bad = {"raises": [2], "unloadable": [8], "nan": [12]}
@@ -119,7 +120,7 @@ def test_a_batch_that_raises_or_cannot_be_loaded_is_skipped_with_its_whole_updat
         assert skipped == {2, 3, 8, 9, 12, 13}
 
 
-@slow
+@pytest.mark.end_to_end
 def test_a_bug_that_fails_every_batch_ends_the_job_and_leaves_no_skip(tmp_path):
     tokens = (*ONE_NODE, "numerics=skip")
     with running(tmp_path, "ddp", *tokens, raises=list(range(3, job.STEPS))) as launch:

@@ -35,7 +35,7 @@ print(json.dumps({"weight": model.weight.item(), "epochs": scheduler.last_epoch}
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("shard", [True, False])
 def test_groups_share_epochs_but_not_batches(tmp_path, shard):
     options = "--replica-groups=2", "fleet.silence_s=30"  # only the kill loses a group

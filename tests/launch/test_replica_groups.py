@@ -82,6 +82,7 @@ class Fleet(Launch):
         return Counter(sample for place in places for sample in drawn[place])
 
 
+@pytest.mark.end_to_end
 def test_one_dies_in_each_phase_and_nothing_is_lost(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -118,7 +119,7 @@ def test_one_dies_in_each_phase_and_nothing_is_lost(
     assert healed[1:] == [3] * (len(healed) - 1)  # its first gradients are made in vain
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_all_are_lost_at_once_and_go_on_from_their_last_snapshot(tmp_path: Path) -> None:
     """While others have the same state, snapshots are about replicated_every_s apart."""
     script = "--small", "--steps=24", "--pause=0.04", "--die=0:17:boundary", "--die=1:17:boundary"
@@ -138,7 +139,7 @@ HEALING = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("what", ["one of each", pytest.param("both are killed", marks=SOAK)])
 def test_something_happens_while_a_newcomer_gets_the_state(tmp_path: Path, what: str) -> None:
     """It was lost with a bucket on its way.  Donors are killed; it is killed or stands still."""
@@ -161,7 +162,7 @@ def test_something_happens_while_a_newcomer_gets_the_state(tmp_path: Path, what:
         assert len(again) <= (what == "both are killed")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_coordinator_that_dies_stops_nobody(tmp_path: Path) -> None:
     (slow := tmp_path / "out-slow").touch()
     fleet = Fleet(tmp_path, 2, "--small", "--steps", "40", "--groups", "2")
@@ -186,7 +187,7 @@ def joined(fleet, group, *script, options=(), address=None, **harness):
     return Launch(fleet.folder, *tokens, script=fleet.script, arguments=arguments, **harness)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_group_of_another_launch_joins_and_leaves_and_misfits_disturb_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,7 +249,7 @@ def test_a_group_that_comes_back_after_the_end_has_nothing_to_do(
     assert len(fleet.rows(7)) == before
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("steps", [0, pytest.param(50, marks=SOAK)])
 def test_a_group_that_dies_behind_the_loop_comes_back_there(tmp_path: Path, steps: int) -> None:
     """The others have left by then; without a number of steps only its data say that it ended."""
@@ -262,7 +263,7 @@ def test_a_group_that_dies_behind_the_loop_comes_back_there(tmp_path: Path, step
     fleet.require_agreement(50)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_group_that_gets_its_state_behind_the_last_step_saves_it(tmp_path: Path) -> None:
     fleet = Fleet(tmp_path, 2, "--small", "--steps", "20", "--die", "1:19:forward")
     shown = fleet.finish()
@@ -271,7 +272,7 @@ def test_a_group_that_gets_its_state_behind_the_last_step_saves_it(tmp_path: Pat
         assert f"[group {group}] step 20 is checkpointed" in shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("after_s", [0.5, *(pytest.param(s, marks=SOAK) for s in (0.02, 2.0))])
 @pytest.mark.usefixtures("cold_start")
 def test_a_stop_while_groups_start_needs_no_words_of_pythons(
@@ -361,7 +362,7 @@ while not Path("over").exists():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_long_line_and_a_second_launch_disturb_nobody(tmp_path: Path) -> None:
     with launched(tmp_path, TALKS, "--replica-groups=1") as first:
         wait_for(lambda: "goes on" in first.shown)
@@ -378,7 +379,7 @@ class StreamFleet(Fleet):
     script = SCRIPT.with_name("stream_job.py")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_streams_go_on_and_all_end_with_the_same(tmp_path: Path) -> None:
     """Two are lost in the middle, after steps that changed nothing; one in the last step."""
     steps, deaths = 100, ("1:30", "2:31", "1:99")
@@ -395,7 +396,7 @@ def test_streams_go_on_and_all_end_with_the_same(tmp_path: Path) -> None:
             assert found.setdefault(row["step"], row["weights"]) == row["weights"], (group, row)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_lost_group_comes_back_though_the_disk_is_full(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "40m") as fill:
         script = ["--small", "--steps", "9999", "--pause", "0.02"]

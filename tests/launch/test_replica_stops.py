@@ -45,7 +45,7 @@ def stopped(fleet: Fleet, apart_s: float) -> list[int]:
     return saved
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("job", "script", "options"),
     [
@@ -83,7 +83,7 @@ def test_a_stop_ends_all_groups_at_one_boundary(
     assert first == second, fleet.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_stop_between_two_steps_of_the_optimizer_saves_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,7 +95,7 @@ def test_a_stop_between_two_steps_of_the_optimizer_saves_the_first(
     assert saved % 50 == 0
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_who_is_left_without_anybody_saves_the_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -117,7 +117,7 @@ def test_who_is_left_without_anybody_saves_the_model(
     assert (tmp_path / "out-7-saves").exists(), guest.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -139,7 +139,7 @@ def test_a_stop_while_one_group_has_nothing_is_saved_by_the_other(
     assert "node 0 was lost: SIGKILL" in told
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_stop_does_not_hide_that_a_group_had_failed(tmp_path: Path) -> None:
     faults = ("faults=kill_rank", "faults.group=0", "launch.max_restarts=0")
     fleet = Fleet(tmp_path, 2, *PLAIN, options=faults)
@@ -171,7 +171,7 @@ def test_a_newcomer_that_is_stopped_in_its_first_step_has_lost_nothing(
     assert "with nothing to save" in guest.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_who_leaves_out_the_group_that_came_furthest_is_warned(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -348,7 +348,7 @@ def texts(browser, selector):
     return browser.execute_script(script, selector)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_real_job_while_it_runs_and_after_it_is_killed(tmp_path, capsys, show):
     (tmp_path / "raise").touch()
     with launched(tmp_path, SCRIPT, "snapshot.every_steps=5", "events.progress_every_s=0.1") as job:
@@ -381,7 +381,7 @@ def test_a_real_job_while_it_runs_and_after_it_is_killed(tmp_path, capsys, show)
     assert not texts(browser, "img, a[*|href]")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_real_fleet(tmp_path, capsys, show):
     fault = ("faults=kill_rank", "faults.group=1", "faults.at_step=5")
     with launched(tmp_path, SCRIPT, "--replica-groups=2", *fault) as fleet:

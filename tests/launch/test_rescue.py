@@ -35,7 +35,7 @@ def resume(job, step):
     assert (restore["level"], restore["version"]["step"]) == ("durable", step)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("kind", [pytest.param("ddp", marks=pytest.mark.soak), "fsdp"])
 @pytest.mark.waits
 def test_the_next_launch_resumes_from_the_survivors_snapshot(hosts, tmp_path, kind):  # noqa: F811

@@ -45,7 +45,7 @@ for _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("kind", "why"),
     [

@@ -39,7 +39,7 @@ def source(attempts, **options):
     return f"import sys\nsys.path.insert(0, {folder!r})\nimport checked_job\n{call}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(("interval", "repeated"), [(3, "2 steps"), (1, "1 step")])
 def test_each_component_that_is_not_restored_is_noticed(tmp_path, capsys, interval, repeated):
     """By a sample of the state, or at an interval of 1 by going back for all of it."""
@@ -62,7 +62,7 @@ def test_each_component_that_is_not_restored_is_noticed(tmp_path, capsys, interv
     assert found[-2:] == [("differs", None), ("exact", 0)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_rounding_is_close_and_still_hides_no_lost_state(tmp_path):
     attempts = ["", "", "scaled", "exp_avg_sq", "average"]
     checks = ["close", "unchecked", "differs", "differs"]
@@ -90,7 +90,7 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=60).
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_coordinator_that_hears_of_a_restart_and_the_next_failure_at_once_logs_both(tmp_path):
     with launched(tmp_path, STOPS_THE_COORDINATOR, checks="exact") as launch:
         wait_for((tmp_path / "killed1").exists)
@@ -101,7 +101,7 @@ def test_a_coordinator_that_hears_of_a_restart_and_the_next_failure_at_once_logs
         assert "the restart failed" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_path):
     options = ("--nproc-per-node", "2", "recovery.check=stop")
     with launched(tmp_path, source(["local", "local"]), *options, checks="differs") as launch:
@@ -111,7 +111,7 @@ def test_the_job_can_stop_and_keeps_the_state_from_before_the_difference(tmp_pat
         assert launch.events("published")[-1]["version"]["epoch"] == 1
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_without_the_check_no_step_is_repeated_and_nothing_is_claimed(tmp_path):
     tokens = "recovery.check=off", "snapshot.every_steps=1", NONE_SKIPPED
     with launched(tmp_path, source(["", "data"]), *tokens, checks=["unchecked"]) as launch:
@@ -120,7 +120,7 @@ def test_without_the_check_no_step_is_repeated_and_nothing_is_claimed(tmp_path):
         assert one["text"].endswith("0 steps recomputed. Check: unchecked (recovery.check is off).")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_long_intervals_are_checked_by_a_sample_of_the_state_without_a_loss(tmp_path):
     """The kills come in steps 12, 24, …; the one in step 60 follows its snapshot directly."""
     attempts = ["", "", "exp_avg", "random", "scheduler", "", "exp_avg_sq", ""]
@@ -137,7 +137,7 @@ def test_long_intervals_are_checked_by_a_sample_of_the_state_without_a_loss(tmp_
         assert DROPPED.get(flaw, "") in one["check_reason"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_restart_from_a_checkpoint_is_checked_too(tmp_path):
     script = source(["", "", "exp_avg"], steps=5, offset=3)
     tokens = "snapshot=off", "checkpoint.every_steps=5"
@@ -145,9 +145,8 @@ def test_a_restart_from_a_checkpoint_is_checked_too(tmp_path):
         assert launch.wait() == 0
 
 
-@pytest.mark.parametrize(
-    "restarts", [pytest.param(2, marks=pytest.mark.slow), pytest.param(100, marks=pytest.mark.soak)]
-)
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("restarts", [2, pytest.param(100, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("noise", "outcome"), [(0.0, "exact"), (1e-3, "close")])
 def test_a_correct_script_never_differs(tmp_path, restarts, noise, outcome):
     """It has timers, a count of its starts, and a running mean that it does not save.

@@ -36,7 +36,7 @@ def node(launch: Launch) -> NodeFile:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_an_agent_without_descriptors_keeps_and_restarts_its_ranks(tmp_path: Path) -> None:
     with launched(tmp_path, WAITING, "launch.max_restarts=5") as launch:
@@ -67,7 +67,7 @@ def test_an_agent_without_descriptors_keeps_and_restarts_its_ranks(tmp_path: Pat
         assert launch.wait() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_front_without_descriptors_starts_the_agent_later(tmp_path: Path) -> None:
     with launched(tmp_path, WAITING) as launch:
         wait_for(lambda: began(launch))
@@ -85,7 +85,7 @@ def test_a_front_without_descriptors_starts_the_agent_later(tmp_path: Path) -> N
         assert "Traceback" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_ranks_wait_for_a_worker_server_that_is_in_a_crash_loop(tmp_path: Path) -> None:
     """The only restart that is allowed is not used up by the pause between its starts."""
     with launched(tmp_path, WAITING, "--max-restarts", "1") as launch:
@@ -101,7 +101,7 @@ def test_ranks_wait_for_a_worker_server_that_is_in_a_crash_loop(tmp_path: Path) 
         assert launch.wait() == 0, launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_stop_while_the_worker_server_hangs_ends_the_job(tmp_path: Path) -> None:
     """Its ranks were about to be started again."""
@@ -121,7 +121,7 @@ def test_a_stop_while_the_worker_server_hangs_ends_the_job(tmp_path: Path) -> No
         assert "stopped (Ctrl-C) with nothing to save" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("name", [pytest.param("coordinator", marks=pytest.mark.soak), "agent"])
 @pytest.mark.waits
 def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
@@ -139,7 +139,7 @@ def test_what_dies_of_a_signal_at_its_start_is_not_started_for_ever(
         assert "ended with SIGSEGV 6 times right after its start" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_coordinator_that_can_not_work_here_is_wrong_usage(tmp_path: Path) -> None:
     (tmp_path / "run" / "state" / "epoch").mkdir(parents=True)

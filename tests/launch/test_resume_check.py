@@ -29,6 +29,7 @@ def results(launch, kind):
     return [(one["check"], one["check_reason"]) for one in launch.events(kind)]
 
 
+@pytest.mark.end_to_end
 def test_a_new_launch_is_exact_or_changed_or_names_what_it_lost(tmp_path, capsys):
     assert results(run(tmp_path, stop_at=4), "resume") == []
     second = run(tmp_path, stop_at=0)
@@ -45,7 +46,7 @@ def test_a_new_launch_is_exact_or_changed_or_names_what_it_lost(tmp_path, capsys
     assert "Check: differs (reference on rank 0)" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_new_node_names_what_only_its_rank_had(tmp_path):
     tokens = "--local-nodes=2", "faults=kill_node", "faults.node=1", "faults.at_step=8"
     launch = run(tmp_path, *tokens, loses="best", stop_at=12, checks=["differs"])

@@ -28,7 +28,7 @@ def weights(folder):
     return [rows(folder / f"weights.{rank}.jsonl")[-1]["weights"] for rank in (0, 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_spike_and_bad_batches_in_a_row_are_left_out_despite_kills(tmp_path, capsys):
     (tmp_path / "hold").touch()
     spike = "faults.schedule=[{kind:spike,at_step:60,factor:200}]"
@@ -52,7 +52,7 @@ def test_a_spike_and_bad_batches_in_a_row_are_left_out_despite_kills(tmp_path, c
     assert "leave out steps 51 to 80" in report
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_budget_ends_the_job_at_a_sound_state_and_the_next_launch_widens(tmp_path):
     often = "checkpoint.durable_every_steps=10"
     with running(tmp_path, often, "numerics.rewinds_max=1", harmful=[200, 230]) as launch:

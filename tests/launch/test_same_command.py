@@ -69,7 +69,7 @@ def finish(launches):
     return [re.findall(r"\] (rank .*|weight .*)", one.shown) for one in launches]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_run_begins_with_the_slurm_line_for_torchrun_and_resumes_with_kubeflows(host, tmp_path):
     line = ["--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint={free_endpoint()}"]
     first = finish([host(*line, "--rdzv-id=101") for _ in range(2)])
@@ -81,7 +81,7 @@ def test_a_run_begins_with_the_slurm_line_for_torchrun_and_resumes_with_kubeflow
     assert json.loads((tmp_path / "run/run.json").read_text())["run_id"] == "101"
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("too_many", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tmp_path, too_many):
     """A refusal takes 15 s, so CI tests it below, with a shorter timeout."""
@@ -103,7 +103,7 @@ def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tm
     assert [lines[-1] for lines in finish([first, host(*line)])] == ["weight -10.0"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_stop_while_waiting_exits_with_75(host):
     waiting = host("--nnodes=2", f"--rdzv-endpoint={free_endpoint()}", SLURM_NODEID=1)
     wait_for(lambda: "waiting for the coordinator" in waiting.shown)
@@ -111,7 +111,7 @@ def test_a_stop_while_waiting_exits_with_75(host):
     assert waiting.wait() == 75
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_hosts_with_their_own_addresses_disks_and_a_late_name(hosts, tmp_path):  # noqa: F811
     """The endpoint is not Slurm's first host, and the second job has another node 0."""

@@ -65,7 +65,7 @@ def run(folder, *tokens):
     return launch
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_attempts_and_launches_of_a_run_agree_and_runs_differ(tmp_path):
     options = ("--nproc-per-node", "2", "--run-id", "same")
     launch = run(tmp_path, *options)
@@ -86,6 +86,7 @@ def test_attempts_and_launches_of_a_run_agree_and_runs_differ(tmp_path):
     assert_all_differ(draws)
 
 
+@pytest.mark.end_to_end
 def test_a_spare_keeps_the_numbers(tmp_path):
     (tmp_path / "wait").touch()
     options = ("--local-nodes", "2", "--spares", "1", "checkpoint=off")
@@ -95,7 +96,7 @@ def test_a_spare_keeps_the_numbers(tmp_path):
     assert len(numbers(tmp_path, attempts=2)) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_replica_groups_differ(tmp_path):
     (tmp_path / "only-set-up").touch()
     run(tmp_path, "--replica-groups", "2")

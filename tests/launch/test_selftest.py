@@ -55,7 +55,7 @@ def files(folder):
     return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(600)
 def test_two_hosts_pass_and_leave_the_users_directories_as_they_were(tmp_path):
     for name in ("run/run.json", "run/secret", "run/checkpoints/1/5.json", "saved/1/5.json"):

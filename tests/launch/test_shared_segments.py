@@ -4,6 +4,7 @@ import os
 import uuid
 from pathlib import Path
 
+import pytest
 from launching import launched
 
 SCRIPT = """
@@ -25,6 +26,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.end_to_end
 def test_a_restart_finds_only_the_segments_that_were_meant_to_stay(tmp_path):
     name, memory = uuid.uuid4().hex, Path("/dev/shm")
     dead_agent = f"agent-{os.stat('/proc/self/ns/pid').st_ino}-{2**22 + 1}"

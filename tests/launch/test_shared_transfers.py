@@ -245,7 +245,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator:
         yield start
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 @pytest.mark.parametrize("named", [(), pytest.param(("--run-id=pair",), marks=pytest.mark.soak)])
 def test_hosts_share_the_last_upload_and_a_long_download(

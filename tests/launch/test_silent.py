@@ -78,7 +78,7 @@ def reached(launch: Launch) -> int:
     return max((event.get("step", -1) for event in read_events(path)), default=-1)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_a_stopped_coordinator_costs_nothing_and_a_stopped_agent_its_memory(tmp_path: Path) -> None:
     with launched(tmp_path, STEPS, LEASE, "checkpoint.every_s=1") as launch:
@@ -106,7 +106,7 @@ def test_a_stopped_coordinator_costs_nothing_and_a_stopped_agent_its_memory(tmp_
         assert "died" not in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_stopped_agent_of_two_nodes_loses_no_snapshot(tmp_path: Path) -> None:
     first = 'os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"'
     # The loop is left before the new node has taken a snapshot, so the other one has to save.

@@ -43,7 +43,7 @@ FAULTS = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_each_fault_does_what_its_record_says(tmp_path):
     try:
         check_link_control("cut_link", cut=True)

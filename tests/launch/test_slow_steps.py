@@ -29,7 +29,7 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_work_is_no_hang_and_a_step_that_timed_out_gets_longer(tmp_path):
     timeouts = "detection.hang_s=3.6", "detection.hang_steps=0.001", "detection.user_stall_s=5"
@@ -43,7 +43,7 @@ def test_work_is_no_hang_and_a_step_that_timed_out_gets_longer(tmp_path):
     assert "it is working, which delays the restart (detection.user_stall_s)" in launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_the_warning_does_not_interrupt_a_system_call(tmp_path):
     source = """

@@ -50,19 +50,23 @@ def launch(tmp_path_factory):
     return launch
 
 
+@pytest.mark.end_to_end
 def test_the_ranks_of_a_node_share_the_write_limit(launch):
     """1 MB at 1 MB/s, less a burst of 0.25 s. A slower machine only takes longer."""
     assert max(map(float, re.findall(r"checkpoint took (\S+)", launch.shown))) > 0.7
 
 
+@pytest.mark.end_to_end
 def test_the_pauses_for_checkpoints_are_time_lost_to_protection(launch):
     assert float(re.search(r"time lost .*, protection (\S+)", launch.shown)[1]) > 0.7
 
 
+@pytest.mark.end_to_end
 def test_checkpoints_are_uploaded_during_training(launch):
     assert "uploaded during training: True" in launch.shown
 
 
+@pytest.mark.end_to_end
 def test_checkpoints_follow_the_step_interval_and_are_logged_and_swept(launch):
     events = read_events(launch.run_dir / "events.jsonl")
     _requested, *steps = (e["version"]["step"] for e in events if e["kind"] == "published")
@@ -101,7 +105,7 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_slow_writes_stretch_the_default_interval_which_outlasts_a_restart(tmp_path):
     (tmp_path / "kill").touch()
     options = ("snapshot=off", "checkpoint.keep_last=9")

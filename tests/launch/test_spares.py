@@ -95,6 +95,7 @@ def lose(launch: Launch, node: int, held_at: int) -> None:
     let_go(launch.run_dir, node)
 
 
+@pytest.mark.end_to_end
 def test_spares_take_the_seats_of_lost_nodes_one_after_the_other(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -57,7 +57,7 @@ def stop(launch: Launch) -> None:
     assert re.search(r"with step \d+ saved", launch.shown)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_training_continues_and_a_recovery_waits_without_losing_a_node(tmp_path: Path) -> None:
     with (
@@ -100,7 +100,7 @@ def test_training_continues_and_a_recovery_waits_without_losing_a_node(tmp_path:
             assert list(map(int, printed))[:reached] == list(range(reached))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_ranks_that_write_their_own_checkpoint_are_not_blamed(tmp_path: Path) -> None:
     options = (*OPTIONS, "snapshot=off", f"checkpoint.dir={tmp_path}/shared/checkpoints")

@@ -37,7 +37,7 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_the_next_launch_resumes_with_the_undisturbed_weights(tmp_path, kind):
     """DDP is saved from replicas on SIGTERM, and FSDP2 from parity after the timeout."""
@@ -69,7 +69,7 @@ def test_the_next_launch_resumes_with_the_undisturbed_weights(tmp_path, kind):
         assert {(row["step"], row["weights"]) for row in log} == set(enumerate(expected))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_checkfree_saves_the_surviving_stages_and_rebuilds_the_lost_one(tmp_path, capsys):
     options = ("--local-nodes=3", "recovery=checkfree", "recovery.norm_power=0")
     keep_one = ("checkpoint.keep_last=1", "checkpoint.durable_every_steps=5", "snapshot.slots=10")

@@ -39,7 +39,7 @@ def train(folder, steps, *options):
     return [record.nbytes / STATE_BYTES for record in version.manifest.files], launch.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_each_node_writes_half_beyond_the_stall_timeout_and_the_run_resumes_exactly(tmp_path):
     """1.5 MB a node at 0.3 MB/s. A retry would warn, and the third would fail the job."""
     slow = ("checkpoint.bytes_per_s_max=3e5", "snapshot.chunk_bytes=65536")
@@ -58,7 +58,7 @@ def test_each_node_writes_half_beyond_the_stall_timeout_and_the_run_resumes_exac
     assert all(torch.equal(weights[name], value) for name, value in model.state_dict().items())
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_nodes_with_different_tensors_write_full_copies(tmp_path):
     (tmp_path / "unequal").touch()
     sizes, shown = train(tmp_path, 2)

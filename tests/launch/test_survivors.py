@@ -12,7 +12,7 @@ from in_place_runs import (
     surviving,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 @pytest.fixture

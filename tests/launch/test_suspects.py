@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from launching import Launch, launched, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 # ``Scale`` is sound while the ranks live; in the first formation what is saved of it may not be.
 SCRIPT = """

@@ -92,7 +92,7 @@ def test_nested_bars_are_redrawn_below_the_finished_lines(tmp_path, monkeypatch)
         assert now() == ["an incident", "[0] train 2/2"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.waits
 def test_bars_redraw_and_a_breakpoint_is_no_hang(tmp_path):
     keyboard, terminal = os.openpty()
@@ -142,6 +142,7 @@ def test_bars_redraw_and_a_breakpoint_is_no_hang(tmp_path):
         assert "12/12" in bar
 
 
+@pytest.mark.end_to_end
 def test_wrong_arguments_are_tried_and_shown_once(tmp_path):
     with launched(tmp_path, ARGUMENTS, "--nproc-per-node", "2", arguments=["--lr", "fast"]) as job:
         assert job.wait() == 1
@@ -151,7 +152,7 @@ def test_wrong_arguments_are_tried_and_shown_once(tmp_path):
     assert len(list(tmp_path.glob("run/logs/*/attempt_*"))) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_help_is_shown_once_and_without_a_summary(tmp_path):
     with launched(tmp_path, ARGUMENTS, "--nproc-per-node", "2", arguments=["--help"]) as job:
         assert job.wait() == 0
@@ -160,7 +161,7 @@ def test_help_is_shown_once_and_without_a_summary(tmp_path):
         assert "goodput" not in job.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_missing_module_is_tried_twice(tmp_path):
     with launched(tmp_path, "import not_installed") as job:
         assert job.wait() == 1
@@ -169,7 +170,7 @@ def test_a_missing_module_is_tried_twice(tmp_path):
     assert len(list(tmp_path.glob("run/logs/*/attempt_*"))) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_passing_import_error_is_survived_and_a_breakpoint_needs_a_terminal(
     tmp_path, monkeypatch
 ):

@@ -106,7 +106,7 @@ RUNS_TORCHRUN = "import sys; from torch.distributed.run import main; main(sys.ar
 OWN = {"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_ERROR_FILE"}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_ranks_get_the_environment_and_the_logs_of_torchrun(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text(SHOWS_ENVIRONMENT)
     variables = {"CUDA_VISIBLE_DEVICES": "5,3", "OMP_NUM_THREADS": "1", "PET_NPROC_PER_NODE": "2"}
@@ -159,7 +159,7 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=10**
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_python_executable_with_virtual_ranks_recovers_and_stops_on_its_own_signal(tmp_path):
     program = tmp_path / "trainer"
     program.write_text(f"#!{sys.executable}\n{TRAINS}")
@@ -172,7 +172,7 @@ def test_a_python_executable_with_virtual_ranks_recovers_and_stops_on_its_own_si
         assert launch.wait() == 75
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_shell_script_is_run_and_restarted_as_by_torchrun(tmp_path):
     program = tmp_path / "train.sh"
     program.write_text(

@@ -21,7 +21,7 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_rank_0_says_once_what_is_lost_and_what_still_applies(tmp_path):
     with launched(tmp_path, SOURCE, "--nproc-per-node=2") as launch:
         assert launch.wait(240) == 0

@@ -8,7 +8,7 @@ import pytest
 from launching import Launch, launched, run_launch
 from small_disk import small_disk
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 TRAIN = """
 import os, sys, time, torch, ftrain

@@ -30,7 +30,7 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_one_warning_for_each_launch(tmp_path):
     with launched(
         tmp_path, SCRIPT.format(steps=16), "--nproc-per-node=2", checks=["differs"]
@@ -64,7 +64,7 @@ main()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp_path):
     with launched(tmp_path, IN_PLACE, "faults.schedule=[{kind:nan_once,at_step:8}]") as launch:
         assert launch.wait() == 0
@@ -72,7 +72,7 @@ def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp
         assert launch.shown.count("may change the results: _calls\n") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("example", "ranks"), [("train.py", 1), pytest.param("pipeline.py", 2, marks=pytest.mark.soak)]
 )

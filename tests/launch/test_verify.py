@@ -84,7 +84,7 @@ def script(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text(SCRIPT)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_prefetched_batch_in_a_local_variable_is_caught():
     command = [sys.executable, "-m", "ftrain.launch.cli", "verify", "--nproc-per-node", "1"]
     command += ["--steps", "9", "--json", "train.py", "local", "--steps", "1"]
@@ -98,7 +98,7 @@ def test_a_prefetched_batch_in_a_local_variable_is_caught():
     assert "run 4 of 4" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_it_passes_in_session_state_and_the_real_run_is_untouched(tmp_path, tmp_path_factory):
     config = tmp_path_factory.mktemp("conf") / "real.yaml"
     config.write_text("launch: {nproc_per_node: 2, log_dir: real}\ncheckpoint: {dir: real}")
@@ -109,7 +109,7 @@ def test_it_passes_in_session_state_and_the_real_run_is_untouched(tmp_path, tmp_
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_snapshot_that_changes_the_scripts_objects_is_found(tmp_path):
     (tmp_path / "train.py").write_text(SIDE_EFFECT)
     result = verify(["train.py"])
@@ -118,7 +118,7 @@ def test_a_snapshot_that_changes_the_scripts_objects_is_found(tmp_path):
     assert "state_dict()" in result.remedy
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_write_that_overtakes_an_unchecked_copy_is_found(tmp_path):
     (tmp_path / "train.py").write_text(RACE)
     result = verify(["snapshot.rehash=false", "train.py"], steps=6)
@@ -126,13 +126,13 @@ def test_a_write_that_overtakes_an_unchecked_copy_is_found(tmp_path):
     assert (result.difference.name, result.difference.after) == ("model/weight", False)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_an_unseeded_generator_is_named():
     with pytest.raises(AssertionError, match=r"nondeterministic: .* python RNG .* step 0"):
         assert_resumes_exactly("train.py", "unseeded", steps=6)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("source", "verdict", "message"),
     [(NO_SESSION, "inconclusive", "0 steps"), ("1 / 0", "failed", "ZeroDivisionError")],

@@ -94,6 +94,7 @@ def test_hosts_keep_cached_results_where_a_spare_reads_them(tmp_path, monkeypatc
     assert not writer.is_alive()
 
 
+@pytest.mark.end_to_end
 def test_a_spare_has_its_slots_and_kernels_before_it_is_needed(tmp_path, monkeypatch, warm_imports):
     spare_cache = tmp_path / "spare"
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(spare_cache))

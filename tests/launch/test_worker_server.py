@@ -285,6 +285,7 @@ def test_what_ends_a_rank_before_its_script_is_described(server: Serving, place:
     os.unlink(rank.error_file)
 
 
+@pytest.mark.slow
 def test_what_ends_a_copy_is_shown(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "train.py").write_text("")
     serving = Serving(["train.py"], cwd=tmp_path)

@@ -315,7 +315,7 @@ def everything():
     refusals()
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(900)
 def test_gradients_loading_refusals_other_layouts_and_export(tmp_path, capfd):
     libraries = [f"transformers.models.{m}.modeling_{m}" for m in ("llama", "qwen2", "gpt2")]

@@ -98,7 +98,7 @@ def every_schedule():
         pipeline_of(Model(), swap=True, microbatches=4)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_gradients_of_every_schedule_match_one_process(tmp_path):
     on_four_ranks(every_schedule, tmp_path)
 
@@ -132,7 +132,7 @@ def changing_stages():
         train(Model(4, tied=True), 2, 15)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_import_then_other_numbers_of_stages_then_export(tmp_path):
     reference = Model(6, tied=True).double()
     for parameter in reference.parameters():

@@ -132,6 +132,7 @@ class Run:
         return [self.states[max(self.plans), self.steps, rank] for rank in range(self.ranks)]
 
 
+@pytest.mark.end_to_end
 def test_a_lost_stage_is_averaged_and_a_killed_rank_is_restored_exactly(tmp_path):
     """The kill comes before the next regular snapshot, so it needs the one after the rebuild."""
     faults = [fault("node", 1, 7), fault("sigkill", 1, 8)]
@@ -142,7 +143,7 @@ def test_a_lost_stage_is_averaged_and_a_killed_rank_is_restored_exactly(tmp_path
         assert incident["restore"]["version"]["step"] % INTERVAL == 0
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_checkfree_plus_rebuilds_the_ends_until_adjacent_stages_are_lost(tmp_path):
     faults = [fault("node", 0, 8), fault("node", 3, 8), fault("sigkill", 1, 8, "recovery")]
     faults += [fault("node", 1, 14), fault("node", 2, 14)]
@@ -151,7 +152,7 @@ def test_checkfree_plus_rebuilds_the_ends_until_adjacent_stages_are_lost(tmp_pat
     assert "the adjacent stages 1 and 2 are lost, and no parity or checkpoint" in run.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "shard", [pytest.param(False, marks=pytest.mark.soak), True], ids=["whole", "fsdp"]
@@ -185,7 +186,7 @@ def test_a_sharded_llama_is_rebuilt_in_the_other_ways(tmp_path, warm_imports, ho
         assert Run(tmp_path, 8, [fault("node", 2, 5)], *tokens, **job).rebuilt == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_documented_command(tmp_path):
     root = HERE.parents[1]
     line = re.search(r"^ftrain launch (.*)", (root / "docs/pipelines.md").read_text(), re.MULTILINE)
@@ -223,7 +224,7 @@ torch.testing.assert_close(train(True), train(False), atol=0, rtol=0)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_schedule_of_the_users_own_resumes_exactly(tmp_path):
     crash = "faults.kind=exit", "faults.rank=1", "faults.at_step=11"
     with launched(tmp_path, OWN_SCHEDULE, "--nproc-per-node=3", *crash, checks=["exact"]) as launch:
@@ -264,7 +265,7 @@ def test_one_lost_shard_loses_a_stage_that_the_script_sharded(tmp_path):
     assert (run.levels, run.rebuilt) == (["checkfree"], [1])
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(900)
 def test_a_replica_wins_until_all_replicas_of_a_stage_are_lost(tmp_path):
     faults = [fault("node", 1, 8), fault("node", 1, 14), fault("node", 4, 14)]
@@ -274,7 +275,7 @@ def test_a_replica_wins_until_all_replicas_of_a_stage_are_lost(tmp_path):
     assert run.checks == ["exact", "unchecked"]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(900)
 def test_the_fallback_covers_what_parity_cannot_also_with_a_node_lost_during_it(tmp_path):
     faults = [fault("node", 0, 11), fault("node", 2, 11), fault("node", 2, 11, "recovery")]

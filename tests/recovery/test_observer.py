@@ -152,6 +152,7 @@ def test_gil_held_with_cpu_time_gets_its_own_limit() -> None:
         assert "with CPU time" in verdict.evidence
 
 
+@pytest.mark.slow
 def test_long_user_code_is_warned_about_with_its_stack() -> None:
     config = DetectionConfig(hang_s=0.4, poll_s=0.05, user_warn_s=0.6, user_stall_s=1.5)
     with running("sleep", config=config, stderr=subprocess.PIPE) as ranks:

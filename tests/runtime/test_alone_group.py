@@ -64,7 +64,7 @@ def steps_saved(folder: Path) -> list[int]:
     return sorted(int(manifest.stem) for manifest in found)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_ranks_seldom_ask_each_other_and_still_hear_one_rank_s_stop_and_save(tmp_path):
     stopped = together(tmp_path, "first", "stop")
     assert [code for code, _, _ in stopped] == [75, 75], stopped

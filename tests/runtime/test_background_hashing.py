@@ -40,7 +40,7 @@ print("exact", torch.equal(model.weight, plain.weight))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_snapshot_that_was_hashed_beside_later_updates_restores_exactly(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     options = "snapshot.every_steps=4", "snapshot.barrier_s_max=1000"

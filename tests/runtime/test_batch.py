@@ -95,6 +95,7 @@ class Fleet:
         return weight, taken
 
 
+@pytest.mark.slow
 def test_a_step_is_of_the_same_samples_whoever_is_lost_in_it() -> None:
     for seed in range(30):
         rng = random.Random(seed)

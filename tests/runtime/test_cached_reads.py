@@ -147,6 +147,7 @@ FOLLOWED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FOLLOWED)
 def test_a_followed_read_is_reused_until_it_changes(kind, launch, library, tmp_path):
     library.large = tmp_path / "large"

@@ -325,7 +325,7 @@ print("equal to plain PyTorch")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_kill_a_stop_and_a_kill_in_the_cooldown(tmp_path):
     with launched(tmp_path, SCRIPT, "--nproc-per-node=2", checks=["exact"]) as first:
         wait_for((tmp_path / "at13").exists, 120)
@@ -352,7 +352,7 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=5).s
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_parameter_that_ddp_leaves_out_is_reported(tmp_path):
     (tmp_path / "train.py").write_text(FROZEN_IN_DDP)
     shown = run_launch(tmp_path, "--nproc-per-node", "2").shown

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from forked_script import Forked
 
 from ftrain.comms.rank_tables import COLLECTIVES_KEPT, RankTables, Status
@@ -12,6 +13,7 @@ from ftrain.runtime.diagnosis.gpu_progress import Mark
 JOB = str(Path(__file__).with_name("recorder_job.py"))
 
 
+@pytest.mark.slow
 def test_gloo(tmp_path):
     ranks = [Forked(JOB, "gloo", str(tmp_path / "store"), str(rank)) for rank in range(2)]
     try:

@@ -67,6 +67,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Any]:
     return folder, job(folder, "save", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("what", "ranks"), [("load_sharded", 3), ("load_plain", 1)])
 def test_any_layout_loads_what_two_ranks_saved(
     saved: tuple[Path, Any], what: str, ranks: int

@@ -139,6 +139,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         run.stop()
 
 
+@pytest.mark.end_to_end
 def test_killed_ranks_go_on_with_the_same_losses_past_a_damaged_file(
     tmp_path: Path, started: Callable[..., Run], undisturbed: Run
 ) -> None:
@@ -172,6 +173,7 @@ def test_killed_ranks_go_on_with_the_same_losses_past_a_damaged_file(
     assert verify(run.checkpoints, "step11") == verify(run.checkpoints, "step12")
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "options",
     [
@@ -198,6 +200,7 @@ def test_so_do_those_of_other_stages(
     assert verify(run.checkpoints, "step12") > 0
 
 
+@pytest.mark.end_to_end
 def test_both_engines_read_what_the_other_one_wrote(
     tmp_path: Path, started: Callable[..., Run], undisturbed: Run
 ) -> None:
@@ -215,6 +218,7 @@ def test_both_engines_read_what_the_other_one_wrote(
     assert [a | b for a, b in zip(ours.losses(), last.losses(), strict=True)] == expected
 
 
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "tag",
     ["", "last"],

@@ -13,7 +13,7 @@ from framework_runs import FRAMEWORKS, start_python
 JOB = Path(__file__).with_name("pretrained_job.py")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(importlib.util.find_spec("peft") is None, reason="peft is not installed")
 def test_exports_load_as_they_are_and_compute_what_was_trained(tmp_path, warm_imports):

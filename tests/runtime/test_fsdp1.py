@@ -12,7 +12,7 @@ from ftrain.launch.cli import main
 CASES = ("evaluated", "flat", "upcast")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_run_resumes_exactly_but_is_neither_resized_nor_exported(tmp_path, capsys):
     job = Path(__file__).with_name("fsdp1_job.py")
     subprocess.run([sys.executable, job, *CASES], cwd=tmp_path, check=True)

@@ -71,6 +71,7 @@ def holding(holder, model=None):
     return TrainingState({"model": model or nn.Identity()}, {}, {"holder": holder}, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, LARGE])
 def test_an_optimizer_with_lists_and_objects_equals_plain_pytorch(size):
     def make():

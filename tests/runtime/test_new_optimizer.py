@@ -73,7 +73,7 @@ def restored_steps(launch):
     return [one["restore"]["version"]["step"] for one in launch.events("incident")]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_registered_stages_equal_plain_pytorch_through_kills_and_a_stop(tmp_path):
     job = tmp_path, HEAD + REGISTERED, "--nproc-per-node=2", "snapshot.every_steps=6"
     with launched(*job, checks=["exact", "exact"]) as first:
@@ -90,7 +90,7 @@ def test_registered_stages_equal_plain_pytorch_through_kills_and_a_stop(tmp_path
         assert "exact: False" not in second.shown
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_restart_without_the_new_optimizer_is_never_called_exact(tmp_path):
     with launched(tmp_path, HEAD + UNREGISTERED, checks=["differs", "differs"]) as launch:
         assert launch.wait() == 0

@@ -15,7 +15,7 @@ from s3_server import free_port
 from ftrain.launch.agent.rank_environment import server_environment
 from ftrain.launch.cli import main
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 JOB = str(Path(__file__).with_name("optimizers_job.py"))
 
 

@@ -27,7 +27,7 @@ def run(folder, *command):
     return [path.read_text() for path in sorted(folder.glob("digest*"))], done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_schedule_free_equals_plain_pytorch_after_kills(tmp_path):
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
     plain, _ = run(tmp_path / "plain", *torchrun, JOB, "plain", "cpu", 14)
@@ -54,7 +54,7 @@ for step, _ in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_boundary_is_not_saved_late_if_the_script_has_written_since(tmp_path):
     (tmp_path / "train.py").write_text(LATE_SNAPSHOT)
     shown = run_launch(tmp_path, "snapshot.every_steps=2", lapses=("final",)).shown

@@ -67,7 +67,7 @@ for step, batch in session.steps():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_work_does_not_grow_with_the_state_and_a_stop_saves_its_step(tmp_path):
     (tmp_path / "train.py").write_text(COUNTED)
     launch = run_launch(tmp_path, "--nproc-per-node=2", "snapshot.every_steps=25", code=75)

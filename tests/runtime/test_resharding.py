@@ -72,7 +72,7 @@ def go_through(folder: Path, stations: list[tuple[str, int]], steps_each: int = 
         last = found
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_run_goes_through_layouts_and_numbers_of_ranks(tmp_path: Path) -> None:
     stations = [("ddp", 2), ("fsdp", 3), ("tp", 4), ("plain", 1), ("ddp", 3)]
     go_through(tmp_path, stations, steps_each=2)
@@ -92,7 +92,7 @@ def test_any_layout_goes_on_from_any_other(tmp_path: Path, stations: list[tuple[
     go_through(tmp_path, stations)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     ("before", "after"),
     [

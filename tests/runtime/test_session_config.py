@@ -102,7 +102,7 @@ print(restored)
     assert done.stdout.endswith("from 2\n{'lr': 3}\n"), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_under_torchrun(tmp_path):
     (tmp_path / "a.yaml").write_text(SETTINGS)
     body = "import torch.distributed as d\nd.init_process_group('gloo'); torch.manual_seed(0)\n"

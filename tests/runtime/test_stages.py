@@ -54,13 +54,14 @@ def assert_export_equals_plain_pytorch(folder, ranks):
         assert torch.equal(found["optimizer"]["state"][name]["exp_avg"], expected)
 
 
+@pytest.mark.end_to_end
 def test_stages_recover_from_memory_and_export(tmp_path):
     options = "--nproc-per-node 2 faults=kill_rank faults.rank=1 faults.at_step=8"
     assert "from memory" in launch(tmp_path, options, checks=["exact"])
     assert_export_equals_plain_pytorch(tmp_path, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_stages_recover_from_parity_and_from_disk_with_as_many_ranks_only(tmp_path):
     options = "--local-nodes 3 faults=kill_node faults.node=1 faults.at_step=11"
     options += " snapshot.parity_lag_max=1"

@@ -128,14 +128,14 @@ assert torch.equal(ahead.batch, plain.batch)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_a_batch_that_grows_to_many_megabytes_outlives_its_node(tmp_path):
     options = "--local-nodes 2 --spares 1 faults=kill_node faults.node=1 faults.at_step=14"
     options += " snapshot.parity_lag_max=1"
     assert "from parity" in launch(tmp_path, GROWING, options, checks=["exact"])
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_replica_groups_refuse_sparse_gradients(tmp_path):
     """Group 0 fails while group 1 is still asking for its state, with no operation running."""
     body = """

@@ -137,12 +137,13 @@ def batches():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("early", "late"),
     [
         ("0", "0"),
-        pytest.param("index == 2", "0", marks=pytest.mark.slow),
-        pytest.param("0", "index == 2", marks=pytest.mark.slow),
+        ("index == 2", "0"),
+        ("0", "index == 2"),
     ],
 )
 def test_epochs_resume_exactly_from_a_kill_at_every_point(tmp_path, early, late):

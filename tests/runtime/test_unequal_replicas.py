@@ -36,7 +36,7 @@ def weights(folder):
     return [json.loads((folder / f"weights{rank}.json").read_text()) for rank in (0, 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_every_kind_equals_plain_pytorch(tmp_path):
     run(tmp_path, *TORCHRUN, "plain", 8, *KINDS)
     plain = weights(tmp_path)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from launching import run_launch
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 JOB = Path(__file__).with_name("zero_job.py")
 

@@ -76,7 +76,7 @@ def assert_same_as_without_ftrain(folder, ranks, variants):
         ),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(tmp_path, variants):
     kills = ("--kill", "step12", "epoch1", "step19")
     options = ("--nproc-per-node", "2", JOB, "out", *variants.split(), *kills)
@@ -89,7 +89,7 @@ def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(
         assert (0 < found["skipped"] < 10) == (variant in ("2-fp16", "3-fp16"))
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_zero_3_is_rebuilt_from_parity_after_a_node_kill(tmp_path):
     faults = ("faults=kill_node", "faults.node=1", "faults.at_step=11")
     job = (JOB, "out", "3-bf16", "--pause-s", "0.1")
@@ -99,7 +99,7 @@ def test_zero_3_is_rebuilt_from_parity_after_a_node_kill(tmp_path):
     assert_same_as_without_ftrain(tmp_path, 3, ["3-bf16"])
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_checkpoints_are_resharded_exported_imported_and_refused(tmp_path):
     checks = (
         "save",
@@ -114,12 +114,12 @@ def test_checkpoints_are_resharded_exported_imported_and_refused(tmp_path):
     without_launcher(tmp_path, 3, CHECKS, "load")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
     without_launcher(tmp_path, 2, CHECKS, "export_sharded_transformers_models")
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_example_learns_through_a_kill(tmp_path):
     example = HERE.parents[1] / "examples" / "deepspeed_zero.py"
     faults = ("faults=kill_rank", "faults.at_step=20")
@@ -133,7 +133,7 @@ def test_the_example_learns_through_a_kill(tmp_path):
     assert losses[59] < losses[0] - 1
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_the_checkpoint_engine_reports_where_a_script_without_a_session_resumes(tmp_path):
     options = ("--stage", "3", "--accumulate", "2", "--save-every", "5", "--wait-at", "5")
     job = (HERE / "deepspeed_job.py", *options, "--folder", "tags", "--out", "out")

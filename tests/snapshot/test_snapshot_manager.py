@@ -268,6 +268,7 @@ def test_a_rank_overwrites_an_adopted_slot_and_dies_before_it_reconnects(tmp_pat
                 assert rank.restored(step, epoch=1) == {0: state(0, step)}
 
 
+@pytest.mark.slow
 def test_without_a_manager_captures_are_denied_soon_and_come_back(tmp_path: Path) -> None:
     with Manager(tmp_path) as manager:
         manager.group()

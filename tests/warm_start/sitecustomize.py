@@ -1,4 +1,7 @@
-"""Replaces a new interpreter with one that has done its imports already. See README.md."""
+"""Replaces a new interpreter with one that has done its imports already. See README.md.
+
+It also counts launches, because it runs in each Python process that a test starts.
+"""
 
 import os
 import sys
@@ -51,10 +54,25 @@ def _layers(command):
     return [*libraries, *own] if command[1] == _FORK_SERVER else own
 
 
+def _count_launch(command):
+    """Count ``ftrain launch`` and torchrun for tier_costs.py, whichever program started them."""
+    program, *arguments = (command[1:] if command[:1] == ["-m"] else command) or [""]
+    program = os.path.basename(program)
+    is_launch = program in ("torchrun", "torch.distributed.run") or (
+        program in ("ftrain", "ftrain.launch.cli") and arguments[:1] == ["launch"]
+    )
+    # Without the variable, what the launch starts is not counted again, such as a fleet's groups.
+    counter = is_launch and os.environ.pop("PYTEST_LAUNCH_COUNTER", None)
+    if counter and arguments[1:] != ["--help"] and os.access(counter, os.W_OK):
+        with open(counter, "ab") as file:
+            file.write(b".")
+
+
 def _start():
     command, options = sys.orig_argv[1:], []
     while command[:1] in (["-P"], ["-u"]):
         options.append(command.pop(0))
+    _count_launch(command)
     # With another path, a test may have replaced a module.
     same_path = os.environ.get("WARM_START_PATH") == os.environ.get("PYTHONPATH")
     if same_path and (layers := _layers(command)):

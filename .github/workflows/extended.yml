@@ -1,0 +1,39 @@
+# Finds what new releases of the dependencies break, before the pins are raised.
+name: Extended tests with the newest dependencies
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  NEWEST: "1"
+  # The newest torch needs a newer Python than .venv has by default.
+  PYTHON: python3.13
+
+jobs:
+  tests:
+    name: ${{ matrix.tiers }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: python:3.13-bookworm
+      # Tests make network namespaces and mounts, and their killed jobs leave orphans to be reaped.
+      options: --privileged --init --shm-size=8g
+    strategy:
+      fail-fast: false
+      matrix:
+        tiers: [extended, quick slow gpu]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install
+        run: .ci/programs && .ci/setup dev && .ci/gpu-setup
+      - name: Show what differs from the pins
+        run: .ci/pin && git -c safe.directory="$PWD" diff --unified=0 .ci
+      - name: Test
+        run: .ci/tier ${{ matrix.tiers }}

@@ -1,0 +1,155 @@
+"""The table of end-to-end tests, the tiers, and their budgets of launches."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from fnmatch import filter as matching
+
+import pytest
+import tier_costs
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from tiers import AREAS, HERE, NEED_DEV_EXTRA, TABLE, matches, names, not_collected
+
+ROOT = HERE.parent
+FILES = [path.relative_to(HERE).as_posix() for path in HERE.rglob("test_*.py")]
+AREA_FILES = [pattern for area in AREAS.values() for pattern in area["files"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tier", ["quick", "slow"])
+def test_the_tables_tests_are_collected(tier):
+    assert not not_collected(tier)
+
+
+def test_the_table_has_each_feature_that_the_readme_lists():
+    section = (ROOT / "README.md").read_text().partition("## Features")[2].partition("\n## ")[0]
+    listed = re.split(r", | and ", ", ".join(re.findall(r"\*\*(.+?):?\*\*", section)).lower())
+    covered = "\n".join(feature for _, feature, _ in TABLE).lower()
+    assert len(listed) >= section.count("\n- ") > 0
+    assert not [name for name in listed if name not in covered]
+
+
+def test_each_end_to_end_test_is_in_an_area():
+    marked = re.compile(r"^(@|pytestmark = .*| +)pytest\.mark\.end_to_end", re.MULTILINE)
+    files = [file for file in FILES if marked.search((HERE / file).read_text())]
+    assert {test.partition("::")[0] for _, _, test in TABLE} <= set(files)
+    missing = [file for file in files if not matches(file, AREA_FILES)]
+    assert not missing, "add them to the `files` of an area in tests/features.toml"
+
+
+def test_the_table_has_no_mistyped_key_or_file():
+    assert {key for area in AREAS.values() for key in area} == {"files", "quick", "slow", "gpu"}
+    assert not [one for one in (*AREA_FILES, *NEED_DEV_EXTRA) if not matching(FILES, one)]
+    assert not [test for tier, _, test in TABLE if test.startswith("gpu/") != (tier == "gpu")]
+
+
+def test_an_entry_names_its_cases_but_no_longer_name():
+    assert names("a.py::test_x", "a.py::test_x[1]")
+    assert not names("a.py::test_x", "a.py::test_x_too")
+    assert not names("a.py::test_x[1]", "a.py::test_x[10]")
+
+
+@pytest.mark.parametrize(
+    ("file", "extras"),
+    [("constraints.txt", ["test", "dev"]), ("constraints-gpu.txt", ["gpu-tests"])],
+)
+def test_each_dependency_is_pinned_without_an_address(file, extras):
+    lines = [one for one in (ROOT / ".ci" / file).read_text().splitlines() if one[0] != "#"]
+    assert not [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+", line)]
+    pins = {canonicalize_name(line.split("==")[0]): line.split("==")[1] for line in lines}
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    optional = [one for extra in extras for one in project["optional-dependencies"][extra]]
+    for needed in map(Requirement, project["dependencies"] + optional):
+        if (name := canonicalize_name(needed.name)) != "ftrain":
+            assert name in pins, "install it, and run .ci/pin"
+            assert needed.specifier.contains(pins[name], prereleases=True), needed
+
+
+PLANTED_TABLE = """
+[one]
+files = ["test_planted.py"]
+quick.Feature = ["test_planted.py::test_job[1]"]
+slow.Feature = ["test_planted.py::test_job[2]"]
+[other]
+files = ["test_other.py"]
+"""
+PLANTED = """
+import subprocess, sys
+from pytest import mark
+
+@mark.end_to_end
+@mark.parametrize("launches", [1, 2, 3])
+def test_job(launches):
+    for _ in range(launches):
+        subprocess.run([sys.executable, "ftrain", "launch"], check=True)
+
+def test_unmarked():
+    subprocess.run(["sh", "-c", '"$0" -u ./torchrun', sys.executable], check=True)
+
+@mark.slow
+def test_busy():
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.3: pass"])
+
+@mark.soak
+def test_soak(): pass
+"""
+
+
+@pytest.fixture
+def planted(tmp_path, cold_start):
+    """Runs a small suite with the plugins. Its ftrain only starts its torchrun, which is empty."""
+    for name in ("tiers.py", "tier_costs.py"):
+        shutil.copy(HERE / name, tmp_path)
+    (tmp_path / "features.toml").write_text(PLANTED_TABLE)
+    (tmp_path / "test_planted.py").write_text(PLANTED)
+    (tmp_path / "test_other.py").write_text("raise ImportError('of another area')")
+    (tmp_path / "ftrain").write_text("import os, sys; os.execl(*[sys.executable] * 2, 'torchrun')")
+    (tmp_path / "torchrun").touch()
+
+    def run(*options):
+        command = [sys.executable, "-m", "pytest", "-p", "tiers", "-p", "tier_costs", "--area=one"]
+        command += ["--costs=costs", *options]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+        records = map(json.loads, (tmp_path / "costs").read_text().splitlines())
+        return done.stdout, {one["test"].partition("::test_")[2]: one for one in records}
+
+    return run
+
+
+def test_each_test_has_one_tier_and_its_costs_are_measured(planted):
+    shown, records = planted()
+    assert {name: (one["tier"], one["launches"]) for name, one in records.items()} == {
+        "job[1]": ("quick", 1),
+        "job[2]": ("slow", 2),
+        "job[3]": ("extended", 3),
+        "unmarked": ("quick", 1),
+        "busy": ("slow", 0),
+        "soak": ("soak", 0),
+    }
+    assert records["busy"]["cpu_s"] > 0.25
+    assert re.findall(r"^ERROR \S+::(\w+)", shown, re.MULTILINE) == ["test_unmarked"]
+    assert "this test launches a job" in shown
+
+
+def test_a_tier_runs_only_its_tests(planted):
+    assert list(planted("--tier=extended")[1]) == ["job[3]"]
+
+
+@pytest.mark.parametrize(("tier", "budget"), [("quick", 20), ("slow", 230), ("gpu", 50)])
+def test_one_launch_over_the_budget_fails_the_tier(tier, budget, tmp_path, capsys):
+    def exit_code_with(tier, test, launches, cpu_s):
+        record = {"tier": tier, "test": test, "launches": launches, "cpu_s": cpu_s}
+        with (tmp_path / "costs").open("a") as file:
+            print(json.dumps(record), file=file)
+        return tier_costs.main(tmp_path / "costs")
+
+    assert exit_code_with("extended", "a.py::test", 1000, 1) == 0
+    assert exit_code_with(tier, "cheap.py::test", budget, 2) == 0
+    assert exit_code_with(tier, "costly.py::test", 1, 7) == 1
+    shown = capsys.readouterr().out.rpartition(f"== {tier} tier: ")[2]
+    assert shown.startswith(f"2 tests, {budget + 1} of {budget} launches, 9 CPU seconds")
+    assert re.findall(r"\w+\.py", shown) == ["costly.py", "cheap.py"]
