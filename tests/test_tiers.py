@@ -12,7 +12,7 @@ import pytest
 import tier_costs
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
-from tiers import AREAS, HERE, NEED_DEV_EXTRA, TABLE, matches, names, not_collected
+from tiers import AREAS, HERE, NEED_DEV_EXTRA, TABLE, assert_collected, matches, names
 
 ROOT = HERE.parent
 FILES = [path.relative_to(HERE).as_posix() for path in HERE.rglob("test_*.py")]
@@ -22,7 +22,7 @@ AREA_FILES = [pattern for area in AREAS.values() for pattern in area["files"]]
 @pytest.mark.slow
 @pytest.mark.parametrize("tier", ["quick", "slow"])
 def test_the_tables_tests_are_collected(tier):
-    assert not not_collected(tier)
+    assert_collected(tier)
 
 
 def test_the_table_has_each_feature_that_the_readme_lists():
@@ -36,15 +36,22 @@ def test_the_table_has_each_feature_that_the_readme_lists():
 def test_each_end_to_end_test_is_in_an_area():
     marked = re.compile(r"^(@|pytestmark = .*| +)pytest\.mark\.end_to_end", re.MULTILINE)
     files = [file for file in FILES if marked.search((HERE / file).read_text())]
-    assert {test.partition("::")[0] for _, _, test in TABLE} <= set(files)
+    assert files
     missing = [file for file in files if not matches(file, AREA_FILES)]
     assert not missing, "add them to the `files` of an area in tests/features.toml"
 
 
-def test_the_table_has_no_mistyped_key_or_file():
+def test_the_table_has_no_mistyped_name():
     assert {key for area in AREAS.values() for key in area} == {"files", "quick", "slow", "gpu"}
     assert not [one for one in (*AREA_FILES, *NEED_DEV_EXTRA) if not matching(FILES, one)]
-    assert not [test for tier, _, test in TABLE if test.startswith("gpu/") != (tier == "gpu")]
+    for tier, feature, test in TABLE:
+        file, _, function = test.partition("[")[0].partition("::")
+        assert file in FILES, f'{feature}: write ["FILE::FUNCTION"], with a file in tests/'
+        is_defined = f"def {function}(" in (HERE / file).read_text()
+        assert is_defined, f"{feature}: {file} has no function {function!r}"
+        assert file.startswith("gpu/") == (tier == "gpu"), f"{test} can't be in the {tier} tier"
+        needs_dev = matches(file, NEED_DEV_EXTRA)
+        assert tier != "quick" or not needs_dev, f"{file} is in NEED_DEV_EXTRA: use the slow tier"
 
 
 def test_an_entry_names_its_cases_but_no_longer_name():

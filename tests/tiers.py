@@ -51,8 +51,8 @@ def tier_of(item):
     return "quick"
 
 
-def not_collected(tier):
-    """The table's entries for a tier that name no end-to-end test which that tier collects."""
+def assert_collected(tier):
+    """Each of the table's entries for a tier names an end-to-end test that the tier collects."""
     entries = [test for its_tier, _, test in TABLE if its_tier == tier]
     files = sorted({entry.partition("::")[0] for entry in entries})
     options = ["--collect-only", "-q", f"--tier={tier}", "-m", "end_to_end"]
@@ -60,7 +60,11 @@ def not_collected(tier):
     done = subprocess.run(command, cwd=HERE, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     tests = [line.removeprefix("tests/") for line in done.stdout.splitlines()]
-    return [entry for entry in entries if not any(names(entry, test) for test in tests)]
+    missing = [entry for entry in entries if not any(names(entry, test) for test in tests)]
+    assert not missing, (
+        f"the {tier} tier does not collect {missing} of tests/features.toml. Each must exist, be"
+        " marked end_to_end but not soak, and be named in one tier only"
+    )
 
 
 def pytest_addoption(parser):

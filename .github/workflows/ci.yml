@@ -22,6 +22,9 @@ jobs:
       image: python:3.11-bookworm
       # Tests make network namespaces and mounts, and their killed jobs leave orphans to be reaped.
       options: --privileged --init --shm-size=8g
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     strategy:
       fail-fast: false
       matrix:
@@ -39,6 +42,8 @@ jobs:
             install: .ci/programs && .ci/gpu-setup
             check: .ci/tier gpu
     steps:
+      - name: Make room for torch and the warm images
+        run: rm -rf /unused/*/*
       - uses: actions/checkout@v5
         with:
           persist-credentials: false

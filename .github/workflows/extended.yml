@@ -23,17 +23,25 @@ jobs:
       image: python:3.13-bookworm
       # Tests make network namespaces and mounts, and their killed jobs leave orphans to be reaped.
       options: --privileged --init --shm-size=8g
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     strategy:
       fail-fast: false
       matrix:
-        tiers: [extended, quick slow gpu]
+        tiers: [extended, quick slow, gpu]
     steps:
+      - name: Make room for torch and the warm images
+        run: rm -rf /unused/*/*
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - name: Install
-        run: .ci/programs && .ci/setup dev && .ci/gpu-setup
+        run: .ci/programs && .ci/setup dev
+      - name: Install for the emulated GPU
+        run: .ci/gpu-setup
       - name: Show what differs from the pins
         run: .ci/pin && git -c safe.directory="$PWD" diff --unified=0 .ci
       - name: Test
+        if: ${{ !cancelled() }} # the CPU tests also run if a new torch breaks the emulator
         run: .ci/tier ${{ matrix.tiers }}
