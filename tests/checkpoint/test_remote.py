@@ -29,6 +29,8 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.protocol.messages import VersionId
 
+pytestmark = pytest.mark.slow
+
 QUICK = Limits(connect_timeout_s=5, request_timeout_s=10, attempts=3, pause_s=0.05, pause_s_max=0.1)
 
 
@@ -286,7 +288,6 @@ def test_of_two_writers_the_second_changes_nothing(
     assert store.versions() == (sent,)
 
 
-@pytest.mark.slow
 def test_a_copy_that_lost_an_object_is_made_good(
     remote: tuple[RemoteStore, Path], local: DurableStore
 ) -> None:
@@ -362,7 +363,6 @@ def test_sweeping_keeps_what_is_to_be_kept(local: DurableStore, tmp_path: Path) 
     assert store.sweep(Retention(1), "another run", active={(3, 8)}) == ()
 
 
-@pytest.mark.slow
 @pytest.mark.waits
 def test_sweeping_a_bucket(s3: S3Server, local: DurableStore) -> None:
     store = RemoteStore(Place(s3.uri("bucket/runs/1"), QUICK))

@@ -16,6 +16,8 @@ from store_samples import TAKE_OVER_S_MAX, Backend, Candidate, Heard, eventually
 from ftrain.comms.errors import LeadershipLostError, StoreUnreachableError, UsageError
 from ftrain.comms.store.base import STATE_BYTES_MAX, Leader
 
+pytestmark = pytest.mark.slow
+
 LONG_LEASE_S = 600  # longer than won() waits
 
 
@@ -173,7 +175,6 @@ class TestCoordinatorStore:
         store.bury(number, 10)
         assert won(store, "b:1").number > number
 
-    @pytest.mark.slow
     def test_a_stopped_leader(self, backend: Backend) -> None:
         """In etcd it is replaced, and can store nothing when it goes on; on one host it stays."""
         candidate = Candidate(backend.where, "stopped:1")
@@ -197,7 +198,6 @@ class TestCoordinatorStore:
         finally:
             candidate.kill()
 
-    @pytest.mark.slow
     def test_never_two_at_once(self, backend: Backend) -> None:
         numbers: list[int] = []
         leading: list[str] = []

@@ -26,6 +26,8 @@ from ftrain.comms.errors import PeerLostError, UsageError
 from ftrain.comms.protocol.chunk_frames import Head, HeadReceiver
 from ftrain.comms.protocol.ring import ChunkId, Kind, Layout
 
+pytestmark = pytest.mark.slow
+
 CHUNK_BYTES = 4096
 HOWS = [Quantisation(scheme, bits) for scheme, bits in product(Scheme, (8, 4))]
 SUM, AVG = Reduction.SUM, Reduction.AVG

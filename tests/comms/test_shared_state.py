@@ -40,6 +40,8 @@ from ftrain.comms.fleet.state_fetch import Fetcher
 from ftrain.comms.fleet.state_snapshot import Snapshot
 from ftrain.comms.protocol.handshake import Identity
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 
 
@@ -309,7 +311,6 @@ def test_nobody_without_the_secret_gets_anything() -> None:
 # ------------------------------------------------------------------ one goes, one comes
 
 
-@pytest.mark.slow
 def test_all_give_up_when_one_can_not_reach_the_only_donor() -> None:
     coordinator = Coordinator(members_expected=2)
     hosts = ["127.0.0.2", ""]  # nobody listens there; the ring goes through shared memory
@@ -374,7 +375,6 @@ def test_a_newcomer_gets_everything_from_all_at_once(lane: list[StatePeer]) -> N
     assert [one["bytes_received"] for one in again] == [0] * 4
 
 
-@pytest.mark.slow
 def test_of_four_one_with_a_flipped_bit_is_healed(equal_peers) -> None:
     peers = equal_peers(0, 1, 2, 5)
     peers[0].do("flip", key="half", at=12345)
@@ -385,7 +385,6 @@ def test_of_four_one_with_a_flipped_bit_is_healed(equal_peers) -> None:
     assert len({one["digest"] for one in healed}) == 1
 
 
-@pytest.mark.slow
 def test_a_donor_that_is_killed_in_the_middle_is_replaced(equal_peers) -> None:
     peers = equal_peers(0, 1, 2, 5)
     peers[2].do("halt_sending", blocks=5)
@@ -405,7 +404,6 @@ def test_a_donor_that_is_killed_in_the_middle_is_replaced(equal_peers) -> None:
     assert rest[2]["bytes_received"] == 64 * MIB + 8
 
 
-@pytest.mark.slow
 def test_when_the_only_donor_is_killed_the_rest_keeps_what_it_had(equal_peers) -> None:
     peers = equal_peers(0, 1, 5)
     newest = peers[0]
@@ -421,7 +419,6 @@ def test_when_the_only_donor_is_killed_the_rest_keeps_what_it_had(equal_peers) -
     assert all(one["rounds"] > 1 and one["faults"] for one in rest)
 
 
-@pytest.mark.slow
 @pytest.mark.waits
 def test_a_donor_that_stands_still_is_given_up(equal_peers) -> None:
     donor, other = equal_peers(1, 5)

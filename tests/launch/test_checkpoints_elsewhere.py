@@ -28,6 +28,8 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.job import JobSpec, write_job
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def shown(capsys: pytest.CaptureFixture[str]) -> Shown:
@@ -145,7 +147,6 @@ def test_copies_are_pruned_by_the_same_rules(shown: Shown, tmp_path: Path) -> No
     assert "no checkpoint of step 5" in shown.refused("prune", copied.uri, "--pin", "5")
 
 
-@pytest.mark.slow
 def test_a_bucket_is_pruned(shown: Shown, s3: S3Server, tmp_path: Path) -> None:
     copied = make_copies(tmp_path / "run", s3.uri("bucket/run"), s3.folder / "bucket/run")
     told = shown.told("prune", copied.uri, "--keep-last", "3")
@@ -187,7 +188,6 @@ def test_that_there_is_no_copy_is_said(shown: Shown, tmp_path: Path) -> None:
     assert (code, text.splitlines()[-1]) == (0, f"no checkpoint in {copies}")
 
 
-@pytest.mark.slow
 def test_copies_that_can_not_be_looked_at_do_not_hide_the_versions(
     shown: Shown, tmp_path: Path, s3_credentials: None
 ) -> None:
@@ -225,7 +225,6 @@ def test_a_copy_of_a_run_is_another_run(shown: Shown, tmp_path: Path) -> None:
     assert shown.told("list", run)["places"] == [str(elsewhere)]
 
 
-@pytest.mark.slow
 def test_what_is_wrong_elsewhere_is_said_in_a_sentence(
     shown: Shown, s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -247,7 +246,6 @@ def test_what_is_wrong_elsewhere_is_said_in_a_sentence(
     assert not (tmp_path / "x.pt").exists()
 
 
-@pytest.mark.slow
 def test_secrets_in_an_address_are_used_and_never_shown(
     shown: Shown, s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -313,7 +311,6 @@ run_interruptible(action, lambda: print("removed", flush=True))
     assert (done.returncode, done.stdout) == (130, b"removed\n")
 
 
-@pytest.mark.slow
 def test_ctrl_c_ends_a_command_whose_store_does_not_answer(s3_credentials: None) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
@@ -325,7 +322,6 @@ def test_ctrl_c_ends_a_command_whose_store_does_not_answer(s3_credentials: None)
                 interrupt(process)
 
 
-@pytest.mark.slow
 def test_ctrl_c_in_an_export_leaves_nothing_behind(s3: S3Server, tmp_path: Path) -> None:
     folder = s3.folder / "bucket/run"
     copied = make_copies(tmp_path / "run", s3.uri("bucket/run"), folder)

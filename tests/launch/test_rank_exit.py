@@ -12,7 +12,10 @@ from serving import Serving
 
 from ftrain.launch.worker.rank_main import read_error_file
 
-pytestmark = pytest.mark.may_leak("a server has a copy of itself ready, a new one after each fork")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.may_leak("a server has a copy of itself ready, a new one after each fork"),
+]
 
 FILES = """
 import atexit, csv, ctypes, gzip, lzma, os, socket, sys, tempfile, threading, zipfile

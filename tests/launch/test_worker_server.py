@@ -18,7 +18,10 @@ from ftrain.launch.worker import rank_main
 from ftrain.launch.worker.fork_server import PRELOADED
 from ftrain.launch.worker.messages import ForkRequest, RankSpec, ScriptEdited
 
-pytestmark = pytest.mark.may_leak("a server has a copy of itself ready, a new one after each fork")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.may_leak("a server has a copy of itself ready, a new one after each fork"),
+]
 
 FACTS = """
     import atexit, json, os, sys, threading, __main__
@@ -77,7 +80,6 @@ def test_script_runs_as_python_would_run_it(server: Serving, place: Path) -> Non
     assert ours[1:] == theirs[1:] == ["thread ended", "exit hook"]
 
 
-@pytest.mark.slow
 def test_more_ranks_than_one_packet_has_descriptors_for(server: Serving, place: Path) -> None:
     # Without the interpreter's teardown, which is most of such a rank's CPU time.
     script = "import os; print(os.environ['RANK'], flush=True); os._exit(0)"
@@ -86,7 +88,6 @@ def test_more_ranks_than_one_packet_has_descriptors_for(server: Serving, place: 
     assert [rank.out for rank in ranks] == [f"{rank}\n" for rank in range(85)]
 
 
-@pytest.mark.slow
 def test_module_runs_as_python_would_run_it(tmp_path: Path) -> None:
     package = tmp_path / "pack"
     package.mkdir()
@@ -255,7 +256,6 @@ def test_every_fork_starts_with_torch_imported(server: Serving, place: Path) -> 
         assert [(rank.wait(), rank.out) for rank in ranks] == [(0, "True\n")] * 2
 
 
-@pytest.mark.slow
 def test_preloaded_module_that_starts_a_thread_is_refused(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
     (tmp_path / "threaded.py").write_text(
@@ -285,7 +285,6 @@ def test_what_ends_a_rank_before_its_script_is_described(server: Serving, place:
     os.unlink(rank.error_file)
 
 
-@pytest.mark.slow
 def test_what_ends_a_copy_is_shown(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "train.py").write_text("")
     serving = Serving(["train.py"], cwd=tmp_path)
@@ -343,7 +342,6 @@ WITH_HELPER = """
 """
 
 
-@pytest.mark.slow
 def test_nothing_outlives_the_agent(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(textwrap.dedent(WITH_HELPER))
     (tmp_path / "agent.py").write_text(textwrap.dedent(AGENT))
@@ -358,7 +356,6 @@ def test_nothing_outlives_the_agent(tmp_path: Path) -> None:
         assert [gone(pid) for pid in pids] == [True, True, True]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("cold_start")
 def test_a_script_that_hides_a_module_of_python_is_named(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")

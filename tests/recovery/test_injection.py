@@ -32,6 +32,8 @@ from ftrain.recovery.injection.job_view import JobView
 from ftrain.recovery.injection.targets import TargetProcess, check_memory_trap, freeze_node
 from ftrain.recovery.node_file import node_file_path, write_node_file
 
+pytestmark = pytest.mark.slow
+
 # The ranks begin only with the injector, and wait for it at a fault's step.
 held = pytest.mark.parametrize("job", ["held"], indirect=True)
 
@@ -88,7 +90,6 @@ def test_rank_breaks_itself_in_the_phase_asked_for(job: FakeJob) -> None:
 
 
 @held
-@pytest.mark.slow
 def test_two_faults_on_one_page_take_turns(job: FakeJob) -> None:
     later, sooner = job.inject(
         FaultConfig(kind="exit", at_step=25, rank=0, delay_s=0.01),
@@ -101,7 +102,6 @@ def test_two_faults_on_one_page_take_turns(job: FakeJob) -> None:
 
 
 @held
-@pytest.mark.slow
 def test_armed_fault_outlives_the_process_it_was_meant_for(job: FakeJob) -> None:
     (job.run_dir / "slow-restore").touch()
     ends = job.inject(
@@ -175,7 +175,6 @@ def test_helpers_of_a_node(job: FakeJob) -> None:
     wait_for(lambda: all(gone(pid) for pid in file.pids))
 
 
-@pytest.mark.slow
 def test_coordinator_stays_down_for_a_while(tmp_path: Path) -> None:
     job = FakeJob(tmp_path)
     process = job.start_coordinator()
@@ -195,7 +194,6 @@ def test_coordinator_stays_down_for_a_while(tmp_path: Path) -> None:
         job.close()
 
 
-@pytest.mark.slow
 def test_random_schedule_is_seeded_and_can_be_replayed(job: FakeJob) -> None:
     schedule = FaultConfig(kind="sigkill", mtbf_s=0.15, count_max=2)
     done = job.inject(schedule, seed=5)
@@ -221,7 +219,6 @@ def moved(tmp_path: Path) -> Iterator[FakeJob]:
         job.close()
 
 
-@pytest.mark.slow
 def test_a_rank_is_hit_where_it_is_when_the_fault_is_due(moved: FakeJob) -> None:
     by_rank, by_node = moved.inject(
         FaultConfig(kind="sigkill", at_step=5, rank=1),
@@ -233,7 +230,6 @@ def test_a_rank_is_hit_where_it_is_when_the_fault_is_due(moved: FakeJob) -> None
     assert moved.ends(1) == []
 
 
-@pytest.mark.slow
 def test_a_nodes_fault_hits_who_has_the_rank_or_the_node_that_is_named(moved: FakeJob) -> None:
     by_rank, by_node = moved.inject(
         FaultConfig(kind="smp", at_step=5, rank=1),
@@ -245,7 +241,6 @@ def test_a_nodes_fault_hits_who_has_the_rank_or_the_node_that_is_named(moved: Fa
     assert by_node["step"] >= 5  # of the job: the node has no rank
 
 
-@pytest.mark.slow
 def test_a_random_node_is_one_that_has_ranks(moved: FakeJob) -> None:
     fault = FaultConfig(kind="node", at_s=0.0)
     job = read_job(moved.run_dir / "job.json")
@@ -260,7 +255,6 @@ def test_a_random_node_is_one_that_has_ranks(moved: FakeJob) -> None:
     assert [drawn(seed) for seed in range(12)] == nodes
 
 
-@pytest.mark.slow
 def test_a_spare_can_be_named_and_no_node_beyond(moved: FakeJob) -> None:
     assert inject_now(moved.run_dir, FaultConfig(kind="smp", node=2))["node"] == 2
     with pytest.raises(ConfigError, match="nodes 0 to 2"):

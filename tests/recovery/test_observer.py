@@ -20,6 +20,8 @@ from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.observer import Observer, request_stack
 from ftrain.recovery.protocol.watchdog import Verdict
 
+pytestmark = pytest.mark.slow
+
 CONFIG = DetectionConfig(hang_s=0.6, poll_s=0.05, gil_busy_s=30, user_warn_s=30)
 CHILD = Path(__file__).with_name("rank_child.py")
 
@@ -136,14 +138,12 @@ def test_ranks_that_all_wait_are_stalled() -> None:
         assert [(v.rank, v.kind) for v in found] == [(0, "stall"), (1, "stall")]
 
 
-@pytest.mark.slow
 def test_slow_ranks_are_left_alone() -> None:
     slow = "burn_with_gil", "compile_with_gil", "burn", "write", "sleep"
     with running("wait_in_collective", *slow) as ranks:
         assert ranks.watch(1.5) == []
 
 
-@pytest.mark.slow
 def test_gil_held_with_cpu_time_gets_its_own_limit() -> None:
     config = DetectionConfig(hang_s=0.4, poll_s=0.05, gil_busy_s=1.0)
     with running("burn_with_gil", config=config) as ranks:
@@ -152,7 +152,6 @@ def test_gil_held_with_cpu_time_gets_its_own_limit() -> None:
         assert "with CPU time" in verdict.evidence
 
 
-@pytest.mark.slow
 def test_long_user_code_is_warned_about_with_its_stack() -> None:
     config = DetectionConfig(hang_s=0.4, poll_s=0.05, user_warn_s=0.6, user_stall_s=1.5)
     with running("sleep", config=config, stderr=subprocess.PIPE) as ranks:

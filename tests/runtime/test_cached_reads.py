@@ -23,6 +23,8 @@ from ftrain.comms.protocol.messages import Formation, RestorePlan
 from ftrain.configs.schema import FtrainConfig
 from ftrain.runtime.integrations import notices
 
+pytestmark = pytest.mark.slow
+
 # `library` stands for an installed package, whose objects ftrain does not look into.
 SCRIPT = """
 import functools, glob, importlib, multiprocessing.pool, os, shutil, subprocess, tempfile
@@ -147,7 +149,6 @@ FOLLOWED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", FOLLOWED)
 def test_a_followed_read_is_reused_until_it_changes(kind, launch, library, tmp_path):
     library.large = tmp_path / "large"

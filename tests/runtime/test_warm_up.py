@@ -25,6 +25,8 @@ from ftrain.runtime.warm_up.files import PrivateFiles
 from ftrain.runtime.warm_up.libraries import Libraries
 from ftrain.runtime.warm_up.own_code import OwnCode
 
+pytestmark = pytest.mark.slow
+
 MODEL = """
 import abc, dataclasses, os, torch
 

@@ -20,6 +20,8 @@ from ftrain.runtime.restore.restorer import Restoration
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.messages import Flush, Flushed
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 SIZES = {"adapter": 1000, "embedding": 2_000_003, "bias": 7, "matrix": 1_000_000}
 
