@@ -110,7 +110,6 @@ def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
     assert "trained to step 40" in shown
 
 
-@pytest.mark.slow
 def test_a_script_whose_loss_is_nan_at_one_step_goes_on_under_the_next_coordinator_too(
     tmp_path: Path,
 ) -> None:
@@ -153,7 +152,6 @@ def test_without_an_older_version_training_does_not_begin_anew(tmp_path: Path) -
     assert "trained to step 40" in shown
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("option", ["", "detection.suspect_steps=0"])
 def test_a_script_whose_loss_was_nan_before_the_version_is_not_suspected(
     tmp_path: Path, option: str
