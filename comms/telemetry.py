@@ -133,6 +133,8 @@ class Word(IntEnum):
     GPU_WORK_DONE = 126  # counts up while the GPU completes kernels and passes no event
     DIAGNOSIS_FAILED = 127  # 1 = the rank no longer records its collectives
     HEARTBEAT_THREAD = 128  # its id in the kernel
+    RESTORE_BYTES = 129  # that this generation's restore has read so far
+    RESTORE_TOTAL_BYTES = 130  # ... and has to read; 0 = not known yet
 
 
 _OUTLIVING = (

@@ -95,6 +95,7 @@ class SnapshotConfig:
     parity: int = 1  # nodes of a group that may be lost at once; 0: no parity
     group: int = 8  # nodes that protect each other, or all if they are fewer
     rack: str = ""  # what fails together with this node; with local nodes one for each: "a,a,b,b"
+    interfaces: str = ""  # for snapshot traffic, such as "ib0,ib1"; "": that of launch.host
     parity_bytes_per_s_max: float = 0.0  # of fetching what parity is made of, on each node; 0: any
     parity_lag_max: int | None = None  # snapshot intervals that parity may lag; 0: no limit
     parity_wait_s_max: float = 10.0  # longest wait for parity; 0: only warn

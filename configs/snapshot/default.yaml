@@ -13,6 +13,7 @@ rehash: true
 parity: 1  # nodes of a group that may be lost at once, where their state is on no other node
 group: 8  # nodes that protect each other
 rack: ""
+interfaces: ""  # for snapshot traffic, such as "ib0,ib1"; "": that of launch.host
 parity_bytes_per_s_max: 0.0
 parity_lag_max: null  # snapshot intervals that parity may lag; 0: no limit; null: by the budget
 parity_wait_s_max: 10.0  # longest wait for parity; 0: only warn

@@ -14,6 +14,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.handoff import launch_handoff
 from ftrain.comms.job import JobSpec
 from ftrain.comms.local import abstract_name
+from ftrain.comms.process import usable_cores
 from ftrain.comms.protocol.messages import Formation
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.launch.agent.helper_process import HelperProcess
@@ -208,6 +209,8 @@ def _setup(job: JobSpec, node: int, incarnation: int, socket_path: str) -> Setup
         socket_path=socket_path,
         bind=config.launch.bind,
         host=config.launch.host,
+        interfaces=config.snapshot.interfaces,
+        cores=max(1, usable_cores() // job.local_agents),
         slots=LEAN_SLOTS if lean == "always" else config.snapshot.slots + slots_for_parity(job),
         lean_if_short=lean == "auto",
         # nodes on one machine share its memory

@@ -464,6 +464,7 @@ class ParityData(Struct, frozen=True):
     nbytes: int
     fetched_bytes: int
     seconds: float
+    fetch_s: float = 0.0  # of those, while it fetched; 0: a rate limit set the speed
 
 
 class ParityEvent(TextEvent, frozen=True, kw_only=True, tag="parity"):

@@ -42,6 +42,7 @@ _OWN_KEYS = frozenset(
         *("launch.join_timeout_s", "launch.rejoin_timeout_s", "snapshot.memory_share_max"),
         *("store.endpoints", "store.ca", "store.certificate", "store.key", "store.user"),
         *("snapshot.rack", "snapshot.scrub_every_s", "snapshot.parity_bytes_per_s_max"),
+        "snapshot.interfaces",
     )
 )
 _OWN_GROUPS = ("events", "metrics", "faults")

@@ -74,6 +74,7 @@ class Made:
     nbytes: int  # of parity
     fetched_bytes: int
     seconds: float
+    fetch_s: float = 0.0  # of those, while it fetched; 0: a rate limit set the speed
 
 
 class Protector:
@@ -290,7 +291,7 @@ class Protector:
         record = writer.record
         nbytes = record.chunk_bytes * len(record.rows)
         took_s = time.monotonic() - job.began_s
-        self._on_made(Made(job.version, nbytes, job.sent_bytes, took_s))
+        self._on_made(Made(job.version, nbytes, job.sent_bytes, took_s, took_s))
         self._machine.done(job.round.number)
         self._driver.pump()
 

@@ -54,6 +54,8 @@ class Setup:
     lean_if_short: bool = False  # a rank gets two slots if `slots` of them do not fit
     state_dir: str = ""  # where injected disk faults are described
     handoff_dir: str = ""  # where spares learn the slots' sizes; "": they don't allocate any
+    interfaces: str = ""  # `snapshot.interfaces`
+    cores: int = 0  # this node's share of the host's; 0: all
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +257,19 @@ class Flushed:
 @dataclass(frozen=True, slots=True)
 class FlushProgress:
     """More bytes were written since the last such message."""
+
+    done_bytes: int = 0
+    total_bytes: int = 0  # of this node's part; 0: unknown
+
+
+@dataclass(frozen=True, slots=True)
+class RebuildProgress:
+    """Sent after each second in which the rebuild of a lost node's snapshots here advanced."""
+
+    version: VersionId
+    lost: int
+    done_bytes: int
+    total_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -672,6 +687,7 @@ MESSAGES: tuple[type, ...] = (
     FlushedFile,
     Flushed,
     FlushProgress,
+    RebuildProgress,
     FlushRefused,
     ClientHello,
     Reserve,
