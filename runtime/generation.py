@@ -20,6 +20,7 @@ from ftrain.runtime.monitor.labels import labelled
 from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
 from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.monitor.records import StepRecords
+from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.restorer import collector_paused
 from ftrain.runtime.state.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
@@ -83,7 +84,7 @@ class Generation:
         run.loss, run.restored_inventory = LossWatch.of(self.environment), None
         NOTES.clear()
         with collector_paused():
-            small = self.backend.restore(run.training)
+            small = self.backend.restore(run.training, RestoreProgress(self.page))
         for call in loaded:
             call()
         if small is not None:

@@ -39,6 +39,7 @@ from ftrain.runtime.pipeline.repartition import saved_layout
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.peers import Donors, readable
+from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.remote_copies import RemoteImages
 from ftrain.runtime.restore.restorer import Restoration, file_readers, restore
 from ftrain.runtime.state.sharding import GroupView
@@ -63,7 +64,9 @@ class Backend(Protocol):
     stalls: list[Stall] | None  # gets each wait for a snapshot
     quiet: bool  # the newest answer of is_quiet()
 
-    def restore(self, state: TrainingState) -> dict[str, Any] | None: ...
+    def restore(
+        self, state: TrainingState, progress: RestoreProgress | None = None
+    ) -> dict[str, Any] | None: ...
     def start_at(self, step: int) -> None: ...
     def is_due(self, step: int) -> bool: ...
     def capture(
@@ -165,7 +168,9 @@ class SnapshotBackend:
             needs_memory=context.config.checkpoint.enabled,
         )
 
-    def restore(self, state: TrainingState) -> dict[str, Any] | None:
+    def restore(
+        self, state: TrainingState, progress: RestoreProgress | None = None
+    ) -> dict[str, Any] | None:
         """Put back what the formation's plan names; returns the small tree, None when fresh.
 
         Raises:
@@ -178,8 +183,8 @@ class SnapshotBackend:
             return None
         try:
             if plan.level == RestoreLevel.DURABLE:
-                return self._restore_from_files(state, plan)
-            return self._restore_from_memory(state, plan, plan.version)
+                return self._restore_from_files(state, plan, progress)
+            return self._restore_from_memory(state, plan, plan.version, progress)
         except CorruptionError as error:
             raise RestoreError(f"step {plan.version.step} can't be restored: {error}") from error
         finally:
@@ -205,14 +210,16 @@ class SnapshotBackend:
         plan = RestorePlan(RestoreLevel.MEMORY, version, sources=(self._context.node,))
         return self._restore_from_memory(state, plan, version)
 
-    def _restore_from_files(self, state: TrainingState, plan: RestorePlan) -> dict[str, Any]:
+    def _restore_from_files(
+        self, state: TrainingState, plan: RestorePlan, progress: RestoreProgress | None
+    ) -> dict[str, Any]:
         version = stated_version(Path(plan.path))  # the coordinator has checked the files' sizes
         config = self._context.config.checkpoint
         copies = RemoteImages(config.remote, version)
         with closing(LazyFiles(version)) as files, closing(copies):
             readers = file_readers(len(self._group.local_ranks))
             restoration = FileRestoration(
-                files, self._rank, copies, verify=config.verify, readers=readers
+                files, self._rank, copies, verify=config.verify, readers=readers, progress=progress
             )
             lost = self._lost_share(state, plan, restoration) if plan.stages else ""
             small = restore(state, restoration, self._rank, self._topology, lost)
@@ -231,7 +238,11 @@ class SnapshotBackend:
         return stage.share if any(one.stage == stage.pipeline.stage for one in plan.stages) else ""
 
     def _restore_from_memory(
-        self, state: TrainingState, plan: RestorePlan, version: VersionId
+        self,
+        state: TrainingState,
+        plan: RestorePlan,
+        version: VersionId,
+        progress: RestoreProgress | None = None,
     ) -> dict[str, Any]:
         held_here = self._context.node in plan.sources  # a node that took another's place has none
         opened = self._open(version) if held_here else []
@@ -245,7 +256,7 @@ class SnapshotBackend:
                 sources.prefer(self._rank, neighbour=stage.rank_of(rebuild.sources[0]))
         verify = "always" if self._config.verify_restore else "off"
         readers = file_readers(len(self._group.local_ranks))
-        restoration = Restoration(near, sources, verify=verify, readers=readers)
+        restoration = Restoration(near, sources, verify=verify, readers=readers, progress=progress)
         try:
             small = restore(state, restoration, self._rank, self._topology, lost)
         except (CorruptionError, RestoreError) as error:

@@ -53,6 +53,7 @@ from ftrain.runtime.budget.stalls import Stall
 from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.imported import IMPORTED
+from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.restorer import file_readers, restore
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.snapshot.protocol.schedule import crossed
@@ -61,7 +62,7 @@ if TYPE_CHECKING:
     from ftrain.runtime.state.training_state import TrainingState
 
 Writing = Callable[[], AbstractContextManager[object]]
-Restore = Callable[["TrainingState"], "dict[str, Any] | None"]
+Restore = Callable[["TrainingState", RestoreProgress | None], "dict[str, Any] | None"]
 
 _RUN_ID = "alone"  # of a run without a launcher
 _LOOK_EVERY_S = 1.0  # how often the ranks of a group ask each other whether something is due
@@ -246,13 +247,17 @@ class StandaloneBackend:
 
     # ---- Backend
 
-    def restore(self, state: TrainingState) -> dict[str, Any] | None:
+    def restore(
+        self, state: TrainingState, progress: RestoreProgress | None = None
+    ) -> dict[str, Any] | None:
         """Go on from the newest durable version that verifies on every rank, if there is one."""
         self._topology = state.topology()
         if self._environment.context is not None and self._environment.rank == 0:
             self._interval = stored_interval(self._environment.config) or self._interval
         if self._planned is not None and self._environment.context is not None:
-            return self._restore_as_planned(state, self._planned, self._environment.context)
+            small = self._planned(state, progress)
+            self._follow_plan(state, self._environment.context)
+            return small
         in_use = self._hold_versions()
         survey = self._store.survey()
         # A launcher's epoch is a fence that was granted, and above every one in the directory.
@@ -273,7 +278,7 @@ class StandaloneBackend:
             own = survey.versions[index].key if not self._environment.rank else (0, 0)
             fence, step = self._agreement.share(list(own))
             version = next((v for v in survey.versions if v.key == (fence, step)), None)
-            small, problem = self._put_back(state, version)
+            small, problem = self._put_back(state, version, progress)
             if self._agreement.everyone(small is not None):
                 assert version is not None
                 assert small is not None
@@ -294,10 +299,8 @@ class StandaloneBackend:
             raise RestoreError(none_usable_text(self._store.directory, problems))
         return None
 
-    def _restore_as_planned(
-        self, state: TrainingState, planned: Restore, context: RankContext
-    ) -> dict[str, Any] | None:
-        plan, small = context.formation.restore, planned(state)
+    def _follow_plan(self, state: TrainingState, context: RankContext) -> None:
+        plan = context.formation.restore
         self._topology = state.adopted_topology or self._topology
         self._fence, self._parent = self.epoch, plan.parent
         self.resumed = context.formation.restarts > 0
@@ -306,7 +309,6 @@ class StandaloneBackend:
             self._save_asked = step > 0  # nothing protects these steps any more
         else:
             self._saved_step = step
-        return small
 
     def _refuse_skips(self, step: int) -> None:
         """Only a coordinator's restore plan makes ranks leave out batches."""
@@ -343,7 +345,7 @@ class StandaloneBackend:
         return ""
 
     def _put_back(
-        self, state: TrainingState, version: DurableVersion | None
+        self, state: TrainingState, version: DurableVersion | None, progress: RestoreProgress | None
     ) -> tuple[dict[str, Any] | None, str]:
         """The small tree of a version that was put back; otherwise why it can't be."""
         if version is None:
@@ -351,7 +353,9 @@ class StandaloneBackend:
         rank, readers = self._environment.rank, file_readers(self._environment.local_world_size)
         with closing(LazyFiles(version)) as files:
             try:
-                source = FileRestoration(files, rank, verify=self._config.verify, readers=readers)
+                source = FileRestoration(
+                    files, rank, verify=self._config.verify, readers=readers, progress=progress
+                )
                 small = restore(state, source, rank, self._topology)
             except (CorruptionError, RestoreError) as error:
                 return None, str(error)

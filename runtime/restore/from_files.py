@@ -15,6 +15,7 @@ from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError
 from ftrain.runtime.restore.placement import Target
+from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.restorer import Found, Restoration
 
 
@@ -38,8 +39,9 @@ class FileRestoration(Restoration):
         *,
         verify: str = "always",
         readers: int = 1,
+        progress: RestoreProgress | None = None,
     ) -> None:
-        super().__init__((), self._next_files, verify=verify, readers=readers)
+        super().__init__((), self._next_files, verify=verify, readers=readers, progress=progress)
         self._files = files
         self._index = files.index
         self._first = rank % files.version.world_size

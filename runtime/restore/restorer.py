@@ -8,6 +8,7 @@ Nothing here cares how the job was laid out over ranks when it was saved (placem
 from __future__ import annotations
 
 import gc
+import math
 import os
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
@@ -37,6 +38,7 @@ from ftrain.runtime.pipeline.repartition import repartition, saved_layout
 from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.imported import IMPORTED, take_model
 from ftrain.runtime.restore.placement import Span, Staging, Target, targets_of
+from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.readback import written_regions
 from ftrain.runtime.restore.released_names import released_names, renamed_state
 from ftrain.runtime.state.fsdp1 import is_flattened
@@ -102,6 +104,7 @@ class Restoration:
         verify: which chunks are compared with their digests before their bytes are used, and are
             read back from the live tensors afterwards: "always", "sampled" (one in 16) or "off".
         readers: threads that read and copy.
+        progress: counts the bytes.
     """
 
     def __init__(
@@ -111,6 +114,7 @@ class Restoration:
         *,
         verify: str = "always",
         readers: int = 1,
+        progress: RestoreProgress | None = None,
     ) -> None:
         self.damage: list[str] = []  # each damaged image once, in words
         self.sources: list[str] = []  # images that something damaged was repaired from
@@ -119,6 +123,7 @@ class Restoration:
         self._verify = verify
         self._first_sample = randrange(_SAMPLED)
         self._readers = readers
+        self._progress = progress or RestoreProgress()
         self._gpus: tuple[torch.device, ...] = ()  # of the tensors being filled
         self._damaged: set[int] = set()  # images
         self._unreadable = False  # of what an image held nothing is known
@@ -191,6 +196,7 @@ class Restoration:
         self._targets = {
             (t.tensor.name, t.tensor.place.owner): t for t in every if tensor_bytes(t.live)
         }
+        self._progress.expect(sum(tensor_bytes(one.live) for one in self._targets.values()))
         images: Sequence[Source] = self._images
         while self._targets:
             for image in images:
@@ -326,6 +332,7 @@ class Restoration:
                 target.put(data, first, copy, staging)
             if verify:
                 target.expect(copy, data, first, None if isinstance(image, ImageReader) else home)
+        self._progress.advance(sum(math.prod(copy.shape) * to.item for to, _, copy, _ in copies))
         return wanted, None
 
     def _verifies(self, chunk: int) -> bool:

@@ -1,0 +1,29 @@
+"""Shows on the telemetry page how far a rank's restore has come."""
+
+from __future__ import annotations
+
+import threading
+
+from ftrain.comms.telemetry import TelemetryPage, Word
+
+
+class RestoreProgress:
+    """Counts, from zero, the bytes that one restore puts into live tensors.
+
+    Args:
+        page: None if nobody watches.
+    """
+
+    def __init__(self, page: TelemetryPage | None = None) -> None:
+        self._words: TelemetryPage | dict[Word, int] = {} if page is None else page
+        self._words[Word.RESTORE_BYTES] = self._words[Word.RESTORE_TOTAL_BYTES] = 0
+        self._lock = threading.Lock()
+
+    def expect(self, nbytes: int) -> None:
+        """So many bytes remain, whatever an earlier attempt has left unread."""
+        self._words[Word.RESTORE_TOTAL_BYTES] = self._words[Word.RESTORE_BYTES] + nbytes
+
+    def advance(self, nbytes: int) -> None:
+        """So many more have been read; any thread may call it."""
+        with self._lock:
+            self._words[Word.RESTORE_BYTES] += nbytes
