@@ -7,6 +7,7 @@ message costs nothing but time; ``sequence`` orders the reports of one incarnati
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
@@ -292,6 +293,41 @@ class HardwareFinding:
         return f"{self.device} {self.text}"
 
 
+class TransferKind(StrEnum):
+    """What a node does with the bytes of a :class:`Transfer`."""
+
+    REBUILD = "rebuild"  # a lost node's snapshot, from parity
+    READ = "read"  # its ranks restore a snapshot or checkpoint
+    WRITE = "write"  # its part of a checkpoint
+
+
+@dataclass(frozen=True, slots=True)
+class Transfer:
+    """How far a node has come with a long transfer."""
+
+    kind: TransferKind
+    done_bytes: int
+    total_bytes: int
+    bytes_per_s: float  # recently; 0: it does not advance
+
+    @property
+    def left_s(self) -> float:
+        """The remaining time at this rate."""
+        left = self.total_bytes - self.done_bytes
+        return left / self.bytes_per_s if self.bytes_per_s > 0 else math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class MeasuredRates:
+    """The rates of one node in this launch; 0: not measured."""
+
+    round_bytes_per_s: float = 0.0  # fetching the inputs of parity, beside training
+    rebuild_bytes_per_s: float = 0.0
+    fetch_bytes_per_s: float = 0.0  # of a snapshot that other nodes hold
+    write_bytes_per_s: float = 0.0  # of a checkpoint
+    warned: bool = False  # the user was told that the network is slow
+
+
 @dataclass(frozen=True, slots=True)
 class NodeReport:
     """The whole of what an agent knows about its node."""
@@ -347,6 +383,7 @@ class NodeReport:
     hardware: tuple[HardwareFinding, ...] = ()  # as of the newest reading
     warm: WarmState | None = None
     warm_failure: str = ""  # why the ranks of `epoch`, some of them warm ones, have to start anew
+    transfers: tuple[Transfer, ...] = ()  # the long ones that are under way
 
     @property
     def needs_reset(self) -> str:
@@ -402,6 +439,24 @@ class LostStage:
 
 
 @dataclass(frozen=True, slots=True)
+class TierEstimate:
+    """What the planner expects a restore from one tier to cost."""
+
+    level: RestoreLevel
+    step: int
+    nbytes: int  # over the busiest link, or from the disk to one node
+    bytes_per_s: float
+    measured: bool  # False: the rate is assumed
+    restore_s: float
+    recompute_s: float
+
+    @property
+    def total_s(self) -> float:
+        """The time until training is back at the step that it had reached."""
+        return self.restore_s + self.recompute_s
+
+
+@dataclass(frozen=True, slots=True)
 class RestorePlan:
     """Where the ranks of a formation get their state from, and why."""
 
@@ -424,6 +479,7 @@ class RestorePlan:
     check_steps: int = 0  # by which `version` is older than the newest, for the restart check
     unchecked: str = ""  # why repeated steps are not compared with their first run
     checks_values: bool = False  # the ranks report a check all the same, of the script's values
+    estimates: tuple[TierEstimate, ...] = ()  # of each tier that could be restored
 
     def nearest_to(self, node: int) -> tuple[int, ...]:
         """The few sources that hold the small state and the tensors of the ranks of ``node``."""

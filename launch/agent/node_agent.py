@@ -202,6 +202,8 @@ class Agent:
         while True:
             await asyncio.sleep(TICK_S)
             self._ranks.report_progress()
+            running = self._ranks.group if self._ranks.running else None
+            self._machine.transferring(self._snapshots.transfers.sample(running, self._loop.time()))
             self._driver.tick()
             self._follow_hardware()
             if (group := self._ranks.group) is not None:

@@ -182,6 +182,7 @@ class RankRunner:
     def _begin(self, formation: Formation, before: RankGroup | None) -> None:
         if self._manager is not None:
             self._manager.set_group(formation)
+        self._snapshots.transfers.rebuild = None
         place = place_of(formation, self._node)
         group = RankGroup.plan(formation, rank_placements(self._job, formation, place), self._pages)
         group.stopped_ns = self._stopped_ns

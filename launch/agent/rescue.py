@@ -3,14 +3,19 @@
 The checkpoint is published under the fence of the survivors' last generation, and nothing is
 deleted.  If the coordinator was only cut off and has begun another generation, that generation's
 fence hides the checkpoint unless it belongs to the same history.
+
+The save may take any time while it advances.  The first manager passes its progress on to the
+agents that wait there for the result, because their nodes must stay until the end.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.publisher import Publisher
@@ -20,11 +25,14 @@ from ftrain.comms.errors import FtrainError, IncompleteError, StateError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.effects import Handover, PlanHandover
 from ftrain.comms.membership.protocol.saving import next_launch
-from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, VersionId
+from ftrain.comms.protocol.messages import Formation, NodePlace, NodeReport, TransferKind, VersionId
+from ftrain.comms.protocol.waits import TransferMeter, Wait, stall_limit
+from ftrain.launch.common.events import WaitEvent
 from ftrain.launch.common.restorable import restorable
+from ftrain.launch.common.waits import WaitFile, WaitTracker
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
-from ftrain.snapshot.protocol.messages import Flush, FlushRefused
+from ftrain.snapshot.protocol.messages import Flush, FlushProgress, FlushRefused
 from ftrain.snapshot.protocol.rescue import (
     RESCUE_S_MAX,
     RescueInventory,
@@ -33,6 +41,7 @@ from ftrain.snapshot.protocol.rescue import (
 )
 
 _ANSWER_S = 30.0  # of every manager but the first, which may be serving another agent
+_RELAY_EVERY_S = 1.0
 _TRIES = 3  # snapshots, newest first
 
 
@@ -50,20 +59,58 @@ class Rescue:
         self._job, self._report, self._formation = job, report, formation
         self._store = DurableStore(job.config.checkpoint.dir)
         self._connections = AsyncExitStack()
+        self._loop = asyncio.get_running_loop()
+        self._timeout = asyncio.timeout(RESCUE_S_MAX)
+        self._writing: dict[int, tuple[TransferMeter, FlushProgress]] = {}  # by node
+        self._relayed_s = 0.0
 
     async def run(self) -> RescueResult:
         """Save, or wait for the agent that does.  Raises nothing."""
         try:
-            async with self._connections, asyncio.timeout(RESCUE_S_MAX):
+            async with self._connections, self._timeout:
                 survivors = await self._find_survivors()
                 for survivor in survivors:
                     if isinstance(survivor.answer, RescueResult):
                         return survivor.answer
+                self._show_progress()
                 result = await self._save(survivors)
                 await asyncio.gather(*(_tell(one.channel, result) for one in survivors))
                 return result
         except TimeoutError:
-            return RescueResult(False, f"nothing was saved within {RESCUE_S_MAX:g} s")
+            return RescueResult(False, f"nothing was saved: no progress for {RESCUE_S_MAX:g} s")
+
+    def _extend_timeout(self) -> None:
+        if not self._timeout.expired():
+            self._timeout.reschedule(self._loop.time() + RESCUE_S_MAX)
+
+    def _show_progress(self) -> None:
+        file = WaitFile(Path(self._job.run_dir))
+
+        def show(event: WaitEvent) -> None:
+            file.record(event.data)
+            if not event.data.ended:
+                print(f"ftrain: {event.text}", file=sys.stderr, flush=True)
+
+        task = self._loop.create_task(WaitTracker(show).follow(self._waits))
+        self._connections.callback(file.close)
+        self._connections.callback(task.cancel)
+
+    def _waits(self) -> list[Wait]:
+        transfers = {
+            node: transfer
+            for node, (meter, last) in self._writing.items()
+            if (transfer := meter.sample(last.done_bytes, last.total_bytes, self._loop.time()))
+        }
+        wait = Wait("save", "the checkpoint to be written", limit=stall_limit(RESCUE_S_MAX))
+        return [wait.with_slowest(transfers)] if transfers else []
+
+    def _relay(self, progress: FlushProgress, channels: dict[int, Channel]) -> None:
+        """Once the first manager has written its own part, it hears of the others' progress."""
+        first, now_s = next(iter(channels)), self._loop.time()
+        if first not in self._writing and now_s >= self._relayed_s + _RELAY_EVERY_S:
+            self._relayed_s = now_s
+            with suppress(FtrainError):
+                channels[first].post(progress)
 
     async def _find_survivors(self) -> list[_Survivor]:
         """The first manager that answers acts as a lock between the agents."""
@@ -88,7 +135,8 @@ class Rescue:
             self._connections.callback(channel.close)
             async with asyncio.timeout(timeout_s):
                 await channel.send(RescueRequest(self._formation.epoch))
-                answer = await channel.receive()
+                while isinstance(answer := await channel.receive(), FlushProgress):
+                    self._extend_timeout()
             if isinstance(answer, RescueInventory | RescueResult):
                 return _Survivor(place, channel, answer)
         return None
@@ -163,11 +211,18 @@ class Rescue:
         fence, tasks = self._formation.epoch, dict(plan.tasks)
 
         async def write(node: int) -> str:
+            meter = TransferMeter(TransferKind.WRITE)
+            self._writing[node] = meter, FlushProgress()
             try:
                 await channels[node].send(Flush(version, fence, task=tasks[node], striped=striped))
-                answer = await channels[node].receive()
+                while isinstance(answer := await channels[node].receive(), FlushProgress):
+                    self._writing[node] = meter, answer
+                    self._extend_timeout()
+                    self._relay(answer, channels)
             except FtrainError as error:
                 return f"node {node}: {error}"
+            finally:
+                del self._writing[node]
             return f"node {node}: {answer.reason}" if isinstance(answer, FlushRefused) else ""
 
         if problem := next(filter(None, await asyncio.gather(*map(write, tasks))), ""):

@@ -37,6 +37,7 @@ from ftrain.launch.agent.ranks import (
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.snapshot_manager_client import SnapshotManagerClient
 from ftrain.launch.agent.timeouts import Timeouts
+from ftrain.launch.agent.transfers import NodeTransfers
 from ftrain.snapshot.protocol import messages as smp
 
 _MANAGER_S_MAX = 5.0  # a request goes on without a snapshot manager that is idle for this long
@@ -81,6 +82,7 @@ class NodeSnapshots:
         self._timeouts = Timeouts(self._loop)
         self._files = FileQueue("ftrain-checkpoint-files")
         self._checking: FlushVersion | None = None  # the newest order, without a manager
+        self.transfers = NodeTransfers()
         self.committed: VersionId | None = None
         self.replicated = False  # that snapshot survives the loss of a node without parity
         self.manager: SnapshotManagerClient | None = None
@@ -167,11 +169,14 @@ class NodeSnapshots:
 
     def _manager_down(self, how: str) -> None:
         self._notify("warning", f"the snapshot manager ended ({how}); no snapshot is lost")
+        self.transfers.rebuild = self.transfers.write = None
         self._on_change()
         self._machine.smp("")
         self._driver.pump()
 
     def _from_manager(self, message: Any) -> None:
+        if isinstance(message, smp.Flushed | smp.FlushRefused):
+            self.transfers.write = None
         if isinstance(message, smp.Committed):
             self.committed, self.replicated = message.version, message.replicated
         elif isinstance(message, smp.ParityComplete):
@@ -196,7 +201,10 @@ class NodeSnapshots:
             self._machine.flushed(message.version)
             self._driver.pump()
         elif isinstance(message, smp.FlushProgress):
+            self.transfers.write = message
             self._machine.flush_progressed()
+        elif isinstance(message, smp.RebuildProgress):
+            self.transfers.rebuild = message
         elif isinstance(message, smp.FlushRefused):
             self._flush = None
             self._machine.flush_refused(message.reason, write_failed=message.write_failed)
@@ -206,6 +214,8 @@ class NodeSnapshots:
                 counts = dict(zip(message.ranks, message.collectives, strict=True))
                 self._on_boundaries(message.version.step, counts)
         elif isinstance(message, Notice):
+            if message.kind == "rebuilt":
+                self.transfers.rebuild = None
             self._coordinator.notify(message.kind, message.text, **message.data)
 
     def finish_captures(self, effect: FinishCaptures, group: RankGroup | None) -> None:

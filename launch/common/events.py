@@ -25,6 +25,7 @@ from ftrain.comms.protocol.messages import (
     Notice,
     RankFailure,
     RestorePlan,
+    Transfer,
     VersionId,
 )
 from ftrain.recovery.protocol.audit import Verdict
@@ -95,6 +96,8 @@ class WaitData(Struct, frozen=True, kw_only=True):
     limit: str = ""  # in words, if the deadline is not a point in time
     routine: bool = False  # healthy jobs have it too
     ended: bool = False
+    transfer: Transfer | None = None  # the one that will end last
+    node: int = -1  # of that transfer
 
 
 class WaitEvent(TextEvent, frozen=True, kw_only=True, tag="wait"):

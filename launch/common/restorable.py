@@ -18,6 +18,7 @@ def restorable(survey: Survey[manifest.DurableVersion]) -> list[DurableVersion]:
             found.world_size,
             found.version.epoch,
             tuple(StageRebuild(lost.stage, lost.sources) for lost in found.lost_stages),
+            found.nbytes,
         )
         for found in (*survey.needing_rebuild, *survey.versions)
     ]

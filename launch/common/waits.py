@@ -2,6 +2,7 @@
 
 A process gives :class:`WaitTracker` all of its current waits, again and again.  Each launch keeps
 those that its terminal has shown in a :class:`WaitFile`, which counts while the process lives.
+A transfer is reported regularly, so other hosts can tell from its age that it is still under way.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import socket
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -25,13 +27,15 @@ from ftrain.comms.process import start_ticks
 from ftrain.comms.protocol.waits import Wait
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.events import WaitData, WaitEvent
-from ftrain.launch.common.formatting import age_text
+from ftrain.launch.common.formatting import age_text, size_text
 
 POLL_S = 0.25
 _QUIET_S, _ROUTINE_QUIET_S = 2.0, 10.0  # shorter waits are not reported
 _CHANGE_S = 5.0  # between two reports of a wait whose subject changes
 _REMINDER_S = 60.0  # the first; the interval then doubles
 _REMINDER_INTERVAL_S_MAX = 3600.0
+_TRANSFER_INTERVAL_S_MAX = 30.0  # between two reports of a transfer; at first it is _CHANGE_S
+_TRANSFER_STALE_S = 2 * _TRANSFER_INTERVAL_S_MAX
 
 
 def wait_text(wait: WaitData, now_s: float) -> str:
@@ -45,7 +49,18 @@ def wait_text(wait: WaitData, now_s: float) -> str:
         limit = f"up to {age_text(wait.deadline_s - now_s)} more{key}"
     else:
         limit = "no deadline" + (f" ({wait.key} sets one)" if wait.key else "")
-    return f"waiting for {wait.what}; {age_text(now_s - wait.since_s)} so far, {limit}"
+    what = f"{wait.what}; {transfer_text(wait)}" if wait.transfer else wait.what
+    return f"waiting for {what}; {age_text(now_s - wait.since_s)} so far, {limit}"
+
+
+def transfer_text(wait: WaitData) -> str:
+    """The bytes, rate and remaining time of the wait's transfer; "" without one."""
+    if (one := wait.transfer) is None:
+        return ""
+    text = f"node {wait.node}: {size_text(one.done_bytes)} of {size_text(one.total_bytes)}"
+    if not one.bytes_per_s:
+        return f"{text}, no recent progress"
+    return f"{text} at {size_text(round(one.bytes_per_s))}/s, about {age_text(one.left_s)} left"
 
 
 @dataclass(slots=True)
@@ -75,6 +90,7 @@ class WaitTracker:
         now_s, current = self._clock(), {wait.name: wait for wait in waits}
         for name in [name for name in self._open if name not in current]:
             if (last := self._open.pop(name).reported) is not None:
+                last = replace(last, transfer=None, node=-1)
                 self._send(replace(last, waited_s=now_s - last.since_s, ended=True), now_s)
         for name, wait in current.items():
             known = self._open.get(name)
@@ -118,13 +134,21 @@ def _data(wait: Wait, now_s: float, before: WaitData | None = None) -> WaitData:
         key=wait.key,
         limit=wait.limit,
         routine=wait.routine,
+        transfer=wait.transfer,
+        node=wait.node,
     )
 
 
 def _is_due(data: WaitData, reported: WaitData | None) -> bool:
     if reported is None:
-        return data.waited_s >= (_ROUTINE_QUIET_S if data.routine else _QUIET_S)
-    if (data.what, data.key) != (reported.what, reported.key):
+        quiet_s = _ROUTINE_QUIET_S if data.routine else _QUIET_S
+        return data.transfer is not None or data.waited_s >= quiet_s
+    if data.transfer and not reported.transfer:
+        return True
+    if data.transfer and reported.transfer and data.transfer.kind == reported.transfer.kind:
+        interval_s = min(max(_CHANGE_S, reported.waited_s / 6), _TRANSFER_INTERVAL_S_MAX)
+        return data.waited_s >= reported.waited_s + interval_s
+    if (data.what, data.key, data.transfer) != (reported.what, reported.key, reported.transfer):
         return data.waited_s >= reported.waited_s + _CHANGE_S
     interval_s = min(reported.waited_s, _REMINDER_INTERVAL_S_MAX)
     return not data.routine and data.waited_s >= max(_REMINDER_S, reported.waited_s + interval_s)
@@ -135,7 +159,9 @@ class WaitFile:
 
     def __init__(self, run_dir: Path) -> None:
         pid = os.getpid()
-        self._path = run_dir / "state" / f"waits-{pid}-{start_ticks(pid)}.json"
+        self._path = (
+            run_dir / "state" / f"waits-{pid}-{start_ticks(pid)}-{socket.gethostname()}.json"
+        )
         self._files = FileQueue("ftrain-waits")
         self.open: dict[str, WaitData] = {}
 
@@ -175,12 +201,22 @@ def recorded(run_dir: Path, wait: Wait) -> Iterator[None]:
 
 
 def read_waits(run_dir: Path) -> tuple[WaitData, ...]:
-    """The waits of the processes that are alive on this host, oldest first."""
+    """The waits of the processes that are alive on this host, oldest first.
+
+    Transfers that other hosts have reported recently count too, for a login host.
+    """
     found: dict[str, WaitData] = {}
+    here, stale_s = socket.gethostname(), time.time() - _TRANSFER_STALE_S
     for path in run_dir.glob("state/waits-*-*.json"):
         with suppress(OSError, *BAD_INPUT):
-            pid, ticks = map(int, path.stem.split("-")[1:])
-            if start_ticks(pid) == ticks:
-                waits = msgspec.json.decode(path.read_bytes(), type=list[WaitData])
-                found |= {wait.name: wait for wait in waits}
+            _, pid, ticks, *host = path.stem.split("-", 3)
+            alive = False
+            with suppress(ProcessLookupError):
+                alive = start_ticks(int(pid)) == int(ticks)
+            if alive or host not in ([], [here]):
+                for wait in msgspec.json.decode(path.read_bytes(), type=list[WaitData]):
+                    if alive:
+                        found[wait.name] = wait
+                    elif wait.transfer and wait.since_s + wait.waited_s > stale_s:
+                        found.setdefault(wait.name, wait)
     return tuple(sorted(found.values(), key=lambda wait: wait.since_s))

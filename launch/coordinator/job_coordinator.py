@@ -109,6 +109,7 @@ from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.progress import LastStep, Progress
 from ftrain.launch.coordinator.protection_costs import ProtectionCosts
+from ftrain.launch.coordinator.rates import JobRates
 from ftrain.launch.coordinator.repair import ReplicaRepair
 from ftrain.launch.coordinator.rewinds import RewindCheckpoints, is_known
 from ftrain.launch.coordinator.stalls import report_stalls
@@ -136,6 +137,7 @@ from ftrain.recovery.injection.coordinator_hold import write_pid
 from ftrain.recovery.protocol.audit import Outcome
 from ftrain.recovery.protocol.numerics import NumericsRules
 from ftrain.recovery.protocol.plan import DurableVersion
+from ftrain.recovery.protocol.rates import planner_rates
 from ftrain.recovery.protocol.restore_policy import RestoreDecision, RestorePolicy
 from ftrain.recovery.protocol.rewind import RunExtent
 from ftrain.runtime.features.catalog import WARM_SPARES
@@ -209,9 +211,8 @@ class Coordinator:
         self._next_batch: asyncio.TimerHandle | None = None
         self._first_cause = FirstCause(self._machine, self._notifier)
         self._failed_starts = FailedStarts(config.launch.max_restarts)
-        self._disk_failing = False
         self._grace = GraceCheck(config, self._checkpoint_store.directory, self._warn)
-        self._phase = self._machine.phase
+        self._phase, self._disk_failing = self._machine.phase, False
         self._incident_reported_ns = 0  # when the open incident was heard of
         self._progress, self._last_step = Progress(self._account), LastStep()
         self._parity_coverage = ParityCoverage(job, told=summary.parity_reported)
@@ -220,6 +221,7 @@ class Coordinator:
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._effects, self._waits = self._effect_handlers(), self._make_waits(may_act)
         self._lapses = self._make_lapses()
+        self._rates = JobRates(config, self._machine.hard.rates, self._warn)
         self._interval = JobInterval(config.checkpoint, summary, self._notifier.announce)
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], object]]:
@@ -566,10 +568,13 @@ class Coordinator:
         self, form: Form, durable: Sequence[DurableVersion], problems: Sequence[str]
     ) -> RestoreDecision:
         incident, step_s = self._machine.hard.incident, self._account.step_s
+        sizes = self._events.summary.launches[self._launch].memory.values()
+        node_bytes = max((one.bytes // one.slots for one in sizes), default=0)
+        rates = planner_rates(self._machine.hard.rates, node_bytes)
         if incident is None:
-            return self._policy.decide(form, durable, problems, step_s)
+            return self._policy.decide(form, durable, problems, step_s, rates=rates)
         end = self._progress.total_steps or math.inf
-        return self._policy.decide(form, durable, problems, step_s, incident.failures, end)
+        return self._policy.decide(form, durable, problems, step_s, incident.failures, end, rates)
 
     async def _plan_handover(self, effect: PlanHandover) -> None:
         machine = self._machine
@@ -793,6 +798,9 @@ class Coordinator:
             if durable is not None and durable.step >= event.data.step - 1:  # counted from 1
                 return
         self._notifier.announce(notice, node)
+        rates = self._rates.hear(event, self._machine.hard.formation)
+        if rates != self._machine.hard.rates:
+            self._input(self._machine.measured, rates)
         match event:
             case TotalStepsEvent(data=data):
                 self._progress.total_steps = data.total_steps

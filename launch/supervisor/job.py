@@ -32,7 +32,7 @@ from ftrain.comms.errors import AuthenticationError, FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
 from ftrain.comms.protocol.messages import JoinAnswer, NodeGone, Notice, StopRequest
-from ftrain.comms.protocol.waits import Wait
+from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.health_command import require_runnable
@@ -323,8 +323,10 @@ class JobSupervisor:
 
     async def _stop_limit(self, grace_s: float, what: str = "nothing was saved") -> None:
         await asyncio.sleep(grace_s + _GRACE_AFTER_END_S)
+        progress = self._waits.save_progress()
+        progress = progress and f" ({progress})"
         self._processes.fail(
-            f"{what} within {grace_s:g} s of the stop request: give it longer with"
+            f"{what} within {grace_s:g} s of the stop request{progress}: give it longer with"
             " launch.stop_grace_s"
         )
 
@@ -409,7 +411,8 @@ class JobSupervisor:
             if config.snapshot.enabled and config.checkpoint.enabled and agent.alive:
                 agent.stop(END_SIGNAL)
                 what = "the surviving nodes to save their newest snapshot"
-                async with self._waits.own.during(Wait("rescue", what, RESCUE_S_MAX)):
+                wait = Wait("rescue", what, limit=stall_limit(RESCUE_S_MAX))
+                async with self._waits.own.during(wait):
                     await wait_until(lambda: not any(a.alive for a in self._agents), math.inf)
                 if agent.child is not None and agent.child.popen.returncode == EXIT_SAVED:
                     code = EXIT_SAVED

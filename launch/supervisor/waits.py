@@ -10,7 +10,7 @@ from pathlib import Path
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.events import WaitData, WaitEvent, parse_event
-from ftrain.launch.common.waits import WaitFile, WaitTracker, wait_text
+from ftrain.launch.common.waits import WaitFile, WaitTracker, transfer_text, wait_text
 
 
 class HostWaits:
@@ -30,6 +30,10 @@ class HostWaits:
         event = parse_event({"kind": notice.kind, "data": notice.data})
         if isinstance(event, WaitEvent):
             self._show(event.data)
+
+    def save_progress(self) -> str:
+        """How far the save that the job waits for had come at its last report; "" if unknown."""
+        return transfer_text(save) if (save := self._file.open.get("save")) else ""
 
     def disconnected(self) -> None:
         """The coordinator's waits end with the connection."""

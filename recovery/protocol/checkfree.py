@@ -65,6 +65,7 @@ def with_checkfree(
         reason=f"step {best.version.step} of generation {best.version.epoch} by CheckFree, "
         f"approximate; the newest exact state is of step {exact_step}",
         round=exact.round,
+        estimates=exact.estimates,
         stages=best.stages,
     )
 

@@ -23,6 +23,7 @@ class DurableVersion:
     world_size: int
     epoch: int = 0  # in which it was captured
     stages: tuple[StageRebuild, ...] = ()  # that it lacks
+    nbytes: int = 0  # of all its files
 
 
 def choose_restore(

@@ -1,9 +1,9 @@
-"""The recovery ladder: of everything that a formation could restore from exactly, the cheapest.
+"""Chooses the tier that a generation restores from: memory, parity or a checkpoint.
 
-Each rung is priced: steps to be done again times the length of a step, bytes to be moved over the
-rate at which they move, and what using the rung costs besides.  The sums are in the plan's reason,
-which goes into the incident's record.  Versions on one rung are not weighed against each other: a
-newer one never costs more.  Nothing goes back behind the newest durable version that counts.
+A tier costs the time to move its bytes plus the time to recompute the steps since its version.
+The estimates are in the plan, and so in the incident.  They are rough, so the newest state wins
+unless an older one is clearly faster.  Only the newest version of each tier is considered, and
+nothing older than the newest usable checkpoint.
 
 Nodes give up every round of parity but the one that the plan keeps, so that is the only one that
 anything is rebuilt from.  It is the one that stands the most further losses: a newer version that
@@ -12,6 +12,7 @@ would be gone with the next node is not worth one that would not.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -22,6 +23,7 @@ from ftrain.comms.protocol.messages import (
     RestoreLevel,
     RestorePlan,
     RoundId,
+    TierEstimate,
     VersionId,
 )
 from ftrain.recovery.protocol.holdings import by_version, of_version
@@ -31,19 +33,26 @@ from ftrain.recovery.protocol.rebuilds import (
     rebuilds_for,
     round_to_keep,
     rounds_of,
+    with_images,
 )
 
 _STEP_S = 1.0  # while none was measured
+_BYTES_PER_S = 5e8  # likewise
+_GAIN_S_MIN = 10.0  # for which newer state is given up
+_GAIN_SHARE_MIN = 0.5  # of the rebuild's time: it may be twice as fast as a round beside training
 
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """What rungs cost besides the steps that are done again."""
+    """The fixed time of each tier, and its rate on one node; a rate of 0 was not measured."""
 
-    memory_s: float = 0.0  # penalty
+    memory_s: float = 0.0
     parity_s: float = 0.1
-    parity_bytes_per_s: float = 5e8  # rebuilt, on each node
+    parity_bytes_per_s: float = 0.0
     durable_s: float = 1.0
+    durable_bytes_per_s: float = 0.0
+    fetch_bytes_per_s: float = 0.0  # from other nodes' memory
+    node_bytes: int = 0  # of a node's state, for jobs without parity records
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +64,7 @@ class Memory:
     parity: Mapping[int, Sequence[HeldParity]] = field(default_factory=dict)
     reached: int = 0  # highest boundary of any rank
     step_s: float = 0.0  # 0: unknown
+    rates: Rates = Rates()
 
     @property
     def world_size(self) -> int:
@@ -66,13 +76,6 @@ class Memory:
         """Every one of which there is something."""
         held = set(by_version(self.held))
         return held.union(h.version for rounds in self.parity.values() for h in rounds)
-
-
-@dataclass(frozen=True, slots=True)
-class _Rung:
-    plan: RestorePlan
-    seconds: float
-    words: str
 
 
 def plan_restore(
@@ -89,25 +92,31 @@ def plan_restore(
         durable: the newest durable version that may be used.
         refused: versions that are not restored from, whether in memory or rebuilt.
         remarks: what else belongs into the reason.
+        rates: in place of those of ``memory``.
     """
-    rates = rates or Rates()
+    memory = replace(memory, rates=rates or memory.rates)
     rounds = rounds_of(memory.parity)
     plain = choose_restore(memory.held, memory.world_size, durable, refused, remarks)
     kept = round_to_keep(rounds, memory.places, memory.held, refused)
     rebuilt, notes = _rebuilt(memory, rounds, kept, refused, plain.version)
-    best = plain
+    best, estimates = plain, [_estimate(plain, memory, durable)]
+    if plain.level == RestoreLevel.MEMORY and durable is not None:
+        estimates.append(_estimate(choose_restore({}, memory.world_size, durable), memory, durable))
     if rebuilt is not None:
-        first, second = _priced(plain, memory, rates), _priced(rebuilt, memory, rates)
-        cheaper, dearer = sorted((first, second), key=lambda rung: rung.seconds)
-        best = cheaper.plan
+        chosen, other = estimates[0], _estimate(rebuilt, memory, durable)
+        estimates.insert(0, other)
+        if not (memory.step_s and _clearly_faster(chosen, other)):
+            best, chosen, other = rebuilt, other, chosen
         choice = best.reason.partition("; ")[0]
-        sums = [f"{choice}: {cheaper.words}", f"{_name(dearer.plan)}: {dearer.words}"]
+        sums = [f"{choice}: {_words(chosen, memory)}", f"{_name(other)}: {_words(other, memory)}"]
+        if other.total_s < chosen.total_s:
+            sums.append("the newer state is preferred")
         best = replace(best, reason="; ".join([*sums, *notes, *_rest(plain.reason)]))
     elif notes:
         best = replace(best, reason="; ".join([best.reason, *notes]))
     # What was not finished when a node was lost is no loss while something nearly as new serves.
     lost = notes[0] if notes and not best.in_memory else ""
-    return replace(best, round=kept, lost=lost)
+    return replace(best, round=kept, lost=lost, estimates=tuple(estimates))
 
 
 def _rebuilt(
@@ -144,39 +153,71 @@ def _rebuilt(
     return None, notes
 
 
-def _priced(plan: RestorePlan, memory: Memory, rates: Rates) -> _Rung:
-    step = plan.version.step if plan.version is not None else 0
-    again, step_s = max(0, memory.reached - step), memory.step_s or _STEP_S
-    seconds = again * step_s
-    words = f"{again} step{'' if again == 1 else 's'} of {step_s:.3g} s to recompute"
-    if plan.level == RestoreLevel.PARITY:
+def _clearly_faster(older: TierEstimate, rebuild: TierEstimate) -> bool:
+    """Whether to give up the newer state; never for an assumed rate, or to start over."""
+    if older.level == RestoreLevel.FRESH or not rebuild.measured:
+        return False
+    return rebuild.total_s - older.total_s > max(_GAIN_S_MIN, _GAIN_SHARE_MIN * rebuild.restore_s)
+
+
+def _estimate(plan: RestorePlan, memory: Memory, durable: DurableVersion | None) -> TierEstimate:
+    rates, version = memory.rates, plan.version
+    if version is None:
+        nbytes, rate, fixed_s = 0, 0.0, 0.0
+    elif plan.level == RestoreLevel.PARITY:
         nbytes = _rebuilt_bytes(plan, memory)
-        moving_s = nbytes / rates.parity_bytes_per_s
-        seconds += moving_s + rates.parity_s
-        words += f" + {nbytes / 1e6:.1f} MB in {moving_s:.2g} s + {rates.parity_s:g} s"
+        rate, fixed_s = rates.parity_bytes_per_s, rates.parity_s
     elif plan.level == RestoreLevel.DURABLE:
-        seconds += rates.durable_s
-        words += f" + {rates.durable_s:g} s"
+        nbytes = _node_bytes(memory, durable)
+        rate, fixed_s = rates.durable_bytes_per_s, rates.durable_s
     else:
-        seconds += rates.memory_s
-    return _Rung(plan, seconds, f"{words} = {seconds:.3g} s")
+        images = with_images(memory.held, version)
+        local = all(not set(p.ranks).isdisjoint(images.get(p.node, ())) for p in memory.places)
+        nbytes = 0 if local else _node_bytes(memory, durable)
+        rate, fixed_s = rates.fetch_bytes_per_s, rates.memory_s
+    step, used = version.step if version else 0, rate or _BYTES_PER_S
+    restore_s = fixed_s + nbytes / used
+    recompute_s = max(0, memory.reached - step) * (memory.step_s or _STEP_S)
+    return TierEstimate(plan.level, step, nbytes, used, rate > 0, restore_s, recompute_s)
 
 
-def _rebuilt_bytes(plan: RestorePlan, memory: Memory) -> int:
-    """Of the node that gets most; they work beside each other."""
-    sizes = {
+def _protected_bytes(memory: Memory) -> dict[tuple[RoundId, int], int]:
+    return {
         (held.round, node.node): node.nbytes
         for rounds in memory.parity.values()
         for held in rounds
         for node in held.nodes
     }
-    return max((sizes[r.round, r.lost] for r in plan.rebuilds), default=0)
 
 
-def _name(plan: RestorePlan) -> str:
-    step = plan.version.step if plan.version is not None else 0
+def _node_bytes(memory: Memory, durable: DurableVersion | None) -> int:
+    """The largest state of a node.  A checkpoint has replicated state once, but all read it."""
+    share = durable.nbytes // max(1, len(memory.places)) if durable else 0
+    return max(share, max(_protected_bytes(memory).values(), default=memory.rates.node_bytes))
+
+
+def _rebuilt_bytes(plan: RestorePlan, memory: Memory) -> int:
+    """Over the busiest link: each survivor sends as much as its parity group has lost."""
+    sizes, lost = _protected_bytes(memory), Counter[tuple[int, ...]]()
+    for rebuild in plan.rebuilds:
+        lost[rebuild.group] += sizes[rebuild.round, rebuild.lost]
+    return max(lost.values(), default=0)
+
+
+def _words(estimate: TierEstimate, memory: Memory) -> str:
+    again, step_s = max(0, memory.reached - estimate.step), memory.step_s or _STEP_S
+    words = f"{again} step{'' if again == 1 else 's'} of {step_s:.3g} s to recompute"
+    if estimate.nbytes:
+        basis = "measured" if estimate.measured else "assumed"
+        words += f" + {estimate.nbytes / 1e6:,.1f} MB in {round(estimate.restore_s, 1):g} s"
+        words += f" ({estimate.bytes_per_s / 1e6:,.0f} MB/s, {basis})"
+    return f"{words} = {round(estimate.total_s, 1):g} s"
+
+
+def _name(estimate: TierEstimate) -> str:
     where = {"memory": "from memory", "durable": "from the checkpoint", "parity": "from parity"}
-    return f"step {step} {where[plan.level]}" if plan.level in where else "from the beginning"
+    level = estimate.level
+    return f"step {estimate.step} {where[level]}" if level in where else "from the beginning"
 
 
 def _rest(reason: str) -> list[str]:

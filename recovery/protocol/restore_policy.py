@@ -32,7 +32,7 @@ from ftrain.recovery.protocol.donors import needed_donors
 from ftrain.recovery.protocol.handover import plan_handover
 from ftrain.recovery.protocol.numerics import with_replay
 from ftrain.recovery.protocol.plan import DurableVersion
-from ftrain.recovery.protocol.planner import Memory
+from ftrain.recovery.protocol.planner import Memory, Rates
 from ftrain.recovery.protocol.restart_check import why_not_comparable, with_step_to_repeat
 
 
@@ -75,6 +75,7 @@ class RestorePolicy:
         step_s: float,
         failures: Sequence[RankFailure] = (),
         repeat_before: float = 0,
+        rates: Rates | None = None,
     ) -> RestoreDecision:
         """Plan a generation.
 
@@ -84,8 +85,9 @@ class RestorePolicy:
             failures: of the open incident.
             repeat_before: before this step, the restart check may go back by one update.  It
                 does so only if no rank has begun a newer snapshot.
+            rates: what the job has measured.
         """
-        memory = Memory(form.places, form.held, form.parity, form.reached, step_s)
+        memory = Memory(form.places, form.held, form.parity, form.reached, step_s, rates or Rates())
         choice = self.bad_versions.choose(memory, usable, self._config)
         plan = with_replay(choice.plan, form.replay)
         plan = replace(plan, unchecked=self._why_unchecked(plan, failures))

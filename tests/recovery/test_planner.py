@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
@@ -169,12 +169,14 @@ def ways(world: World) -> Iterator[tuple[float, str, VersionId | None]]:
         return max(0, world.reached - step) * world.step_s
 
     rates, durable = world.rates, world.durable
+    protected = any(one.holders.intersection(world.seats) for one in world.rounds)
+    node_s = protected * (BYTES + world.members - 1) / 5e8
     floor = VersionId(0, -1)
     if durable is None:
         yield again(0), "fresh", None
     else:
         floor = VersionId(durable.fence, durable.step)
-        yield again(durable.step) + rates.durable_s, "durable", floor
+        yield again(durable.step) + rates.durable_s + node_s, "durable", floor
     world_size = len(world.seats) * world.local
     for version in {version for _, version, _ in world.images}:
         somewhere = {rank for node, v, rank in world.images if v == version}
@@ -186,9 +188,20 @@ def ways(world: World) -> Iterator[tuple[float, str, VersionId | None]]:
     if round_ is not None and round_.version > floor:
         lost = lacking(world, round_.version)
         if lost and all(gives_back(world, round_, seat) for seat in lost):
-            moved = max(BYTES + seat for seat in lost) / rates.parity_bytes_per_s
+            moved = sum(BYTES + seat for seat in lost) / rates.parity_bytes_per_s
             price = again(round_.version.step) + moved + rates.parity_s
             yield price, "parity", round_.version
+
+
+def best_of(world: World, found: list) -> tuple[str, VersionId | None]:
+    """The level and version that the plan must have."""
+    ranked = sorted(found, key=lambda way: (way[2] or VersionId(0, -1), way[1] == "memory"))
+    price, level, version = ranked[-1]
+    if level == "parity" and ranked[-2][1] != "fresh":
+        rebuild_s = price - max(0, world.reached - version.step) * world.step_s
+        if price - ranked[-2][0] > max(10, rebuild_s / 2):
+            return ranked[-2][1:]
+    return level, version
 
 
 # ---------------------------------------------------------------- random worlds
@@ -246,7 +259,7 @@ def draw_world(seed: int) -> World:
 
 
 @pytest.mark.parametrize("seeds", [1500, pytest.param(6000, marks=pytest.mark.soak)])
-def test_no_way_is_cheaper_than_the_plan(seeds: int) -> None:
+def test_the_plan_is_the_newest_state_unless_an_older_one_is_clearly_faster(seeds: int) -> None:
     levels: Counter[str] = Counter()
     for seed in range(seeds):
         world = draw_world(seed)
@@ -254,8 +267,9 @@ def test_no_way_is_cheaper_than_the_plan(seeds: int) -> None:
         prices = {(level, version): price for price, level, version in found}
         named = plan.level, plan.version
         assert named in prices, f"seed {seed}: {plan} is none of {prices}"
-        least = min(prices.values())
-        assert prices[named] == pytest.approx(least), f"seed {seed}: {plan}, not {prices}"
+        assert named == best_of(world, found), f"seed {seed}: {plan}, not {prices}"
+        (estimate,) = (one for one in plan.estimates if one.level == plan.level)
+        assert estimate.total_s == pytest.approx(prices[named]), f"seed {seed}"
         round_ = kept(world)
         assert plan.round == (round_.id if round_ else None), f"seed {seed}"
         if plan.level == "parity":
@@ -347,3 +361,52 @@ def test_ranks_that_no_node_of_a_round_had_can_not_be_rebuilt() -> None:
     assert (rebuilds, lack) == ((), "has no parity of ranks 0 to 1")
     assert round_to_keep(rounds, moved, memory.held) == RoundId(1, 1)  # rather than none
     assert round_to_keep(rounds, moved, memory.held, {VersionId(1, 7)}) is None
+
+
+# ---------------------------------------------------------------- at real size
+
+
+def real_plan(rates, *, lost=(0,), checkpoint=True, step_s=5.0):
+    """Eight nodes of 100 GB at step 9, with parity of step 7 and a checkpoint of step 5."""
+    memory = world_of(8, 2, lost).memory
+    nodes = tuple(ProtectedNode(n, (n,), 10**11) for n in range(8))
+    parity = {n: [replace(one, nodes=nodes) for one in held] for n, held in memory.parity.items()}
+    durable = DurableVersion(1, 5, "path", 8, 1, nbytes=8 * 10**11) if checkpoint else None
+    return plan_restore(replace(memory, parity=parity, step_s=step_s, rates=rates), durable)
+
+
+@pytest.mark.parametrize(
+    ("network", "disk", "more", "level"),
+    [
+        (1e10, 1e9, {}, "parity"),
+        (1e8, 1e9, {}, "durable"),
+        (1e8, 5e7, {}, "parity"),
+        (6e8, 1e9, {}, "parity"),  # the gain is within the estimate's error
+        (6e8, 1e9, {"lost": (0, 1)}, "durable"),
+        (1e8, 1e9, {"step_s": 600}, "parity"),
+        (1e8, 1e9, {"step_s": 0}, "parity"),  # unknown
+        (0, 1e11, {}, "parity"),  # not measured
+        (1e6, 1e9, {"checkpoint": False}, "parity"),
+    ],
+)
+def test_rates_and_sizes_choose_the_tier(network, disk, more, level):
+    rates = Rates(parity_bytes_per_s=network, durable_bytes_per_s=disk)
+    assert real_plan(rates, **more).level == level
+
+
+def test_the_plan_has_an_estimate_for_each_tier():
+    def estimates(lost):
+        plan = real_plan(Rates(parity_bytes_per_s=1e10), lost=lost)
+        return [(e.level, e.nbytes, e.measured, e.restore_s, e.recompute_s) for e in plan.estimates]
+
+    disk = ("durable", 10**11, False, 201, 20)
+    assert estimates((0, 1)) == [("parity", 2 * 10**11, True, 20.1, 10), disk]
+    assert estimates(()) == [("memory", 0, False, 0, 10), disk]
+
+
+def test_a_node_without_its_snapshot_is_expected_to_fetch_it():
+    memory = world_of(2, 1, ()).memory
+    places = memory.places[0], replace(memory.places[1], node=2)
+    rates = Rates(fetch_bytes_per_s=1e9, node_bytes=10**11)
+    plan = plan_restore(replace(memory, places=places, parity={}, rates=rates), None)
+    assert [(one.level, one.restore_s) for one in plan.estimates] == [("memory", 100)]

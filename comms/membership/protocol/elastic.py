@@ -263,7 +263,10 @@ class ElasticMembership(Membership):
         if not (room > 0 and active) or self._hard.size.growing or self._now < self._grows_from:
             return
         newcomers, states = self._newcomers(), {r.state for r in self.member_reports()}
-        if not newcomers or NodeState.DONE in states:
+        restoring = self._phase is Phase.STARTING and any(
+            one.bytes_per_s for report in self.member_reports() for one in report.transfers
+        )
+        if not newcomers or NodeState.DONE in states or restoring:
             self._since.pop("arrival", None)
             return
         late = self._waited("arrival") >= self._policy.last_call_ticks

@@ -104,6 +104,7 @@ from ftrain.comms.membership.protocol.warm_spares import for_idle_spare
 from ftrain.comms.protocol.messages import (
     Directive,
     Formation,
+    MeasuredRates,
     NodeGone,
     NodePlace,
     NodeReport,
@@ -348,6 +349,10 @@ class Membership:
         if version.epoch == self._hard.epoch:
             self._committed.newest = max(version, self._committed.newest or version)
             self._hard = replace(self._hard, durable=max(version, self._hard.durable or version))
+
+    def measured(self, rates: MeasuredRates) -> None:
+        """Store the rates, for this launch's next coordinator too."""
+        self._hard = replace(self._hard, rates=rates)
 
     def request_flush(self, every: int = 0, *, kept: bool = False) -> None:
         """Ask for a durable version, or (``every`` > 0) one of the next boundary that it divides.
@@ -1146,7 +1151,10 @@ class Membership:
             yield Wait("nodes", what, ticks * tick_s, key, routine=starting)
         running, reports = phase is Phase.RUNNING, self.member_reports()
         busy = [r.node for r in reports if r.state is not NodeState.DONE]
-        save = phase_waits.for_save(self._checkpoint, self._writers, tick_s, routine=running)
+        writing = self._roster.reports(self._writers)
+        save = phase_waits.for_save(
+            self._checkpoint, self._writers, tick_s, routine=running, reports=writing
+        )
         if phase in (Phase.STOPPING, Phase.GATHERING):
             (ticks, key), parking = self._stop_limit(), self._in_place.parking is not None
             if ranks := phase_waits.for_exit(self._roster, ticks * tick_s, key, parking=parking):
@@ -1155,7 +1163,9 @@ class Membership:
                 yield save or Wait("restart", f"a retry: {self._reason}")
         elif phase in (Phase.FORMING, Phase.STARTING):
             behind = [r for r in reports if r.epoch != epoch or r.state not in _RUNS]
-            yield phase_waits.for_start(behind, forming=phase is Phase.FORMING)
+            formation = self._hard.formation
+            restore = phase_waits.for_restore(behind, formation.restore) if formation else None
+            yield restore or phase_waits.for_start(behind, forming=phase is Phase.FORMING)
         elif phase is Phase.PAUSING:
             limited = self._hard.stop_cause and self._final.saves_snapshots(self._hard)
             left_s = (self._grace_ticks - self._save_reserve_ticks) * tick_s

@@ -55,6 +55,7 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
     RestartCheck,
     StandbyState,
+    Transfer,
     Updates,
     VersionId,
     WarmState,
@@ -182,6 +183,7 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "warm_failure": "",
         "protection": ProtectionCost(),
         "updates": Updates(),
+        "transfers": (),
     }
 )
 _AT_WORK = (Phase.STARTING, Phase.RUNNING)
@@ -631,6 +633,10 @@ class NodeMember:
         """The ranks' newest update."""
         if self._phase not in _AT_REST:
             self._tell(updates=updates)
+
+    def transferring(self, transfers: tuple[Transfer, ...]) -> None:
+        """The long transfers that are under way."""
+        self._tell(transfers=transfers)
 
     def warming(self, warming: bool) -> None:
         """Whether the fork server is still busy with its imports."""

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from ftrain.comms.membership.protocol.flush import CheckpointCommit
 from ftrain.comms.membership.protocol.roster import AT_REST, Roster, name_nodes
-from ftrain.comms.protocol.messages import NodeReport, NodeState
+from ftrain.comms.protocol.messages import (
+    NodeReport,
+    NodeState,
+    RestorePlan,
+    Transfer,
+    TransferKind,
+)
 from ftrain.comms.protocol.waits import Wait, stall_limit
 
 _FORK_SERVER_LIMIT = "up to 5 min in all"
@@ -34,6 +40,23 @@ def for_start(behind: Sequence[NodeReport], *, forming: bool) -> Wait:
     return Wait("start", what, key="detection.user_stall_s", limit=_START_LIMIT, routine=True)
 
 
+def for_restore(behind: Sequence[NodeReport], plan: RestorePlan) -> Wait | None:
+    """A long rebuild, or else a long read; None without either."""
+    step = plan.version.step if plan.version else 0
+    if transfers := _transfers(behind, TransferKind.REBUILD):
+        what = f"step {step} to be rebuilt from parity"
+    elif transfers := _transfers(behind, TransferKind.READ):
+        what = f"the {'snapshot' if plan.in_memory else 'checkpoint'} of step {step} to be read"
+    else:
+        return None
+    wait = Wait("start", what, limit="no deadline while it advances", routine=True)
+    return wait.with_slowest(transfers)
+
+
+def _transfers(reports: Iterable[NodeReport], kind: TransferKind) -> dict[int, Transfer]:
+    return {r.node: one for r in reports for one in r.transfers if one.kind == kind}
+
+
 def for_pause(busy: Collection[int], left_s: float | None) -> Wait:
     """The nodes that were asked to stop.  After ``left_s``, the newest snapshot is saved."""
     what = f"the ranks on {name_nodes(busy)} to finish their step and exit"
@@ -43,7 +66,12 @@ def for_pause(busy: Collection[int], left_s: float | None) -> Wait:
 
 
 def for_save(
-    checkpoint: CheckpointCommit, writers: Collection[int], tick_s: float, *, routine: bool
+    checkpoint: CheckpointCommit,
+    writers: Collection[int],
+    tick_s: float,
+    *,
+    routine: bool,
+    reports: Iterable[NodeReport] = (),
 ) -> Wait | None:
     """The checkpoint that is being written; None without one."""
     flush, publishing = checkpoint.round, checkpoint.publishing
@@ -51,11 +79,13 @@ def for_save(
         return Wait("save", f"the manifest of step {publishing.version.step} to be written")
     if flush is None:
         return None
-    late = name_nodes({*writers} - flush.answered or writers)
+    answered = flush.answered
+    late = name_nodes({*writers} - answered or writers)
+    writing = (report for report in reports if report.node not in answered)
     return Wait(
         "save",
         f"{late} to write the checkpoint of step {flush.target.step}",
         key="checkpoint.stall_timeout_s",
         limit=stall_limit(checkpoint.timeout_ticks * tick_s),
         routine=routine,
-    )
+    ).with_slowest(_transfers(writing, TransferKind.WRITE))

@@ -12,6 +12,7 @@ from ftrain.comms.protocol.messages import (
     EarlierHangs,
     FailureKind,
     Formation,
+    MeasuredRates,
     NodePlace,
     NodeReport,
     RankFailure,
@@ -94,6 +95,7 @@ class MembershipHard:
     incident: OpenIncident | None = None
     ended: int = -1  # exit code, once the job is over
     end_reason: str = ""
+    rates: MeasuredRates = field(default_factory=MeasuredRates)
 
     @staticmethod
     def of_launch(hard: MembershipHard | None, launch: str) -> MembershipHard:

@@ -1,0 +1,70 @@
+"""Measures rates from the snapshot managers' notices, and warns of a slow network."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from ftrain.comms.protocol.messages import Formation, MeasuredRates
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.events import (
+    Event,
+    FetchedEvent,
+    ParityData,
+    ParityEvent,
+    RebuiltEvent,
+    WrittenEvent,
+)
+from ftrain.launch.common.formatting import age_text, size_text
+from ftrain.launch.common.parity_groups import guard_groups
+from ftrain.recovery.protocol.rates import RateMeter, planner_rates
+
+_SLOW_REBUILD_S = 120.0
+
+
+class JobRates:
+    """The rates of one launch; ``stored`` are those that its earlier coordinators have measured."""
+
+    def __init__(
+        self, config: FtrainConfig, stored: MeasuredRates, warn: Callable[[str], None]
+    ) -> None:
+        self._config, self._meter, self._warn = config, RateMeter(stored), warn
+
+    def hear(self, event: Event, formation: Formation | None) -> MeasuredRates:
+        """Take any notice of a node; returns the rates to store."""
+        match event:
+            case ParityEvent(data=made) if formation is not None:
+                state_bytes = self._state_bytes(made, formation)
+                self._meter.parity_round(made.fetched_bytes, made.fetch_s, state_bytes)
+                self._warn_if_slow(state_bytes)
+            case RebuiltEvent(data=rebuilt) if formation is not None:
+                lost = sum(rebuilt.node in one.group for one in formation.restore.rebuilds)
+                self._meter.rebuilt(rebuilt.nbytes, rebuilt.seconds, max(1, lost))
+                self._warn_if_slow(rebuilt.nbytes)
+            case FetchedEvent(data=fetched):
+                self._meter.fetched(fetched.nbytes, fetched.seconds)
+                self._warn_if_slow(fetched.nbytes)
+            case WrittenEvent(data=written):
+                limit = self._config.checkpoint.bytes_per_s_max
+                if not limit or written.nbytes < written.seconds * limit / 2:  # reads have no limit
+                    self._meter.written(written.nbytes, written.seconds)
+        return self._meter.measured
+
+    def _state_bytes(self, made: ParityData, formation: Formation) -> int:
+        groups = guard_groups(formation.places, self._config.snapshot)
+        own = (group for group in groups if made.node in group.nodes and group.parity)
+        return next((made.nbytes * group.data // group.parity for group in own), made.nbytes)
+
+    def _warn_if_slow(self, state_bytes: int) -> None:
+        measured = self._meter.measured
+        rate = planner_rates(measured).parity_bytes_per_s
+        if measured.warned or not rate or state_bytes / rate < _SLOW_REBUILD_S:
+            return
+        self._meter.measured = replace(measured, warned=True)
+        used = self._config.snapshot.interfaces or "the interface of launch.host"
+        self._warn(
+            f"rebuilding a lost node may take {age_text(state_bytes / rate)}: it has"
+            f" {size_text(state_bytes)} of state, and snapshot traffic reached"
+            f" {size_text(round(rate))}/s on {used}. If the hosts have a faster network, name it"
+            " in snapshot.interfaces (docs/parity.md#network)"
+        )
