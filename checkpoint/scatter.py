@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 
+_UNLOCKED_BYTES = 1 << 20
+
 
 @dataclass(frozen=True, slots=True)
 class Home:
@@ -42,6 +44,14 @@ def bring_home(chunk: memoryview, homes: Sequence[Home]) -> None:
     first = address_of(chunk)
     for home in homes:
         ctypes.memmove(address_of(home.memory), first + home.at, len(home.memory))
+
+
+def copy_bytes(target: memoryview, source: memoryview) -> None:
+    """``target[:] = source``; a large copy releases the GIL."""
+    if len(source) < _UNLOCKED_BYTES or len(source) != len(target) or target.readonly:
+        target[:] = source
+    else:
+        ctypes.memmove(address_of(target), address_of(source), len(source))
 
 
 def memory_at(address: int, nbytes: int) -> memoryview:

@@ -68,13 +68,39 @@ def gloo_environment(host: str) -> dict[str, str]:
     127.0.1.1, it has to be told the interface of ``host``, at which other nodes reach this one."""
     if is_loopback(host) or not loopback_behind(socket.gethostname()):
         return {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):  # it has no address, or the host has none
-                answer = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
-                if socket.inet_ntoa(answer[20:24]) == socket.gethostbyname(host):
-                    return {"GLOO_SOCKET_IFNAME": name}
+    for _, name in socket.if_nameindex():
+        with suppress(OSError):  # the host has no address
+            if interface_address(name) == socket.gethostbyname(host):
+                return {"GLOO_SOCKET_IFNAME": name}
     return {}
+
+
+def interface_address(name: str) -> str:
+    """A network interface's IPv4 address, or else its global IPv6 address; "" if it has none."""
+    with suppress(OSError, ValueError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        answer = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+        return socket.inet_ntoa(answer[20:24])
+    with suppress(OSError), open("/proc/net/if_inet6") as rows:
+        for address, _, _, scope, _, found in map(str.split, rows):
+            if found == name and scope == "00":
+                return str(ipaddress.IPv6Address(bytes.fromhex(address)))
+    return ""
+
+
+def interface_names(setting: str) -> list[str]:
+    """The names in ``snapshot.interfaces``."""
+    return list(dict.fromkeys(setting.strip("[]").replace(",", " ").split()))
+
+
+def check_interfaces(setting: str) -> None:
+    """:class:`UsageError` unless each of ``snapshot.interfaces`` has an address on this host."""
+    for name in interface_names(setting):
+        if not interface_address(name):
+            usable = [one for _, one in socket.if_nameindex() if interface_address(one)]
+            raise UsageError(
+                f"snapshot.interfaces: {socket.gethostname()} has no network interface {name!r} "
+                f"with an IP address: choose from {', '.join(usable)}"
+            )
 
 
 def check_bind(host: str, secret_given: bool) -> None:

@@ -14,7 +14,7 @@ import asyncio
 import secrets
 import socket
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import suppress
 from itertools import islice
@@ -179,16 +179,22 @@ class Channel:
             self._end(PeerLostError("the connection was closed: a bulk transfer was cancelled"))
             raise
 
-    async def send_data_by(self, pool: Executor, views: Sequence[memoryview]) -> None:
+    async def send_data_by(
+        self, pool: Executor, views: Iterable[memoryview], urgent: bool = False
+    ) -> None:
         """The same for several buffers, by a thread of ``pool``: with its priority, and the loop
         has nothing to do with it.  Messages that are sent meanwhile follow behind.
+
+        That thread draws from ``views``.  ``urgent``: see :func:`send_frames`.
         """
         async with self._data_lock:
             await self._wait_sent(self._position())
             self._deferred = []
             try:
                 with self._socket.dup() as sock:  # this one may be closed under the thread
-                    work = self._loop.run_in_executor(pool, send_frames, sock, self._sender, views)
+                    work = self._loop.run_in_executor(
+                        pool, send_frames, sock, self._sender, views, urgent
+                    )
                     await self._wait_for_thread(work)
             except OSError as error:
                 self._end(PeerLostError(f"lost {self.peer}: {error.strerror or error}"))
@@ -310,7 +316,8 @@ class Channel:
     async def _read_some(self) -> ControlFrame | DataFrame | None:
         self._raise_if_closed()
         try:
-            count = self._socket.recv_into(self._receiver.next_buffer())
+            # The socket blocks while a thread sends.
+            count = self._socket.recv_into(self._receiver.next_buffer(), 0, socket.MSG_DONTWAIT)
             if count == 0:
                 raise ConnectionResetError(0, "it closed the connection")
             return self._receiver.advance(count)

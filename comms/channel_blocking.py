@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import secrets
+import select
 import socket
-import struct
 import time
 from collections import deque
 from contextlib import suppress
@@ -15,7 +15,7 @@ import xxhash
 
 from ftrain.comms import wire
 from ftrain.comms.addresses import parse_address, tune
-from ftrain.comms.bulk import limit_window
+from ftrain.comms.bulk import limit_window, timeval
 from ftrain.comms.errors import FtrainError, PeerLostError, ProtocolError, RemoteProtocolError
 from ftrain.comms.protocol.frames import (
     DATA_BYTES_MAX,
@@ -91,13 +91,19 @@ class BlockingChannel:
         self._timeout_s = timeout_s
         try:
             for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-                self._socket.setsockopt(socket.SOL_SOCKET, option, _timeval(timeout_s))
+                self._socket.setsockopt(socket.SOL_SOCKET, option, timeval(timeout_s))
         except OSError as error:
             self._lose(error)
 
     def fileno(self) -> int:
         """The descriptor, for select; -1 once closed."""
         return self._socket.fileno()
+
+    def readable(self) -> bool:
+        """Whether something has arrived, or the connection has ended."""
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        return bool(poll.poll(0))
 
     def interrupt(self) -> None:
         """End the connection under another thread's call, which raises :class:`PeerLostError`."""
@@ -161,7 +167,7 @@ class BlockingChannel:
 
 
 def connect_blocking(
-    address: str, identity: Identity, secret: bytes, *, timeout_s: float = 5.0
+    address: str, identity: Identity, secret: bytes, *, timeout_s: float = 5.0, local_host: str = ""
 ) -> BlockingChannel:
     """Connect to ``host:port`` and authenticate, both within ``timeout_s``.
 
@@ -170,10 +176,11 @@ def connect_blocking(
     """
     handshake = ClientHandshake(identity, secret, secrets.token_bytes(NONCE_BYTES))
     host, port = parse_address(address)
+    source = (local_host, 0) if local_host else None
     deadline_s = time.monotonic() + timeout_s
     sock: socket.socket | None = None
     try:
-        sock = socket.create_connection((host, port), timeout_s)
+        sock = socket.create_connection((host, port), timeout_s, source)
         tune(sock)
         agreement = shake_hands(sock, handshake, deadline_s)
         channel, sock = BlockingChannel(sock, agreement, timeout_s), None
@@ -191,11 +198,6 @@ def unreachable(address: str, error: OSError | ProtocolError, timeout_s: float) 
         return type(error)(f"{address}: {error}")
     why = error.strerror or f"no answer within {timeout_s:g} s"
     return PeerLostError(f"{address}: can't connect: {why}")
-
-
-def _timeval(timeout_s: float) -> bytes:
-    microseconds = max(1, round(timeout_s * 1e6))  # 0 would be for ever
-    return struct.pack("@ll", *divmod(microseconds, 1_000_000))
 
 
 def shake_hands(sock: socket.socket, handshake: Handshake, deadline_s: float) -> Agreement:

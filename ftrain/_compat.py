@@ -192,6 +192,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.user_state": ("runtime.state.user_state",),
     "runtime.worker_signals": ("runtime.data.worker_signals",),
     "snapshot.bundle": ("snapshot.parity.bundle",),
+    "snapshot.chunks": ("snapshot.source", "snapshot.parity.damage"),
     "snapshot.parity": ("snapshot.parity.layout",),
     "snapshot.parity_slots": ("snapshot.parity.slots",),
     "snapshot.protector": ("snapshot.parity.protector",),

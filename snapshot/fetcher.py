@@ -24,8 +24,8 @@ from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import Notice, VersionId
 from ftrain.comms.syscalls import memfd_create
-from ftrain.snapshot.chunks import Source
-from ftrain.snapshot.memory import in_words
+from ftrain.snapshot.memory import in_words, populate
+from ftrain.snapshot.network import Network, Transfer
 from ftrain.snapshot.protocol.messages import ChunkFetched, ChunkId, FetchChunk, Peer
 from ftrain.snapshot.store import SlotStore
 
@@ -47,29 +47,32 @@ class Outcome:
 
 
 class _Donor:
-    """One node that is asked for chunks, one after the other, by a thread of its own."""
+    """One node that is asked for chunks, in lanes of its own."""
 
-    def __init__(self, source: Source) -> None:
-        self.source = source
-        self.thread = ThreadPoolExecutor(1, "ftrain-fetch")
+    def __init__(self, peer: Peer, network: Network, lanes: int) -> None:
+        self.node = peer.node
+        self.lanes = ThreadPoolExecutor(lanes, "ftrain-fetch")
+        self._transfer = Transfer(network, lambda _: peer.address, urgent=True)
         self.queued = 0
         self.asked = 0
         self.failure = ""  # why it is asked no more
 
     def receive(self, version: VersionId, chunk: ChunkId, file: ChunkFile, offset: int) -> bool:
-        """Write a chunk to ``file``; whether it matches its digest. Runs in :attr:`thread`."""
+        """Write a chunk to ``file``; whether it matches its digest. Runs in :attr:`lanes`."""
         if self.failure:
             raise StateError(self.failure)
         try:
-            os.posix_fallocate(file.fd, offset, chunk.nbytes)
-            view = memoryview(mmap.mmap(file.fd, chunk.nbytes, offset=offset))
+            # Only to extend the file: it is locked meanwhile, so lanes would allocate in turn.
+            os.posix_fallocate(file.fd, offset + chunk.nbytes - 1, 1)
+            populate(view := memoryview(mmap.mmap(file.fd, chunk.nbytes, offset=offset)))
         except OSError as error:
             raise MemoryShortError(
                 f"no {in_words(chunk.nbytes)} of memory for a chunk of another node's snapshot "
                 f"({error.strerror}): free memory on this host"
             ) from None
         try:
-            self.source.by_digest(version, chunk).read_into(view)
+            with self._transfer.lane() as source_of:
+                source_of(self.node).by_digest(version, chunk).read_into(view)
         except StateError:
             raise  # it holds other shards
         except FtrainError as error:
@@ -79,9 +82,8 @@ class _Donor:
 
     def close(self) -> None:
         self.failure = self.failure or "the restore is over"
-        self.source.interrupt()
-        self.thread.submit(self.source.close)
-        self.thread.shutdown(wait=False)
+        self._transfer.cancel()
+        self.lanes.shutdown(wait=False)
 
 
 class Fetcher:
@@ -92,11 +94,16 @@ class Fetcher:
     """
 
     def __init__(
-        self, store: SlotStore, identity: Identity, secret: bytes, notify: Callable[[Notice], None]
+        self,
+        store: SlotStore,
+        identity: Identity,
+        secret: bytes,
+        notify: Callable[[Notice], None],
+        network: Network | None = None,
     ) -> None:
         self._store = store
         self._identity = identity
-        self._secret = secret
+        self._network = network or Network(identity, secret)
         self._notify = notify
         self._donors: dict[Peer, _Donor] = {}
         self._chunks: dict[ChunkId, asyncio.Task[Outcome]] = {}  # cached, or on their way
@@ -162,7 +169,7 @@ class Fetcher:
             self._cache = file = self._cache or ChunkFile()
         else:
             file = ChunkFile()
-        donors = [self._donor(peer) for peer in request.donors]
+        donors = [self._donor(peer, len(request.donors)) for peer in request.donors]
         work = self._transfer(request.version, chunk, donors, file, self._offsets.get(chunk, 0))
         task = self._chunks[chunk] = asyncio.get_running_loop().create_task(work)
         task.add_done_callback(partial(self._ended, chunk, cached))
@@ -173,10 +180,10 @@ class Fetcher:
         if (failed or not cached) and self._chunks.get(chunk) is task:
             del self._chunks[chunk]
 
-    def _donor(self, peer: Peer) -> _Donor:
+    def _donor(self, peer: Peer, donors: int) -> _Donor:
         if peer not in self._donors:
-            source = Source(peer.node, peer.address, self._identity, self._secret)
-            self._donors[peer] = _Donor(source)
+            lanes = max(2, self._store.cores.paused() // 2 // donors)  # the ranks copy meanwhile
+            self._donors[peer] = _Donor(peer, self._network, lanes)
         return self._donors[peer]
 
     async def _transfer(
@@ -193,7 +200,7 @@ class Fetcher:
             donor.queued += 1
             try:
                 work = partial(donor.receive, version, chunk, file, offset)
-                sound = await loop.run_in_executor(donor.thread, work)
+                sound = await loop.run_in_executor(donor.lanes, work)
             except MemoryShortError:
                 raise
             except FtrainError:
@@ -201,10 +208,10 @@ class Fetcher:
             finally:
                 donor.queued -= 1
                 self._store.progress.advance()
-            self._received[donor.source.node] += chunk.nbytes
+            self._received[donor.node] += chunk.nbytes
             self._ended_s = time.monotonic()
             if sound:
-                return Outcome(ChunkFetched(0, donor.source.node, offset, tuple(damaged)), file)
-            damaged.append(donor.source.node)
+                return Outcome(ChunkFetched(0, donor.node, offset, tuple(damaged)), file)
+            damaged.append(donor.node)
         lost = next((donor.failure for donor in donors if donor.failure), "")
         return Outcome(ChunkFetched(0, -1, 0, tuple(damaged), lost), file)

@@ -7,17 +7,21 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import cache, partial
 
+from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.manifest import file_name
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.rate_limit import Pace
-from ftrain.checkpoint.storage.striping import Writers
+from ftrain.checkpoint.storage.striping import StripeCutter, Writers
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.process import run_in_background
 from ftrain.comms.protocol.messages import VersionId
+from ftrain.snapshot.lanes import BACKGROUND_LANES_MAX, Lanes
 from ftrain.snapshot.protocol.messages import (
     Flush,
     Flushed,
@@ -42,13 +46,81 @@ class Written:
     cost_s: float  # of training on all cores: the writers' CPU time over the number of cores
 
 
-async def report_progress(pace: Pace, tell: Callable[[FlushProgress], None]) -> None:
+async def report_progress(
+    pace: Pace, tell: Callable[[FlushProgress], None], total_bytes: Callable[[], int] = lambda: 0
+) -> None:
     """Tell now and then that more bytes went through ``pace``, until cancelled."""
+    before = pace.nbytes
     while True:
         calls = pace.calls
         await asyncio.sleep(_PROGRESS_EVERY_S)
         if pace.calls != calls:
-            tell(FlushProgress())
+            total = await asyncio.to_thread(total_bytes)
+            tell(FlushProgress(pace.nbytes - before, total))
+
+
+def bytes_to_write(images: Mapping[int, memoryview], writers: Writers | None) -> int:
+    """The tensor bytes in the files of these ranks' images."""
+    nbytes = 0
+    for rank, view in images.items():
+        with suppress(FtrainError):  # the writer reports it
+            plan = ImageReader(view).plan
+            stripes = writers and StripeCutter(plan).cut(rank, writers)
+            nbytes += (stripes.plan if stripes else plan).layout.data_bytes
+    return nbytes
+
+
+def paused_lanes(store: SlotStore) -> int:
+    """The lanes of :class:`FileWriters` while no rank trains."""
+    return max(1, min(store.cores.paused() // _WRITERS, BACKGROUND_LANES_MAX))
+
+
+class FileWriters:
+    """Threads that write a node's files of one checkpoint: two for each of the ``lanes``.
+
+    Several files are written at once, because file systems lock a file while it is written.
+    """
+
+    def __init__(
+        self,
+        durable: DurableStore,
+        fence: int,
+        version: VersionId,
+        writers: Writers | None,
+        lanes: int,
+    ) -> None:
+        self._durable, self._fence, self._version, self._writers = durable, fence, version, writers
+        self._lanes = lanes
+        self._pools: list[ThreadPoolExecutor] = []
+        self.cpu_s = 0.0
+
+    def write(self, images: Mapping[int, memoryview]) -> list[FlushedFile]:
+        """Write and sync a file for each rank; raises as :meth:`DurableStore.write_image`."""
+        files = max(1, min(self._lanes, len(images)))
+        write = partial(self._write_file, _WRITERS * self._lanes // files)
+        with closing(Lanes("ftrain-flush", lambda: files)) as lanes:
+            return lanes.map(write, images.items())
+
+    def cancel(self) -> None:
+        """From another thread: the files that are being written are left without a name."""
+        for pool in self._pools:
+            pool.shutdown(wait=False, cancel_futures=True)
+
+    def _write_file(self, threads: int, image: tuple[int, memoryview]) -> FlushedFile:
+        (rank, view), fence, version = image, self._fence, self._version
+        clocks, before_s = [time.CLOCK_THREAD_CPUTIME_ID], time.thread_time()
+
+        def begin_thread() -> None:
+            run_in_background()
+            clocks.append(time.pthread_getcpuclockid(threading.get_ident()))
+
+        with ThreadPoolExecutor(threads, "ftrain-write", begin_thread) as pool:
+            self._pools.append(pool)
+            record = self._durable.write_image(fence, version, rank, view, pool, self._writers)
+            cpu_s = sum(map(time.clock_gettime, clocks)) - before_s
+        self.cpu_s += cpu_s
+        path = f"{fence}/{version.step}/{file_name(rank)}"
+        return FlushedFile(rank, path, record.nbytes, record.digest)
 
 
 class Flusher:
@@ -75,15 +147,14 @@ class Flusher:
         self._answer = answer
         self._trouble = on_trouble
         self._on_written = on_written
-        self._threads: list[int] = []  # that write
         self._on_waiting = on_waiting
         self._awaited: Flush | None = None
         self._writing: Flush | None = None
         self._next: Flush | None = None  # came while another was written
         self._withdrawn: deque[VersionId] = deque(maxlen=_REMEMBERED)
         self._recent: deque[VersionId] = deque(maxlen=_REMEMBERED)  # committed
-        self._thread = ThreadPoolExecutor(1, "ftrain-flush", self._begin_thread)
-        self._writers = ThreadPoolExecutor(_WRITERS, "ftrain-write", self._begin_thread)
+        self._thread = ThreadPoolExecutor(1, "ftrain-flush", run_in_background)
+        self._writers: FileWriters | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -155,7 +226,8 @@ class Flusher:
         if self._task is not None:
             self._task.cancel()
         self._thread.shutdown(wait=False, cancel_futures=True)
-        self._writers.shutdown(wait=False, cancel_futures=True)
+        if self._writers is not None:
+            self._writers.cancel()
 
     def _consider(self, flush: Flush) -> None:
         asked, custody = flush.version, self._store.custody
@@ -198,27 +270,19 @@ class Flusher:
     ) -> None:
         loop = asyncio.get_running_loop()
         answer: Flushed | FlushRefused
-        files = []
-        began_s, cpu_s = time.monotonic(), self._cpu_s()
+        began_s, views = time.monotonic(), {image.rank: image.view for image in images}
         writers = Writers(len(images)) if flush.striped else None
-        reporting = loop.create_task(report_progress(self._pace, self._answer))
+        store = self._store
+        ended = store.takeover.dead.issuperset(store.custody.local_ranks)
+        lanes = paused_lanes(store) if ended else store.cores.beside_training()
+        writing = self._writers = FileWriters(durable, flush.fence, version, writers, lanes)
+        total = cache(partial(bytes_to_write, views, writers))
+        reporting = loop.create_task(report_progress(self._pace, self._answer, total))
         try:
-            for image in images:
-                record = await loop.run_in_executor(
-                    self._thread,
-                    durable.write_image,
-                    flush.fence,
-                    version,
-                    image.rank,
-                    image.view,
-                    self._writers,
-                    writers,
-                )
-                path = f"{flush.fence}/{version.step}/{file_name(image.rank)}"
-                files.append(FlushedFile(record.rank, path, record.nbytes, record.digest))
+            files = await loop.run_in_executor(self._thread, writing.write, views)
             answer = Flushed(flush.version, version, flush.fence, tuple(files))
             nbytes = sum(file.nbytes for file in files)
-            seconds, cpu_s = time.monotonic() - began_s, self._cpu_s() - cpu_s
+            seconds, cpu_s = time.monotonic() - began_s, writing.cpu_s
             self._on_written(Written(version, nbytes, seconds, cpu_s / (os.cpu_count() or 1)))
             if version in self._withdrawn:
                 why = f"step {version.step} was withdrawn"
@@ -239,14 +303,6 @@ class Flusher:
         following, self._next = self._next, None
         if following is not None:
             self._consider(following)
-
-    def _begin_thread(self) -> None:
-        run_in_background()
-        self._threads.append(threading.get_ident())
-
-    def _cpu_s(self) -> float:
-        clocks = [time.pthread_getcpuclockid(thread) for thread in self._threads]
-        return sum(time.clock_gettime(clock) for clock in clocks)
 
     def _refuse(self, flush: Flush, reason: str) -> None:
         self._answer(FlushRefused(flush.version, flush.fence, reason))

@@ -1,38 +1,40 @@
 """Writes a node's part of a checkpoint for which other nodes are missing; no rank is alive.
 
-A lost node's images are rebuilt into temporary memory, one node at a time, so the slots stay as
+A lost node's images are rebuilt into temporary memory, one rank at a time, so the slots stay as
 they are and the job can still go on from them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import mmap
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
 
 from ftrain.checkpoint.formats.image import ImageReader, small_image
-from ftrain.checkpoint.formats.manifest import file_name
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.striping import Writers
 from ftrain.comms.channel import Identity
-from ftrain.comms.errors import FtrainError, PeerLostError, StateError
-from ftrain.comms.protocol.messages import Rebuild, VersionId, WriteTask
-from ftrain.snapshot.chunks import Source
-from ftrain.snapshot.erasure.engines import engine
-from ftrain.snapshot.flush import Written, report_progress
-from ftrain.snapshot.parity.stripes import Summer
-from ftrain.snapshot.parity.survivors import Remains
+from ftrain.comms.errors import FtrainError, StateError
+from ftrain.comms.protocol.messages import VersionId, WriteTask
+from ftrain.snapshot.flush import (
+    FileWriters,
+    Written,
+    bytes_to_write,
+    paused_lanes,
+    report_progress,
+)
+from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.parity.layout import ImageRow
+from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.protocol.messages import (
     Flush,
     Flushed,
     FlushedFile,
     FlushProgress,
     FlushRefused,
-    SoundAnswer,
 )
 from ftrain.snapshot.store import Image, SlotStore, places_of
 
@@ -48,11 +50,12 @@ class HandoverWriter:
         secret: bytes,
         answer: Callable[[Flushed | FlushRefused | FlushProgress], None],
         on_written: Callable[[Written], None],
+        network: Network | None = None,
     ) -> None:
         self._store = store
         self._directory = directory
-        self._identity = identity
-        self._secret = secret
+        self._network = network or Network(identity, secret)
+        self._transfer: Transfer | None = None
         self._answer = answer
         self._on_written = on_written
         self._pace = Pace()  # no limit: nobody trains meanwhile
@@ -68,6 +71,8 @@ class HandoverWriter:
         """Stop; a file being written is finished or left without a name."""
         for task in self._tasks.values():
             task.cancel()
+        if self._transfer is not None:
+            self._transfer.cancel()
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, flush: Flush, task: WriteTask) -> None:
@@ -76,9 +81,12 @@ class HandoverWriter:
         self._store.custody.pin(places := places_of(images))
         answer: Flushed | FlushRefused
         loop = asyncio.get_running_loop()
-        reporting = loop.create_task(report_progress(self._pace, self._answer))
+        sizes: list[int] = []
+        reporting = loop.create_task(report_progress(self._pace, self._answer, lambda: sum(sizes)))
         try:
-            files = await loop.run_in_executor(self._thread, self._write, flush, task, images)
+            files = await loop.run_in_executor(
+                self._thread, self._write, flush, task, images, sizes
+            )
             nbytes = sum(file.nbytes for file in files)
             self._on_written(Written(version, nbytes, time.monotonic() - began_s, 0.0))
             answer = Flushed(version, version, flush.fence, files)
@@ -91,16 +99,29 @@ class HandoverWriter:
             del self._tasks[flush]
         self._answer(answer)
 
-    def _write(self, flush: Flush, task: WriteTask, images: list[Image]) -> tuple[FlushedFile, ...]:
+    def _write(
+        self, flush: Flush, task: WriteTask, images: list[Image], sizes: list[int]
+    ) -> tuple[FlushedFile, ...]:
+        """``sizes`` gets the bytes to write, as soon as they are known."""
         durable, version = DurableStore(self._directory, self._pace), flush.version
         striped = flush.striped and task.local_world
         writers = Writers(task.local_world, task.absent) if striped else None
+        writing = FileWriters(durable, flush.fence, version, writers, paused_lanes(self._store))
+        own, peers = dict(self._contents(version, task, images)), dict(task.peers)
+        transfer = self._transfer = Transfer(self._network, peers.__getitem__, urgent=True)
+        missing: list[tuple[Reconstruction, ImageRow]] = []
+        for order in task.rebuilds:
+            # No wait for a restarted manager: it would have another address.
+            lost = Reconstruction(order, version, transfer, [*peers], 0, lambda: self._pace.wait(0))
+            missing += [(lost, row) for row in lost.images]
+        sizes += [bytes_to_write(own, writers), *(row.nbytes for _, row in missing)]
         files = []
-        for rank, view in self._contents(version, task, images):
-            record = durable.write_image(flush.fence, version, rank, view, writers=writers)
-            path = f"{flush.fence}/{version.step}/{file_name(rank)}"
-            files.append(FlushedFile(rank, path, record.nbytes, record.digest))
-        return tuple(files)
+        for lost, row in missing:
+            room = {row.rank: page_buffer(row.nbytes)}
+            lost.fill(room, self._store.cores.paused() // 2)  # the others rebuild too
+            files += writing.write(room)
+            room.clear()
+        return (*writing.write(own), *files)
 
     def _contents(
         self, version: VersionId, task: WriteTask, images: list[Image]
@@ -115,30 +136,3 @@ class HandoverWriter:
             else:
                 reader = ImageReader(image.view, where=f"rank {rank}'s snapshot")
                 yield rank, memoryview(small_image(reader))
-        for order in task.rebuilds:
-            yield from self._rebuild(order, version, task.peers).items()
-
-    def _rebuild(
-        self, order: Rebuild, version: VersionId, peers: tuple[tuple[int, str], ...]
-    ) -> dict[int, memoryview]:
-        """The lost node's images, by rank; raises as :class:`Remains` does."""
-        answers: dict[int, SoundAnswer] = {}
-        unheard: list[str] = []
-        with ExitStack() as stack:
-            sources = {
-                node: stack.enter_context(closing(Source(node, at, self._identity, self._secret)))
-                for node, at in peers
-            }
-            with ThreadPoolExecutor(len(sources), "ftrain-look") as pool:
-                asked = {
-                    n: pool.submit(s.sound, order.round, order.lost) for n, s in sources.items()
-                }
-            for node, answer in asked.items():
-                try:
-                    answers[node] = answer.result()
-                except (PeerLostError, StateError) as error:
-                    unheard.append(str(error))
-            remains = Remains(order, version, answers, unheard)
-            room = {image.rank: memoryview(mmap.mmap(-1, image.nbytes)) for image in remains.images}
-            remains.rebuild(room, sources.__getitem__, Summer(engine().engine, self._pace.wait))
-        return room

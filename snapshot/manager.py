@@ -36,6 +36,7 @@ from ftrain.snapshot.flush import Flusher, Written
 from ftrain.snapshot.gossip import Gossip
 from ftrain.snapshot.handover import HandoverWriter
 from ftrain.snapshot.lean import LeanMode
+from ftrain.snapshot.network import Interfaces, Network
 from ftrain.snapshot.parity.protector import Made, Protector
 from ftrain.snapshot.parity.rebuilder import Rebuilder, Rebuilt
 from ftrain.snapshot.parity.scrubber import Scrubber
@@ -46,13 +47,14 @@ from ftrain.snapshot.protocol.messages import (
     BundleRequest,
     CancelFlush,
     CapturesFinished,
-    ChunkRequest,
     Committed,
     Drop,
     FetchRequest,
     FinishCaptures,
     Flush,
     Hold,
+    InterfacesAnswer,
+    InterfacesRequest,
     Inventory,
     ManagerStarted,
     ParityComplete,
@@ -79,6 +81,7 @@ _REPAIRS_REMEMBERED = 256
 _PARITY_TOLD_EVERY_S = 5.0  # what a round took, for the event log
 _PARITY_TOLD_NODES = 16  # more would push the incidents out of it
 _GROWTH_SETTLES_S = 0.5  # moments come with the first optimizer step
+_LANES_CONNECTING = 1024  # of all other nodes at once
 _OOM_SCORE = -500  # what it holds is the way back for everybody else
 
 
@@ -103,12 +106,15 @@ class Manager:
             memory_share_max=setup.memory_share_max,
             taken_bytes=sum(os.fstat(fd).st_size for fd in fds),
             handoff_dir=setup.handoff_dir,
+            cores=setup.cores,
         )
         self._slots = ParitySlots(setup.run_id, self._store.budget, self._hold_parity)
         self._adopt(fds)
         self._listener = listen_tcp(format_address(setup.bind, 0))
         port = parse_address(bound_address(self._listener))[1]
         self._address = format_address(setup.host, port)
+        self._interfaces = Interfaces(setup.interfaces, setup.bind)
+        self._network = network = Network(identity, secret, self._interfaces.hosts, self._warn)
         self._lean = self._make_lean_mode()
         self._ranks = self._make_rank_server(identity, secret)
         self._gossip = Gossip(
@@ -136,13 +142,14 @@ class Manager:
         self._secret = secret
         self._protector = self._make_protector()
         self._rebuilder = self._make_rebuilder()
-        self._chunks = ChunkServer(self._store, self._slots, setup.node)
+        self._chunks = ChunkServer(self._store, self._slots, setup.node, network)
         self._scrubber = self._make_scrubber()
+        folder = setup.checkpoint_dir
         self._handover = HandoverWriter(
-            self._store, setup.checkpoint_dir, identity, secret, self._link.post, self._written
+            self._store, folder, identity, secret, self._link.post, self._written, network
         )
         self._rescue = RescueServer(
-            self._store, setup.checkpoint_dir, identity, secret, self._last_inventory
+            self._store, folder, identity, secret, self._last_inventory, network
         )
         self._handlers = self._make_handlers()
 
@@ -153,7 +160,7 @@ class Manager:
             FinishCaptures: self._finish_captures,
             AskInventory: self._take_inventory,
             CancelFlush: lambda _: self._flusher.cancel(),
-            Reconnect: lambda _: self._gossip.disconnect(),
+            Reconnect: self._reconnect,
             Ping: lambda _: self._link.post(Pong()),
             Flush: self._flush,
         }
@@ -170,7 +177,7 @@ class Manager:
     def _make_rank_server(self, identity: Identity, secret: bytes) -> RankServer:
         return RankServer(
             self._store,
-            Fetcher(self._store, identity, secret, lambda notice: self._link.post(notice)),
+            Fetcher(self._store, identity, secret, lambda n: self._link.post(n), self._network),
             self._lean,
             on_sealed=self._image_sealed,
             on_withdrawn=self._withdrawn,
@@ -218,6 +225,7 @@ class Manager:
             on_begun=self._scheduling.round_began,
             on_made=self._parity_made,
             on_protected=self._protected,
+            network=self._network,
             on_trouble=self._trouble,
         )
         protector.adopted()
@@ -232,6 +240,8 @@ class Manager:
             address_of=self._gossip.address_of,
             on_rebuilt=self._rebuilt,
             on_settled=self._protector.rebuilt,
+            on_progress=self._link.post,
+            network=self._network,
             on_trouble=self._trouble,
         )
 
@@ -249,7 +259,14 @@ class Manager:
 
     async def run(self) -> None:
         """Serve until the agent is gone."""
-        server = await serve(self._listener, self._identity, self._secret, self._from_node)
+        servers = [
+            await serve(listener, self._identity, self._secret, self._from_node)
+            for listener in (self._listener, *self._interfaces.listeners)
+        ]
+        for server in servers:
+            server.expected_peers = _LANES_CONNECTING
+        for problem in self._interfaces.problems:
+            self._trouble(f"node {self._setup.node}: {problem}")
         self._ranks.listen(self._setup.socket_path)
         self._link.post(ManagerStarted(self._address, *self._inventory()))
         preparing = self._loop.create_task(self._store.spare.prepare_while_idle())
@@ -270,8 +287,10 @@ class Manager:
             self._flusher.close()
             self._handover.close()
             self._link.close()
-            server.close()
-            await server.wait_closed()
+            for server in servers:
+                server.close()
+                await server.wait_closed()
+            self._network.close()
 
     # ------------------------------------------------------------ the agent
 
@@ -298,6 +317,7 @@ class Manager:
             self._store.takeover.new_epoch()
             self._ranks.set_parity(ParityStatus())
             self._ranks.fetcher.close()
+            self._network.close(keep={peer.address for peer in group.peers})
             for epoch in [epoch for epoch in self._finishing if epoch < group.epoch]:
                 self._answer_finishing(epoch)
         self._gossip.set_group(group)
@@ -315,6 +335,10 @@ class Manager:
         self._flusher.group_changed()
         for rank in group.dead:
             self._rank_died(RankDied(group.epoch, rank))
+
+    def _reconnect(self, _: Reconnect) -> None:
+        self._gossip.disconnect()
+        self._network.close()
 
     def _flush(self, flush: Flush) -> None:
         if flush.task is None:
@@ -443,6 +467,10 @@ class Manager:
     def _trouble(self, text: str) -> None:
         self._link.post(Notice("warning", text, self._about_node))
 
+    def _warn(self, text: str) -> None:
+        """The same from any thread."""
+        self._loop.call_soon_threadsafe(self._trouble, text)
+
     @property
     def _about_node(self) -> dict[str, object]:
         return {"node": self._setup.node}
@@ -507,15 +535,16 @@ class Manager:
         try:
             while True:
                 message = await channel.receive()
-                if isinstance(message, FetchRequest):
+                if isinstance(message, FetchRequest | BundleRequest):
                     with self._store.progress.reported(lambda: channel.post(Working())):
                         await self._rebuilder.settled(message.version)
+                if isinstance(message, FetchRequest):
                     await serve_fetch(self._store, channel, message)
+                elif isinstance(message, InterfacesRequest):
+                    await channel.send(InterfacesAnswer(tuple(self._interfaces.addresses)))
                 elif isinstance(message, RescueRequest):
                     await self._rescue.serve(channel, message)
                 elif isinstance(message, Request) and channel.peer.role == "smp":
-                    if isinstance(message, BundleRequest | ChunkRequest):
-                        await self._rebuilder.settled(message.version)
                     await self._chunks.serve(channel, message)
                 elif channel.peer.role == "smp":
                     self._gossip.receive(message, channel.peer)

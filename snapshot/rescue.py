@@ -14,6 +14,7 @@ from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.protocol.messages import Held, HeldParity, VersionId
 from ftrain.snapshot.handover import HandoverWriter
+from ftrain.snapshot.network import Network
 from ftrain.snapshot.protocol.messages import Flush, Flushed, FlushRefused
 from ftrain.snapshot.protocol.rescue import RescueInventory, RescueRequest, RescueResult
 from ftrain.snapshot.store import SlotStore
@@ -31,11 +32,13 @@ class RescueServer:
         identity: Identity,
         secret: bytes,
         inventory: Callable[[], tuple[tuple[Held, ...], tuple[HeldParity, ...]]],
+        network: Network | None = None,
     ) -> None:
         self.withdrawn: deque[VersionId] = deque(maxlen=_WITHDRAWN_KEPT)
         self._store, self._directory = store, directory
         self._identity, self._secret = identity, secret
         self._inventory = inventory
+        self._network = network
         self._serving = asyncio.Lock()
         self._result: tuple[int, RescueResult] | None = None  # with its epoch
 
@@ -63,7 +66,13 @@ class RescueServer:
                 answer.set_result(message)
 
         writer = HandoverWriter(
-            self._store, self._directory, self._identity, self._secret, hear, lambda written: None
+            self._store,
+            self._directory,
+            self._identity,
+            self._secret,
+            hear,
+            lambda written: None,
+            self._network,
         )
         try:
             writer.request(order, order.task)

@@ -16,6 +16,7 @@ from ftrain.comms.errors import CorruptionError, MemoryShortError, RemoteProtoco
 from ftrain.comms.protocol.messages import Held, Sealed, Share, VersionId
 from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.frozen_blocks import FrozenBlocks
+from ftrain.snapshot.lanes import Cores
 from ftrain.snapshot.memory import Budget, Region, allocate
 from ftrain.snapshot.progress import Progress
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS, Custody, Grant, SlotEvent, SlotState
@@ -53,6 +54,7 @@ class SlotStore:
         memory_share_max: float,
         taken_bytes: int = 0,
         handoff_dir: str = "",
+        cores: int = 0,
     ) -> None:
         self.run_id = run_id
         self.custody = Custody(slots)
@@ -61,6 +63,7 @@ class SlotStore:
         self.spare = SpareSlots(handoff_dir, self.budget)
         self.blocks = FrozenBlocks()
         self.progress = Progress()
+        self.cores = Cores(cores)
         self.numa_nodes: dict[int, int] = {}  # by rank; -1: it is not bound to one
         self._regions: dict[Place, Region] = {}
         self._held: dict[Place, Held] = {}

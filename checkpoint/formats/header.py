@@ -8,7 +8,7 @@ finished.  Offsets follow from the sizes; they are stated all the same, for othe
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES, NO_DIGEST, digest_of
@@ -199,6 +199,10 @@ class Header:
         )
         body = fields.ljust(RECORD_BYTES - DIGEST_BYTES, b"\0")
         return body + digest_of(body)
+
+    def begun(self) -> Header:
+        """The record that was written before the data."""
+        return replace(self, state=ImageState.WRITING, table_digest=NO_DIGEST)
 
     @property
     def digest(self) -> str:

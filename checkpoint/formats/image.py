@@ -414,8 +414,7 @@ class ImageReader:
     def verify_sections(self) -> None:
         """Compare everything but the data, which can follow chunk by chunk."""
         layout = self.header.layout
-        begun = replace(self.header, state=ImageState.WRITING, table_digest=bytes(DIGEST_BYTES))
-        if self._view[:RECORD_BYTES] != begun.pack():
+        if self._view[:RECORD_BYTES] != self.header.begun().pack():
             raise CorruptionError(f"{self.where} has a damaged header: take another copy")
         small_end = layout.small_offset + len(self.small)
         gaps = (
@@ -424,7 +423,7 @@ class ImageReader:
             (small_end, layout.data_offset),
         )
         for start, stop in gaps:
-            if self._view[start:stop] != bytes(stop - start):
+            if bytes(self._view[start:stop]) != bytes(stop - start):
                 raise CorruptionError(f"{self.where} has stray bytes between its sections")
 
     def _check(self, what: str, offset: int, size: int, digest: bytes) -> memoryview:

@@ -28,6 +28,7 @@ from ftrain.checkpoint.formats.segment import (
 )
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.checkpoint.formats.summary import PartRow, needed_parts
+from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.checkpoint.storage.files import NewFile, page_buffer
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.striping import Stripes
@@ -161,7 +162,7 @@ def write_stripes(
             at = piece.offset - start
             data[end:at] = bytes(at - end)
             end = at + piece.nbytes
-            data[at:end] = reader.data[source : last + 1]
+            copy_bytes(data[at:end], reader.data[source : last + 1])
         data[end:] = bytes(len(data) - end)
         digests[chunk] = digest_of(data).hex()
         pace.wait(len(data))

@@ -11,11 +11,11 @@ _BURST_S = 0.25  # what may be made up for after a pause
 class Pace:
     """At most ``bytes_per_s`` in the long run; 0: no limit.
 
-    ``calls`` grows with every :meth:`wait`, so another thread can see that bytes are moving.
+    ``calls`` and ``nbytes`` grow with every :meth:`wait`, so another thread can see the progress.
     """
 
     def __init__(self, bytes_per_s: float = 0.0) -> None:
-        self.calls = 0
+        self.calls = self.nbytes = 0
         self._rate = bytes_per_s
         self._lock = threading.Lock()
         self._due_s = 0.0  # when all that was asked for so far may have been moved
@@ -23,6 +23,7 @@ class Pace:
     def wait(self, nbytes: int) -> None:
         """Return when so many bytes more may be moved."""
         self.calls += 1
+        self.nbytes += nbytes
         if self._rate <= 0:
             return
         with self._lock:

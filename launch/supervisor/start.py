@@ -22,6 +22,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.addresses import (
     bound_address,
     check_bind,
+    check_interfaces,
     format_address,
     is_loopback,
     listen_tcp,
@@ -161,6 +162,7 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     _check_fault_targets(config)
     check_host(config.faults.schedule, settings)
     _check_spares(settings)
+    check_interfaces(config.snapshot.interfaces)
     _check_room(settings, max(1, config.fleet.groups))
     require_supported_size(settings)
     virtual_device(settings, settings.nproc_per_node - 1)  # raises if there are too few GPUs

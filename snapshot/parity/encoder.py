@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, product
 
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES, NO_DIGEST, digest_of
 from ftrain.comms.errors import CorruptionError
-from ftrain.snapshot.chunks import Source
+from ftrain.snapshot.lanes import BACKGROUND_LANES_MAX, ONE_LANE, Lanes
+from ftrain.snapshot.network import SourceOf, Transfer
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord, ParityWriter
 from ftrain.snapshot.parity.reuse import Inputs, ReusableBlocks
 from ftrain.snapshot.parity.stripes import Summer, Term, parity_parts
+from ftrain.snapshot.source import Source
+
+_RANGE_BLOCKS_MIN = 8  # of one task, which costs a request to each node
+_RANGE_BLOCKS_MAX = 32
 
 
 @dataclass(frozen=True, slots=True)
 class _Contribution:
     """Another node's chunk in a row of parity."""
 
-    source: Source
+    node: int
     factor: int
     chunk: int
     nbytes: int  # zeros follow
@@ -31,11 +37,13 @@ class _Contribution:
 class _VerifiedChunk:
     """Fetches whole blocks of a contribution, and compares frozen ones with their digests."""
 
-    def __init__(self, record: ParityRecord, part: _Contribution, blocks: Sequence[int]) -> None:
+    def __init__(
+        self, record: ParityRecord, part: _Contribution, blocks: Sequence[int], source: Source
+    ) -> None:
         self.nbytes = min(part.nbytes, (blocks[-1] + 1) * BLOCK_BYTES)
         self._part = part
         self._blocks = iter(blocks)
-        self._chunk = part.source.chunk(
+        self._chunk = source.chunk(
             record.version, part.chunk, record.chunk_bytes, self.nbytes, blocks[0] * BLOCK_BYTES
         )
 
@@ -43,55 +51,65 @@ class _VerifiedChunk:
         self._chunk.read_into(buffer)
         digest = self._part.digest(next(self._blocks))
         if digest != NO_DIGEST and digest_of(buffer) != digest:
-            node = self._part.source.node
+            node = self._part.node
             raise CorruptionError(f"node {node}: its copy of the frozen parameters is damaged")
 
 
 def encode(
     writer: ParityWriter,
     reusable: ReusableBlocks,
-    source_of: Callable[[int], Source],
+    source_of: SourceOf,
     summer: Summer,
     require_current: Callable[[], None],
+    lanes: Lanes = ONE_LANE,
+    transfer: Transfer | None = None,
 ) -> None:
     """Finish every block of ``writer``, which ``reusable`` has begun.
 
-    ``require_current`` raises once the round is given up. Raises CorruptionError for damaged
-    frozen data, and whatever the sources raise.
+    The ``lanes`` take their connections from ``transfer``. ``require_current`` raises once the
+    round is given up. Raises CorruptionError for damaged frozen data, and whatever the sources
+    raise.
     """
     record = writer.record
-    for number, row in enumerate(record.rows):
-        parts = _contributions(record, row.stripe, row.row, source_of)
+    rows = [_contributions(record, row.stripe, row.row, source_of) for row in record.rows]
+
+    def encode_range(task: tuple[int, range]) -> None:
+        number, wanted = task
         missing: dict[int, Inputs] = {}
-        for block in range(record.blocks):
+        for block in wanted:
             require_current()
-            inputs = _inputs(parts, block)
+            inputs = _inputs(rows[number], block)
             if not reusable.reuse(number, block, inputs):
                 missing[block] = inputs
         for _, run in groupby(enumerate(missing), lambda pair: pair[1] - pair[0]):
             blocks = [block for _, block in run]  # consecutive: one request to each node
-            terms = [
-                Term(part.factor, _VerifiedChunk(record, part, blocks))
-                for part in parts
-                if part.nbytes > blocks[0] * BLOCK_BYTES
-            ]
-            for block in blocks:
-                start = block * BLOCK_BYTES
-                summer.fill_next(writer.rows[number][start : start + BLOCK_BYTES], start, terms)
-                reusable.computed(number, block, missing[block])
+            with transfer.lane() if transfer else nullcontext(source_of) as lane:
+                terms = [
+                    Term(part.factor, _VerifiedChunk(record, part, blocks, lane(part.node)))
+                    for part in rows[number]
+                    if part.nbytes > blocks[0] * BLOCK_BYTES
+                ]
+                for block in blocks:
+                    start = block * BLOCK_BYTES
+                    summer.fill_next(writer.rows[number][start : start + BLOCK_BYTES], start, terms)
+                    reusable.computed(number, block, missing[block])
+
+    every = range(record.blocks)
+    size = min(max(len(every) // BACKGROUND_LANES_MAX, _RANGE_BLOCKS_MIN), _RANGE_BLOCKS_MAX)
+    ranges = [every[at : at + size] for at in every[::size]]
+    lanes.map(encode_range, product(range(len(rows)), ranges))
 
 
 def _contributions(
-    record: ParityRecord, stripe: int, row: int, source_of: Callable[[int], Source]
+    record: ParityRecord, stripe: int, row: int, source_of: SourceOf
 ) -> list[_Contribution]:
     found = []
     for part in parity_parts(record, stripe, row):
         chunk = record.group.stripes_of(part.node).index(stripe)
         nbytes = min(record.of(part.node).nbytes - chunk * record.chunk_bytes, record.chunk_bytes)
         if nbytes > 0 and part.factor:
-            source = source_of(part.node)
-            frozen = source.frozen_digests(record.version, chunk, record.chunk_bytes)
-            found.append(_Contribution(source, part.factor, chunk, nbytes, frozen))
+            frozen = source_of(part.node).frozen_digests(record.version, chunk, record.chunk_bytes)
+            found.append(_Contribution(part.node, part.factor, chunk, nbytes, frozen))
     return found
 
 

@@ -8,17 +8,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 
 import xxhash
 
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES
 from ftrain.checkpoint.formats.header import Layout, sealed_header
+from ftrain.checkpoint.scatter import copy_bytes
+from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.errors import CorruptionError, StateError
 from ftrain.snapshot.frozen_blocks import FrozenBlocks
+from ftrain.snapshot.lanes import ONE_LANE, Lanes
 from ftrain.snapshot.parity.layout import BLOCK_BYTES
 from ftrain.snapshot.store import Image
+
+_TASK_BLOCKS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +40,10 @@ class _Span:
 class FrozenDigests:
     """Hashes frozen data once, and again when it changes or moves. Used by the event loop."""
 
-    def __init__(self, blocks: FrozenBlocks, pool: Executor) -> None:
+    def __init__(self, blocks: FrozenBlocks, pool: Executor, lanes: Lanes = ONE_LANE) -> None:
         self._blocks = blocks
         self._pool = pool
+        self._lanes = lanes
         self._cache: dict[tuple[int, int], tuple[_Span, bytes]] = {}  # by rank and chunk
 
     async def of_chunk(self, images: Sequence[Image], chunk: int, chunk_bytes: int) -> bytes:
@@ -70,7 +77,11 @@ class FrozenDigests:
         cached, digests = self._cache.get((rank, chunk), (None, b""))
         if cached != span:
             loop = asyncio.get_running_loop()
-            digests = await loop.run_in_executor(self._pool, _hash_span, rank, data, span)
+            size = _TASK_BLOCKS * BLOCK_BYTES
+            starts = range(span.start, span.stop, size)
+            tasks = [replace(span, start=at, stop=min(at + size, span.stop)) for at in starts]
+            work = partial(self._lanes.map, partial(_hash_span, rank, data), tasks)
+            digests = b"".join(await loop.run_in_executor(self._pool, work))
             self._cache[rank, chunk] = span, digests
         return digests
 
@@ -88,11 +99,12 @@ def _hash_span(rank: int, data: memoryview, span: _Span) -> bytes:
     chunk_ends = {*range(first + size, last, size), last}
     block_ends = {*range(span.start + BLOCK_BYTES, span.stop, BLOCK_BYTES), span.stop}
     of_chunk, of_block = xxhash.xxh3_128(), xxhash.xxh3_128()
-    digests = []
+    digests, copy = [], page_buffer(BLOCK_BYTES)
     for start, stop in pairwise(sorted({first, span.start, *chunk_ends, *block_ends})):
-        piece: bytes | memoryview = data[start:stop]
+        piece = data[start:stop]
         if span.start <= start < span.stop:
-            piece = bytes(piece)  # the scrubber may repair the original between the two hashes
+            # The scrubber may repair the original between the two hashes.
+            copy_bytes(piece := copy[: stop - start], data[start:stop])
             of_block.update(piece)
         of_chunk.update(piece)
         if stop in block_ends:

@@ -160,8 +160,8 @@ def decode_record(data: bytes, where: str = "what was sent") -> ParityRecord:
 class ParityWriter:
     """Writes a node's parity into ``buffer``: every block of :attr:`rows`, then :meth:`seal`.
 
-    Until then, and from now on, the buffer holds no parity.  Several threads may finish blocks of
-    different rows.
+    Until then, and from now on, the buffer holds no parity.  Several threads may finish different
+    blocks.
 
     Raises:
         MemoryShortError: the buffer is too small.
@@ -215,6 +215,7 @@ class ParityReader:
     def __init__(self, buffer: memoryview, where: str = "the parity") -> None:
         self.where = where
         self.record = _read_record(buffer, where)
+        self.data_offset = self.record.data_offset
         self._view = buffer[: self.record.total_bytes].toreadonly()
         if len(self._view) < self.record.total_bytes:
             raise CorruptionError(f"{where} has {len(buffer)} of {self.record.total_bytes} bytes")
@@ -223,20 +224,24 @@ class ParityReader:
         """A chunk of parity, not verified; StateError if it is not here."""
         for number, held in enumerate(self.record.rows):
             if (held.stripe, held.row) == (stripe, row):
-                first = self.record.data_offset + number * self.record.chunk_bytes
+                first = self.data_offset + number * self.record.chunk_bytes
                 return self._view[first : first + self.record.chunk_bytes]
         raise StateError(f"{self.where} has no row {row} of stripe {stripe}")
 
     def damaged(self) -> Iterator[tuple[int, int]]:
         """``(number of the row, block)`` of everything that does not match its digest."""
-        record = self.record
-        for number, held in enumerate(record.rows):
-            data = self.row(held.stripe, held.row)
-            for block in range(record.blocks):
-                at = block * DIGEST_BYTES
-                piece = data[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES]
-                if digest_of(piece) != held.blocks[at : at + DIGEST_BYTES]:
-                    yield number, block
+        for number in range(len(self.record.rows)):
+            yield from self.damaged_blocks(number, range(self.record.blocks))
+
+    def damaged_blocks(self, number: int, blocks: range) -> Iterator[tuple[int, int]]:
+        """The same for some blocks of one row."""
+        held = self.record.rows[number]
+        data = self.row(held.stripe, held.row)
+        for block in blocks:
+            at = block * DIGEST_BYTES
+            piece = data[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES]
+            if digest_of(piece) != held.blocks[at : at + DIGEST_BYTES]:
+                yield number, block
 
 
 def _record_bytes(record: ParityRecord) -> int:

@@ -1,17 +1,17 @@
 """Makes a node's parity, round after round: the engine of :class:`Protection`.
 
-One background thread fetches what the others' images contribute, adds it up and hashes it; the
+Background lanes fetch what the others' images contribute, add it up and hash it; the
 manager's event loop decides.  A round that is overtaken is given up at the next block.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.storage.rate_limit import Pace
@@ -27,8 +27,10 @@ from ftrain.comms.errors import (
 from ftrain.comms.process import run_in_background
 from ftrain.comms.protocol.messages import HeldParity, RoundId, VersionId
 from ftrain.comms.protocol.ready import Address
-from ftrain.snapshot.chunks import Source, node_row, own_images
+from ftrain.snapshot.chunks import node_row, own_images
 from ftrain.snapshot.erasure.engines import engine
+from ftrain.snapshot.lanes import Lanes
+from ftrain.snapshot.network import Network, SourceOf, Transfer
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import (
     NodeRow,
@@ -47,6 +49,7 @@ from ftrain.snapshot.store import Place, SlotStore, places_of
 TICK_S = 0.05
 _RETRY_S = 0.05  # after a peer that is not there, or not that far
 _TRIES = 100
+_LANE_BYTES_PER_S_MIN = 50e6
 _LEAN_RETRIES = 20  # of one version's round, before older parity gives way to new snapshots
 _ROUNDS_PER_PROCESS = 1 << 32  # more than a manager gets to
 
@@ -62,8 +65,9 @@ class _Job:
     round: RoundId
     version: VersionId
     began_s: float
-    over: threading.Event = field(default_factory=threading.Event)
+    transfer: Transfer
     sent_bytes: int = 0
+    fetching_since_s: float = 0.0  # from the first block on
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,11 +108,12 @@ class Protector:
         on_protected: Callable[[VersionId], None],
         on_trouble: Callable[[str], None],
         on_begun: Callable[[], None] = lambda: None,
+        network: Network | None = None,
     ) -> None:
         self._store = store
         self._slots = slots
         self._identity = identity
-        self._secret = secret
+        self._network = network or Network(identity, secret)
         self._post = post
         self._address_of = address_of
         self._on_begun = on_begun
@@ -116,6 +121,7 @@ class Protector:
         self._on_protected = on_protected
         self._on_trouble = on_trouble
         self._pace = Pace(bytes_per_s_max)
+        self._limited = bytes_per_s_max > 0
         self._machine = Protection(identity.node, generation * _ROUNDS_PER_PROCESS)
         self._driver: Driver[None] = Driver(
             self._machine, persist=lambda _: None, send=self._send, perform=self._perform
@@ -130,7 +136,8 @@ class Protector:
         self._told: set[type] = set()
         self._retried: tuple[VersionId | None, int] = None, 0  # of the newest round; how often
         self._closed = False
-        self._sources: dict[int, Source] = {}  # of the thread
+        self._lanes = Lanes("ftrain-parity", self._lane_limit)
+        self._allocating = Lanes("ftrain-allocate", store.cores.beside_training)
         self._loop = asyncio.get_running_loop()
         self._thread = ThreadPoolExecutor(1, "ftrain-parity", run_in_background)
         self._ticking: asyncio.Task[None] | None = None
@@ -205,6 +212,8 @@ class Protector:
             self._ticking.cancel()
         self._give_up_job()
         self._thread.shutdown(wait=False, cancel_futures=True)
+        self._lanes.close()
+        self._allocating.close()
 
     # ------------------------------------------------------------ the machine's side
 
@@ -270,7 +279,8 @@ class Protector:
             self._tell(error)
             self._refuse(begin.round)
             return
-        job = self._job = _Job(round_, begin.version, time.monotonic())
+        transfer = Transfer(self._network, self._address_of)
+        job = self._job = _Job(round_, begin.version, time.monotonic(), transfer)
         self._loop.create_task(self._work(job, own))
 
     async def _work(self, job: _Job, own: NodeRow) -> None:
@@ -291,7 +301,9 @@ class Protector:
         record = writer.record
         nbytes = record.chunk_bytes * len(record.rows)
         took_s = time.monotonic() - job.began_s
-        self._on_made(Made(job.version, nbytes, job.sent_bytes, took_s, took_s))
+        measured = job.sent_bytes and not self._limited
+        fetch_s = time.monotonic() - job.fetching_since_s if measured else 0.0
+        self._on_made(Made(job.version, nbytes, job.sent_bytes, took_s, fetch_s))
         self._machine.done(job.round.number)
         self._driver.pump()
 
@@ -303,9 +315,7 @@ class Protector:
     def _give_up_job(self) -> None:
         job, self._job, self._waiting = self._job, None, None
         if job is not None:
-            job.over.set()
-            for source in list(self._sources.values()):
-                source.interrupt()
+            job.transfer.cancel()
 
     def _pin(self, round_: RoundId, version: VersionId) -> bool:
         """Keep this node's images of a version for a round; False if they are not whole here."""
@@ -338,18 +348,19 @@ class Protector:
         """Fetch and add up; MemoryShortError, or what the others' nodes refuse for too long."""
         for tries in range(_TRIES):
             try:
-                return self._try(job, own)
+                with job.transfer.lane() as source_of:
+                    return self._try(job, own, source_of)
             except (PeerLostError, StateError, CorruptionError):
                 if tries == _TRIES - 1:
                     raise
                 self._raise_if_over(job)
-            if job.over.wait(_RETRY_S):
+            if job.transfer.cancelled.wait(_RETRY_S):
                 raise _Overtaken
         raise AssertionError("the last try returns or raises")
 
-    def _try(self, job: _Job, own: NodeRow) -> ParityWriter:
+    def _try(self, job: _Job, own: NodeRow, source_of: SourceOf) -> ParityWriter:
         rows = [
-            own if node == own.node else self._source(node).bundle(job.version)
+            own if node == own.node else source_of(node).bundle(job.version)
             for node in self._group.nodes
         ]
         data = self._group.data
@@ -365,10 +376,13 @@ class Protector:
             nodes=tuple(rows),
         )
         self._raise_if_over(job)
-        writer = self._slots.write(record)
+        writer = self._slots.write(record, self._allocating)
+        job.sent_bytes = 0
 
         def before(nbytes: int) -> None:
             self._raise_if_over(job)
+            if not job.sent_bytes:
+                job.fetching_since_s = time.monotonic()
             self._pace.wait(nbytes)
             job.sent_bytes += nbytes
 
@@ -377,27 +391,19 @@ class Protector:
             slow = StateError(f"nothing faster is there than {choice.engine.name}")
             self._loop.call_soon_threadsafe(self._tell, slow)
         summer = Summer(choice.engine, before)
-        try:
-            encode(
-                writer, self._slots.reusable, self._source, summer, lambda: self._raise_if_over(job)
-            )
-        except BaseException:
-            for source in self._sources.values():  # what they still send is of no use
-                source.close()
-            raise
+        reusable, check = self._slots.reusable, partial(self._raise_if_over, job)
+        encode(writer, reusable, source_of, summer, check, self._lanes, job.transfer)
         return writer
 
-    def _source(self, node: int) -> Source:
-        address = self._address_of(node)
-        source = self._sources.get(node)
-        if source is None or source.address != address:
-            if source is not None:
-                source.close()
-            source = Source(node, address, self._identity, self._secret)
-            self._sources[node] = source
-        return source
+    def _lane_limit(self) -> int:
+        """A slow link gets few lanes: they would starve each other until their senders time out."""
+        job = self._job
+        if job is None or not job.sent_bytes:
+            return 1
+        rate = job.sent_bytes / (time.monotonic() - job.fetching_since_s)
+        return min(self._store.cores.beside_training(), 1 + int(rate / _LANE_BYTES_PER_S_MIN))
 
     @staticmethod
     def _raise_if_over(job: _Job) -> None:
-        if job.over.is_set():
+        if job.transfer.cancelled.is_set():
             raise _Overtaken

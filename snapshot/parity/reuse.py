@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityWriter
 
 Inputs = tuple[tuple[int, bytes], ...]
@@ -32,7 +33,7 @@ class _Slot:
 
 
 class ReusableBlocks:
-    """Used by the thread that writes parity, except for :meth:`recheck`."""
+    """Used by the lanes that write parity, each for its own blocks, except for :meth:`recheck`."""
 
     def __init__(self) -> None:
         self._slots: dict[int, _Slot] = {}
@@ -63,7 +64,7 @@ class ReusableBlocks:
             if other is not None and other.inputs == inputs:
                 source, target = slot.view(row, block), mine.view(row, block)
                 if len(source) == len(target):
-                    target[:] = source
+                    copy_bytes(target, source)
                     if self._keep(row, block, other, check=-1):
                         return True
         return False

@@ -9,6 +9,7 @@ from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import HeldParity, ProtectedNode, RoundId
 from ftrain.comms.syscalls import memfd_create
+from ftrain.snapshot.lanes import ONE_LANE, Lanes
 from ftrain.snapshot.memory import Budget, Region, allocate, in_words, populate
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord, ParityWriter
 from ftrain.snapshot.parity.reuse import ReusableBlocks
@@ -69,9 +70,9 @@ class ParitySlots:
 
     def writable(self, round_: RoundId, number: int) -> memoryview:
         """A row of a round's parity, to be mended in place; StateError."""
-        record = self.reader(round_).record
-        first = record.data_offset + number * record.chunk_bytes
-        return self._regions[self._slots[round_]].view[first : first + record.chunk_bytes]
+        reader = self.reader(round_)
+        first = reader.data_offset + number * reader.record.chunk_bytes
+        return self._regions[self._slots[round_]].view[first:][: reader.record.chunk_bytes]
 
     def take(self, round_: RoundId) -> None:
         """A slot is the round's until :meth:`drop`; MemoryShortError."""
@@ -85,7 +86,7 @@ class ParitySlots:
         # The largest one that is there, rather than memory for another one.
         self._slots[round_] = min(free, key=lambda number: -self._nbytes(number))
 
-    def write(self, record: ParityRecord) -> ParityWriter:
+    def write(self, record: ParityRecord, lanes: Lanes = ONE_LANE) -> ParityWriter:
         """Begin to write a round's parity; it counts once :meth:`sealed` is called.
 
         Raises MemoryShortError, or StateError when the round has been dropped.
@@ -93,7 +94,7 @@ class ParitySlots:
         round_ = RoundId(record.epoch, record.round)
         slot = self._slots.get(round_)
         if slot is not None:
-            self._grow(slot, record.without_digests().total_bytes, record)
+            self._grow(slot, record.without_digests().total_bytes, record, lanes)
         if slot is None or self._slots.get(round_) != slot:  # taking memory takes long
             raise StateError("the round is over")
         writer = ParityWriter(self._regions[slot].view, record)
@@ -117,7 +118,7 @@ class ParitySlots:
         region = self._regions.get(slot)
         return region.nbytes if region is not None else 0
 
-    def _grow(self, slot: int, nbytes: int, record: ParityRecord) -> None:
+    def _grow(self, slot: int, nbytes: int, record: ParityRecord, lanes: Lanes) -> None:
         before = self._nbytes(slot)
         if before >= nbytes:
             return
@@ -139,8 +140,8 @@ class ParitySlots:
             old.close()
         self._regions[slot] = region
         self._hold(slot, region.fd, region.nbytes)
-        for start in range(0, nbytes, _POPULATE_BYTES):  # cheaper than a fault for each page
-            populate(region.view[start : start + _POPULATE_BYTES])
+        starts = range(0, nbytes, _POPULATE_BYTES)  # cheaper than a fault for each page
+        lanes.map(populate, [region.view[start : start + _POPULATE_BYTES] for start in starts])
 
     def _name(self, slot: int) -> str:
         return f"slot {slot} of parity"

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.comms.errors import StateError
 from ftrain.snapshot.erasure.engines import Engine
@@ -92,7 +93,7 @@ def lost_parts(record: ParityRecord, node: int, chunk: int, there: Collection[in
 
 
 class Summer:
-    """Adds up chunks in one thread."""
+    """Adds up chunks; several threads may use one."""
 
     def __init__(self, engine: Engine, before: Callable[[int], None] = lambda nbytes: None) -> None:
         self._engine = engine
@@ -134,6 +135,11 @@ class Summer:
             for factor, source in zip(factors, sources, strict=True):
                 self._engine.add(factor, source, block)
 
+    def next_block(self, start: int, nbytes: int, terms: Sequence[Term]) -> memoryview:
+        """The same into memory of this thread, which its next call overwrites."""
+        self.fill_next(block := _scratch.block(_AT_ONCE, nbytes), start, terms)
+        return block
+
     def _read(self, term: Term, start: int, room: memoryview) -> None:
         """The next bytes of a chunk, and zeros behind its end."""
         count = min(term.chunk.nbytes - start, len(room))
@@ -146,17 +152,17 @@ class Summer:
 class BundleChunk:
     """A chunk of images that are in this process's memory."""
 
-    def __init__(self, bundle: Bundle, chunk: int) -> None:
+    def __init__(self, bundle: Bundle, chunk: int, start: int = 0) -> None:
         self.nbytes = bundle.present(chunk)
         self._bundle = bundle
         self._chunk = chunk
-        self._at = 0
+        self._at = start
 
     def read_into(self, buffer: memoryview) -> None:
         """See :class:`Chunk`."""
         done = 0
         for piece in self._bundle.pieces(self._chunk, self._at, self._at + len(buffer)):
-            buffer[done : done + len(piece)] = piece
+            copy_bytes(buffer[done : done + len(piece)], piece)
             done += len(piece)
         self._at += len(buffer)
 

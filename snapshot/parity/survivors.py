@@ -14,6 +14,7 @@ from ftrain.snapshot.parity.bundle import Bundle
 from ftrain.snapshot.parity.layout import ImageRow, ParityRecord, decode_record
 from ftrain.snapshot.parity.stripes import Chunk, Part, Summer, rebuild
 from ftrain.snapshot.protocol.messages import SoundAnswer
+from ftrain.snapshot.protocol.placement import ParityGroup
 
 
 class HopelessError(StateError):
@@ -67,7 +68,7 @@ class Remains:
         if any(_protected(other) != _protected(record) for other in mine.values()):
             raise HopelessError("the records of its parity contradict each other")
         self._order = order
-        self._record = record
+        self.record = record
         self._answers = {node: answers[node] for node in mine}
         self.images = record.of(order.lost).images
         self.damage = tuple(text for answer in self._answers.values() for text in answer.damage)
@@ -75,19 +76,11 @@ class Remains:
 
     def there(self, stripe: int) -> Collection[int]:
         """The nodes whose part of a stripe is sound."""
-        group = self._record.group
-        found = []
-        for node, answer in self._answers.items():
-            if node in group.holders(stripe):
-                row = group.holders(stripe).index(node)
-                if (stripe, row) in answer.rows:
-                    found.append(node)
-            elif group.stripes_of(node).index(stripe) in answer.chunks:
-                found.append(node)
-        return found
+        group = self.record.group
+        return [n for n, answer in self._answers.items() if has_part(group, n, answer, stripe)]
 
     def _check(self, unheard: Sequence[str]) -> None:
-        record, group = self._record, self._record.group
+        record, group = self.record, self.record.group
         lost_bytes = record.of(self._order.lost).nbytes
         for chunk, stripe in enumerate(group.stripes_of(self._order.lost)):
             count = len(self.there(stripe))
@@ -107,8 +100,9 @@ class Remains:
         summer: Summer,
         require_current: Callable[[], None] = lambda: None,
     ) -> None:
-        """Fill the memory of each rank, which is as large as its image.
+        """Fill the memory of each rank, which is as large as its image, in the calling thread.
 
+        This is for programs written against a release; ftrain uses :class:`Reconstruction`.
         ``require_current`` raises when nothing may be written any more.  Raises CorruptionError if
         it is not what the record says, and whatever the holders raise; then what is not as it was
         is no image either.
@@ -118,12 +112,12 @@ class Remains:
         for rank, view in room.items():
             view[:PAGE_BYTES] = bytes(PAGE_BYTES)  # what is unfinished must not seem to be an image
             pieces[2 * rank], pieces[2 * rank + 1] = headers[rank], view[PAGE_BYTES:]
-        bundle = Bundle(pieces, self._record.chunk_bytes)
+        bundle = Bundle(pieces, self.record.chunk_bytes)
 
         def open_part(part: Part, nbytes: int) -> Chunk:
             return self._open(holder_of(part.node), part, nbytes)
 
-        rebuild(self._record, self._order.lost, bundle, self.there, open_part, summer)
+        rebuild(self.record, self._order.lost, bundle, self.there, open_part, summer)
         for image in self.images:
             view = room[image.rank]
             require_current()
@@ -137,10 +131,17 @@ class Remains:
     def _open(self, holder: Holder, part: Part, nbytes: int) -> Chunk:
         if part.row >= 0:
             return holder.row(self._order.round, part.stripe, part.row, nbytes)
-        record = self._record
+        record = self.record
         chunk = record.group.stripes_of(part.node).index(part.stripe)
         present = record.of(part.node).nbytes - chunk * record.chunk_bytes
         return holder.chunk(record.version, chunk, record.chunk_bytes, max(0, min(nbytes, present)))
+
+
+def has_part(group: ParityGroup, node: int, answer: SoundAnswer, stripe: int) -> bool:
+    """Whether a node's answer lists its part of a stripe, be it data or parity."""
+    if node in group.holders(stripe):
+        return (stripe, group.holders(stripe).index(node)) in answer.rows
+    return group.stripes_of(node).index(stripe) in answer.chunks
 
 
 def _protected(record: ParityRecord) -> object:

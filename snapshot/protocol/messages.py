@@ -595,6 +595,8 @@ class ChunkRequest:
     chunk_bytes: int
     nbytes: int
     start: int = 0
+    block_bytes: int = 0  # that are read at once, so no frame crosses one; 0: the largest
+    urgent: bool = False  # send with normal priority
 
 
 @dataclass(frozen=True, slots=True)
@@ -616,12 +618,58 @@ class FrozenAnswer:
 
 @dataclass(frozen=True, slots=True)
 class RowRequest:
-    """Send me the first ``nbytes`` of a chunk of parity. Answered like :class:`ChunkRequest`."""
+    """The same as :class:`ChunkRequest`, of a chunk of parity."""
 
     round: RoundId
     stripe: int
     row: int
     nbytes: int
+    start: int = 0
+    block_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class StripeRange:
+    """The same bytes of each chunk of a stripe."""
+
+    stripe: int
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True, slots=True)
+class SumInput:
+    """A node's part of a stripe, be it data or parity, as a term of a sum."""
+
+    factor: int
+    node: int
+    address: str  # of its manager
+
+
+@dataclass(frozen=True, slots=True)
+class SumRequest:
+    """Fetch the other inputs, add your own, and send me the sum.
+
+    Answered like :class:`ChunkRequest`. If an input fails, a second :class:`ChunkAnswer` says why,
+    and the connection ends.
+    """
+
+    round: RoundId
+    within: StripeRange
+    inputs: tuple[SumInput, ...]
+    block_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class InterfacesRequest:
+    """Where else do you listen? Answered by :class:`InterfacesAnswer`."""
+
+
+@dataclass(frozen=True, slots=True)
+class InterfacesAnswer:
+    """An address for each of ``snapshot.interfaces``; "" for one that is unusable."""
+
+    addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -648,11 +696,12 @@ class SoundRequest:
 
     round: RoundId
     lost: int
+    within: StripeRange | None = None  # verify only this, which may be empty; None: everything
 
 
 @dataclass(frozen=True, slots=True)
 class SoundAnswer:
-    """What of a round was compared with its digests, and is as it was."""
+    """The parts of a round that are there, and in which no damage was found."""
 
     record: bytes  # of the parity here; b"": there is none
     chunks: tuple[int, ...]  # of data
@@ -723,6 +772,9 @@ MESSAGES: tuple[type, ...] = (
     FrozenRequest,
     FrozenAnswer,
     RowRequest,
+    SumRequest,
+    InterfacesRequest,
+    InterfacesAnswer,
     DigestRequest,
     ChunkAnswer,
     SoundRequest,

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 from ftrain.comms.errors import StateError
 
@@ -42,14 +43,18 @@ class ParityGroup:
 
     def stripes_of(self, node: int) -> tuple[int, ...]:
         """The stripes that a node's chunks are in, one each, in order."""
-        stripes = range(len(self.nodes))
-        return tuple(stripe for stripe in stripes if node not in self.holders(stripe))
+        return _stripes_of(self, node)
 
     def held_by(self, node: int) -> tuple[tuple[int, int], ...]:
         """The parity that a node keeps: stripes and rows of them."""
         stripes = range(len(self.nodes))
         held = [(stripe, self.holders(stripe)) for stripe in stripes]
         return tuple((stripe, who.index(node)) for stripe, who in held if node in who)
+
+
+@lru_cache(1024)
+def _stripes_of(group: ParityGroup, node: int) -> tuple[int, ...]:
+    return tuple(stripe for stripe in range(len(group.nodes)) if node not in group.holders(stripe))
 
 
 def groups_of(racks: Mapping[int, str], size: int, parity: int) -> tuple[ParityGroup, ...]:

@@ -1,7 +1,7 @@
 """Random losses with random damage to what is left, put before the product's own servers.
 
 Every surviving node has real memory, and over it the store, the slots of parity and the server that
-its snapshot manager would have; only the connections are missing.
+its snapshot manager would have. They talk over loopback, and share one event loop.
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
 
 from parity_samples import record_of_rows, write_parity
 
@@ -20,23 +22,18 @@ from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageState, Layout
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
-from ftrain.comms.channel import Channel
+from ftrain.comms.channel import Channel, Identity, Server, serve
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Rebuild, RoundId, Share, VersionId
 from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.chunks import ChunkServer, Request
 from ftrain.snapshot.memory import map_fd
+from ftrain.snapshot.network import Network, Transfer
 from ftrain.snapshot.parity.layout import ImageRow, NodeRow, ParityRecord
+from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.parity.slots import ParitySlots
-from ftrain.snapshot.parity.stripes import RowChunk, Summer
-from ftrain.snapshot.parity.survivors import HopelessError, Remains
-from ftrain.snapshot.protocol.messages import (
-    ChunkAnswer,
-    ChunkRequest,
-    RowRequest,
-    SoundAnswer,
-    SoundRequest,
-)
+from ftrain.snapshot.parity.stripes import Summer
+from ftrain.snapshot.parity.survivors import HopelessError
 from ftrain.snapshot.store import SlotStore
 
 VERSION = VersionId(3, 40)  # as in parity_samples
@@ -44,7 +41,7 @@ ROUND = RoundId(3, 17)
 OTHER = VersionId(3, 39)
 SLOTS = 3
 CHUNK_BYTES = 4096
-_Result = TypeVar("_Result")
+SECRET = bytes(32)
 
 
 def plan_of(rank: int, node: int, nbytes: int) -> ImagePlan:
@@ -98,7 +95,7 @@ class Answers:
         """See Channel."""
         self.messages.append(message)
 
-    async def send_data_by(self, pool: object, views: Sequence[memoryview]) -> None:
+    async def send_data_by(self, pool: object, views: Sequence[memoryview], urgent: bool) -> None:
         """See Channel."""
         for view in views:
             self.data += view
@@ -106,7 +103,7 @@ class Answers:
 
 @dataclass
 class Node:
-    """A node that is left; a Holder, once its manager has started."""
+    """A node that is left; it answers once its manager has started."""
 
     number: int
     images: dict[int, Memory]
@@ -115,7 +112,8 @@ class Node:
     early: bool  # whether its manager has lived since before the damage
     touched: bool = False  # something of it was damaged
     server: ChunkServer | None = None
-    fds: list[int] = field(default_factory=list)
+    listening: Server | None = None
+    before: Callable[[Request], None] = lambda request: None  # may raise, as if it had died
 
     def start(self) -> None:
         """A manager takes over the memory."""
@@ -127,37 +125,43 @@ class Node:
             store.adopt(rank, 1, memory.fd)
         slots = ParitySlots("run", store.budget, lambda *_: None)
         slots.adopt(0, self.parity.fd)
-        self.server = ChunkServer(store, slots, self.number)
+        identity = Identity("run", "smp", self.number, 100)
+        self.server = ChunkServer(store, slots, self.number, Network(identity, SECRET))
+        self.listening = self.run(serve("127.0.0.1:0", identity, SECRET, self._answer))
 
-    def ask(self, request: Request, kind: type[_Result]) -> tuple[_Result, bytes]:
-        """What the manager sends."""
-        assert self.server is not None
-        answers = Answers()
-        self.run(self.server.serve(cast("Channel", answers), request))
-        (answer,) = answers.messages
-        assert isinstance(answer, kind)
-        return answer, bytes(answers.data)
+    async def _answer(self, channel: Channel) -> None:
+        while True:
+            self.before(request := await channel.receive())
+            await self.server.serve(channel, request)
 
-    def chunk(self, version: VersionId, chunk: int, chunk_bytes: int, nbytes: int) -> RowChunk:
-        """See Holder."""
-        return self._open(ChunkRequest(version, chunk, chunk_bytes, nbytes), nbytes)
-
-    def row(self, round_: RoundId, stripe: int, row: int, nbytes: int) -> RowChunk:
-        """See Holder."""
-        return self._open(RowRequest(round_, stripe, row, nbytes), nbytes)
-
-    def _open(self, request: Request, nbytes: int) -> RowChunk:
-        answer, data = self.ask(request, ChunkAnswer)
-        if answer.reason:
-            raise StateError(answer.reason)
-        assert len(data) == nbytes
-        return RowChunk(memoryview(data))
+    async def stop(self) -> None:
+        """Its manager ends."""
+        self.listening.close()
+        await self.listening.wait_closed()
 
     def close(self) -> None:
         """Its memory goes."""
+        if self.server is not None:
+            self.run(self.stop())
+            self.server._pool.shutdown()
+            self.server.network.close()
         for memory in (*self.images.values(), self.parity):
             memory.view.release()
             os.close(memory.fd)
+
+
+@contextmanager
+def running_loop():
+    """An event loop in a thread of its own."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    try:
+        yield loop
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
 
 
 class Trial:
@@ -167,7 +171,7 @@ class Trial:
         self, draw: random.Random, loop: asyncio.AbstractEventLoop, summer: Summer
     ) -> None:
         self.draw, self.summer = draw, summer
-        self.run_coroutine = loop.run_until_complete
+        self.run_coroutine = lambda work: asyncio.run_coroutine_threadsafe(work, loop).result()
         self.parity = draw.randint(1, 3)
         count = draw.randint(max(2, self.parity + 1), 8)
         numbers = draw.sample(range(40), count)
@@ -280,37 +284,44 @@ class Trial:
 
     def run(self) -> Counter[str]:
         """Rebuild every lost node; AssertionError for a wrong byte."""
-        answers = {}
-        for number, node in self.nodes.items():
+        for node in self.nodes.values():
             node.start()
-            answers[number], _ = node.ask(SoundRequest(ROUND, min(self.lost)), SoundAnswer)
-        return Counter(self._rebuild(lost, answers) for lost in self.lost)
+        return Counter(self._outcome(lost) for lost in self.lost)
 
-    def _rebuild(self, lost: int, answers: dict[int, SoundAnswer]) -> str:
+    def rebuild(self, lost: int, room: dict[int, memoryview], timeout_s=0.0) -> Reconstruction:
+        """As a spare does."""
+        network = Network(Identity("run", "smp", 99, 100), SECRET)
+        transfer = Transfer(network, lambda node: self.nodes[node].listening.address)
+        try:
+            order = Rebuild(ROUND, lost, 99)
+            found = Reconstruction(order, VERSION, transfer, [*self.nodes], timeout_s)
+            found.fill(room, lanes=1)
+            return found
+        finally:
+            network.close()
+
+    def _outcome(self, lost: int) -> str:
         room = {
             rank: memoryview(bytearray(self.draw.randbytes(PAGE_BYTES) * (len(data) // PAGE_BYTES)))
             for rank, data in self.images[lost].items()
         }
-        told = {number: answer for number, answer in answers.items() if answer.record}
         try:
-            remains = Remains(Rebuild(ROUND, lost, 99), VERSION, told)
-            remains.rebuild(room, self.nodes.__getitem__, self.summer)
-        except HopelessError:
+            self.rebuild(lost, room)
+        except HopelessError as error:
             outcome = "refused: too little is sound"
-        except CorruptionError:
-            outcome = "refused: what was rebuilt is wrong"
-            assert self.poisoned
+            if "chunks are sound" not in str(error):
+                outcome = "refused: what was rebuilt is wrong"
+                assert self.poisoned
         except PeerLostError:
             outcome = "refused: no record is left"
-            assert not told
+            assert not any(node.server._slots.held() for node in self.nodes.values())
         else:
             outcome = "rebuilt despite damage" if self.done else "rebuilt"
             assert room == self.images[lost]
             return outcome
         gone = len(self.lost) + sum(node.touched for node in self.nodes.values())
         assert gone > self.parity or self.poisoned, "it was refused without need"
-        for rank, view in room.items():
-            assert view == self.images[lost][rank] or not is_sealed(view)
+        assert not any(map(is_sealed, room.values()))
         return outcome
 
 

@@ -22,7 +22,7 @@ from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
 from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
 from ftrain.comms.protocol.messages import Notice, RoundId, Share, VersionId
-from ftrain.snapshot.chunks import ChunkServer, Source, node_row
+from ftrain.snapshot.chunks import ChunkServer, node_row
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.memory import Region
 from ftrain.snapshot.parity.encoder import encode
@@ -31,6 +31,7 @@ from ftrain.snapshot.parity.reuse import ReusableBlocks
 from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.parity.stripes import RowChunk, Summer
 from ftrain.snapshot.protocol.messages import PARITY
+from ftrain.snapshot.source import Source
 from ftrain.snapshot.store import SlotStore
 
 CHUNK = 3 * PAGE_BYTES  # of images; not a divisor of a parity block
@@ -119,7 +120,7 @@ class Node(Source):
         self.run(self.server.serve(self.answers, request))
         return self.answers.messages[0]
 
-    def _open(self, request, nbytes):
+    def _open(self, request, nbytes, start=0):
         assert not self._ask(request, None).reason
         self.sent_bytes += len(self.answers.data)
         return RowChunk(memoryview(self.answers.data))

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections import Counter
 from collections.abc import Iterable
@@ -13,7 +12,7 @@ from itertools import combinations
 
 import pytest
 import reedsolo
-from damage_trials import Trial
+from damage_trials import Trial, running_loop
 from parity_samples import Images, encoded, rebuilt
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
@@ -122,17 +121,13 @@ def run_trials(count: int, seed: int) -> Counter[str]:
     """How often each came out."""
     counts: Counter[str] = Counter()
     summer = Summer(engine().engine)
-    loop = asyncio.new_event_loop()
-    try:
+    with running_loop() as loop:
         for number in range(count):
             with Trial(random.Random(seed * 1_000_003 + number), loop, summer) as trial:
                 try:
                     counts.update(trial.run())
                 except Exception as error:
                     raise AssertionError(f"trial {number} of seed {seed}: {trial}") from error
-    finally:
-        loop.run_until_complete(loop.shutdown_default_executor())
-        loop.close()
     return counts
 
 

@@ -1,0 +1,84 @@
+"""Has another node add up a range of a stripe, so that only the result crosses this node's link."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from ftrain.checkpoint.formats.header import PAGE_BYTES
+from ftrain.comms.protocol.messages import RoundId
+from ftrain.snapshot.erasure.engines import engine
+from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord
+from ftrain.snapshot.parity.stripes import Chunk, Part, Summer, Term
+from ftrain.snapshot.parity.survivors import has_part
+from ftrain.snapshot.protocol.messages import StripeRange, SumInput, SumRequest
+
+_BLOCKS_MIN = 8  # of a range: the first ones leave the node while later inputs arrive
+_BLOCK_BYTES_MIN = 128 << 10
+
+
+def fetch_sum(
+    transfer: Transfer,
+    record: ParityRecord,
+    within: StripeRange,
+    parts: Sequence[Part],
+    node: int,
+    target: memoryview,
+    on_block: Callable[[int], None] = lambda nbytes: None,
+) -> None:
+    """Fill ``target`` with the unverified sum that ``node`` computes. Raises FtrainError."""
+    inputs = tuple(SumInput(p.factor, p.node, transfer.address_of(p.node)) for p in parts)
+    size = len(target) // _BLOCKS_MIN
+    size = min(max(size + -size % PAGE_BYTES, _BLOCK_BYTES_MIN), BLOCK_BYTES)
+    with transfer.lane() as source_of:
+        chunk = source_of(node).sum(RoundId(record.epoch, record.round), within, inputs, size)
+        for start in range(0, len(target), size):
+            chunk.read_into(block := target[start : start + size])
+            on_block(len(block))
+
+
+def damaged_inputs(
+    transfer: Transfer, record: ParityRecord, within: StripeRange, nodes: Iterable[int]
+) -> dict[int, tuple[str, ...]]:
+    """Those of ``nodes`` whose part of a range is damaged, with the findings. FtrainError."""
+    round_ = RoundId(record.epoch, record.round)
+    with transfer.lane() as source_of:
+        answers = {node: source_of(node).sound(round_, node, within) for node in nodes}
+    return {
+        node: answer.damage or (f"node {node}: {answer.reason}",)
+        for node, answer in answers.items()
+        if not has_part(record.group, node, answer, within.stripe)
+    }
+
+
+def summed_blocks(
+    network: Network, record: ParityRecord, request: SumRequest, own: Chunk
+) -> Iterator[memoryview]:
+    """The other end of :func:`fetch_sum`. Each block is valid until the next one is drawn.
+
+    ``own`` is this node's part, from the start of the range on.
+    """
+    group, size = record.group, request.block_bytes
+    stripe, start, stop = request.within.stripe, request.within.start, request.within.stop
+    addresses = {one.node: one.address for one in request.inputs if one.node != record.holder}
+    holders = group.holders(stripe)
+    with Transfer(network, addresses.__getitem__, urgent=True).lane() as source_of:
+        sources = {node: source_of(node) for node in addresses}  # connect before the link fills
+        terms = []
+        for one in request.inputs:
+            chunk = own
+            if one.node in sources and one.node in holders:
+                row = holders.index(one.node)
+                chunk = sources[one.node].row(request.round, stripe, row, stop, start, size)
+            elif one.node in sources:
+                number = group.stripes_of(one.node).index(stripe)
+                end = min(stop, record.of(one.node).nbytes - number * record.chunk_bytes)
+                if end <= start:
+                    continue  # zeros
+                chunk = sources[one.node].chunk(
+                    record.version, number, record.chunk_bytes, end, start, size
+                )
+            terms.append(Term(one.factor, chunk))
+        summer = Summer(engine().engine)
+        for at in range(start, stop, size):
+            yield summer.next_block(at, min(size, stop - at), terms)
