@@ -102,7 +102,7 @@ class HandoverWriter:
     def _write(
         self, flush: Flush, task: WriteTask, images: list[Image], sizes: list[int]
     ) -> tuple[FlushedFile, ...]:
-        """``sizes`` gets the bytes to write, as soon as they are known."""
+        """``sizes`` gets the bytes to rebuild and to write, as soon as they are known."""
         durable, version = DurableStore(self._directory, self._pace), flush.version
         striped = flush.striped and task.local_world
         writers = Writers(task.local_world, task.absent) if striped else None
@@ -112,9 +112,9 @@ class HandoverWriter:
         missing: list[tuple[Reconstruction, ImageRow]] = []
         for order in task.rebuilds:
             # No wait for a restarted manager: it would have another address.
-            lost = Reconstruction(order, version, transfer, [*peers], 0, lambda: self._pace.wait(0))
+            lost = Reconstruction(order, version, transfer, [*peers], 0, self._pace.wait)
             missing += [(lost, row) for row in lost.images]
-        sizes += [bytes_to_write(own, writers), *(row.nbytes for _, row in missing)]
+        sizes += [bytes_to_write(own, writers), *(2 * row.nbytes for _, row in missing)]
         files = []
         for lost, row in missing:
             room = {row.rank: page_buffer(row.nbytes)}

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
 from ftrain.comms.channel import Channel, Identity
-from ftrain.comms.errors import RemoteProtocolError
+from ftrain.comms.errors import PeerLostError, RemoteProtocolError
 from ftrain.comms.protocol.messages import Held, HeldParity, VersionId
 from ftrain.snapshot.handover import HandoverWriter
 from ftrain.snapshot.network import Network
-from ftrain.snapshot.protocol.messages import Flush, Flushed, FlushRefused
+from ftrain.snapshot.protocol.messages import Flush, Flushed, FlushProgress, FlushRefused
 from ftrain.snapshot.protocol.rescue import RescueInventory, RescueRequest, RescueResult
 from ftrain.snapshot.store import SlotStore
 
@@ -40,10 +41,18 @@ class RescueServer:
         self._inventory = inventory
         self._network = network
         self._serving = asyncio.Lock()
+        self._agents: set[Channel] = set()  # the one that is served, and those that wait
         self._result: tuple[int, RescueResult] | None = None  # with its epoch
 
     async def serve(self, channel: Channel, request: RescueRequest) -> None:
         """Until the agent sends the result; raises :class:`PeerLostError` if it goes first."""
+        self._agents.add(channel)
+        try:
+            await self._serve(channel, request)
+        finally:
+            self._agents.discard(channel)
+
+    async def _serve(self, channel: Channel, request: RescueRequest) -> None:
         async with self._serving:
             if self._store.custody.epoch > request.epoch:
                 await channel.send(RescueResult(False, "the job has gone on without this node"))
@@ -53,7 +62,10 @@ class RescueServer:
                 return
             await channel.send(RescueInventory(*self._inventory(), tuple(self.withdrawn)))
             while not isinstance(message := await channel.receive(), RescueResult):
-                await channel.send(await self._write(message))
+                if isinstance(message, FlushProgress):  # of another node
+                    _pass_on(message, self._agents - {channel})
+                else:
+                    await channel.send(await self._write(message))
             self._result = request.epoch, message
 
     async def _write(self, order: object) -> Flushed | FlushRefused:
@@ -62,7 +74,9 @@ class RescueServer:
         answer: asyncio.Future[Flushed | FlushRefused] = asyncio.get_running_loop().create_future()
 
         def hear(message: object) -> None:
-            if isinstance(message, Flushed | FlushRefused) and not answer.done():  # not progress
+            if isinstance(message, FlushProgress):
+                _pass_on(message, self._agents)
+            elif isinstance(message, Flushed | FlushRefused) and not answer.done():
                 answer.set_result(message)
 
         writer = HandoverWriter(
@@ -79,3 +93,9 @@ class RescueServer:
             return await answer
         finally:
             writer.close()
+
+
+def _pass_on(progress: FlushProgress, agents: set[Channel]) -> None:
+    for channel in agents:
+        with suppress(PeerLostError):
+            channel.post(progress)

@@ -418,6 +418,7 @@ class Rebuild:
     node: int  # in whose memory
     # The parity group of `lost` in that round; (): any node may have been in it.
     group: tuple[int, ...] = field(default=(), compare=False)
+    ranks: tuple[int, ...] = ()  # only their images, in a handover; (): all
 
 
 @dataclass(frozen=True, slots=True)

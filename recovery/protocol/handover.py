@@ -110,17 +110,20 @@ def _tasks(
 def _assign_rebuilds(
     orders: Sequence[Rebuild], reports: Sequence[NodeReport]
 ) -> tuple[dict[int, list[Rebuild]], dict[int, dict[int, str]]]:
-    """Each lost node goes to another survivor of its parity group, with the group's addresses."""
+    """A lost node's ranks are divided among the survivors of its parity group, which also get the
+    group's addresses."""
     rebuilds: dict[int, list[Rebuild]] = defaultdict(list)
     peers: dict[int, dict[int, str]] = defaultdict(dict)
     for order in orders:
-        group = {
-            report.node: report.smp_address
-            for report in reports
-            for parity in report.parity
-            if parity.round == order.round and any(n.node == order.lost for n in parity.nodes)
-        }
-        node = min(group, key=lambda one: len(rebuilds[one]))
-        rebuilds[node].append(Rebuild(order.round, order.lost, node))
-        peers[node] |= group
+        group, ranks = {}, set[int]()
+        for report in reports:
+            for node in (n for p in report.parity if p.round == order.round for n in p.nodes):
+                if node.node == order.lost:
+                    group[report.node] = report.smp_address
+                    ranks.update(node.ranks)
+        by_load = sorted(group, key=lambda one: sum(len(r.ranks) for r in rebuilds[one]))
+        for turn, writer in enumerate(by_load[: len(ranks)]):
+            own = tuple(sorted(ranks)[turn :: len(group)])
+            rebuilds[writer].append(Rebuild(order.round, order.lost, writer, ranks=own))
+            peers[writer] |= group
     return rebuilds, peers

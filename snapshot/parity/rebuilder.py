@@ -116,7 +116,7 @@ class Rebuilder:
     async def _rebuild(
         self, order: Rebuild, version: VersionId, peers: list[int], transfer: Transfer
     ) -> Rebuilt:
-        began_s, advance = time.monotonic(), self.progress.advance
+        began_s, advance = time.monotonic(), lambda _: self.progress.advance()
         survey = partial(Reconstruction, order, version, transfer, peers, _TIMEOUT_S, advance)
         lost = await asyncio.get_running_loop().run_in_executor(self._thread, survey)
         nbytes = sum(image.nbytes for image in lost.images)

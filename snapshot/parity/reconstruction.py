@@ -81,7 +81,7 @@ class Reconstruction:
     Args:
         nodes: the survivors to ask.
         timeout_s: how long to retry while nothing more arrives.
-        on_progress: called by the lanes after each block.
+        on_progress: gets the size of each block that arrives, from the lanes.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Reconstruction:
         transfer: Transfer,
         nodes: Sequence[int],
         timeout_s: float,
-        on_progress: Callable[[], None] = lambda: None,
+        on_progress: Callable[[int], None] = lambda nbytes: None,
     ) -> None:
         self.received_bytes = 0  # without those that have to be fetched again
         self._order = order
@@ -107,7 +107,7 @@ class Reconstruction:
         self._remains = self._survey()
         self._record = self._remains.record
         self._stripes = self._record.group.stripes_of(order.lost)
-        self.images = self._remains.images
+        self.images = [i for i in self._remains.images if i.rank in order.ranks or not order.ranks]
 
     @property
     def damage(self) -> tuple[str, ...]:
@@ -141,7 +141,7 @@ class Reconstruction:
 
     def _images_in(self, room: Mapping[int, memoryview]) -> Iterator[_Image]:
         first = 0
-        for row in self.images:
+        for row in self._remains.images:
             if row.rank in room:
                 yield _Image(row, first, room[row.rank])
             first += row.nbytes
@@ -178,7 +178,7 @@ class Reconstruction:
             self._deadline_s = time.monotonic() + self._timeout_s
         elif time.monotonic() > self._deadline_s:
             raise error
-        self._on_progress()  # those who wait must not give up before this does
+        self._on_progress(0)  # those who wait must not give up before this does
         self._transfer.cancelled.wait(_RETRY_S)
         self._transfer.raise_if_cancelled()
 
@@ -212,7 +212,7 @@ class Reconstruction:
         def count(nbytes: int) -> None:
             blocks.append(nbytes)
             self.received_bytes += nbytes
-            self._on_progress()
+            self._on_progress(nbytes)
 
         try:
             fetch_sum(self._transfer, record, within, parts, task.nodes[0], target, count)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ftrain.comms.protocol.messages import Held, HeldParity, VersionId
 
-RESCUE_S_MAX = 600.0  # for the whole save
+RESCUE_S_MAX = 600.0  # without progress
 
 
 @dataclass(frozen=True, slots=True)

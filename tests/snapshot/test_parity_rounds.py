@@ -94,12 +94,12 @@ def test_a_damaged_chunk_is_done_without_or_said(tmp_path: Path) -> None:
         world.lose(3)
         held = world.inventories()
         newest = max(p.round for p in held[0])
-        assert flip(world.managers[1], 1, -5000)
+        assert flip(world.managers[1], PARITY, -5000)  # its snapshot is in no stripe of node 3
         world.replace([3], [4], newest, VersionId(1, 1))
         world.join()
         assert world.ranks[3].restored(1, epoch=1)[3].startswith(state(3, 1, world.sizes[3]))
         told = world.managers[4].expect(Notice, lambda notice: notice.kind == "rebuilt")
-        assert "done without what is damaged" in told.text
+        assert "done without what is damaged: row 0 of parity on node 1" in told.text
 
 
 def flip(manager: Manager, rank: int, at: int) -> int:
