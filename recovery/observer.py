@@ -258,6 +258,7 @@ class _Watched:
             gpu_events=page[Word.GPU_EVENTS_PASSED],
             gpu_work=page[Word.GPU_WORK_DONE],
             gpu_behind=bool(page[Word.GPU_STALLED_NS]) and not page[Word.GPU_OPAQUE],
+            restore_progress=page[Word.RESTORE_BYTES] + page[Word.MANAGER_PROGRESS],
             idle_allowed=page[Word.IDLE_ALLOWED] > 0,
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -20,12 +21,15 @@ from ftrain.runtime.monitor.labels import labelled
 from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
 from ftrain.runtime.monitor.loss_watch import LossWatch
 from ftrain.runtime.monitor.records import StepRecords
+from ftrain.runtime.process_group import group_store
+from ftrain.runtime.restore.barrier import Point, RestoreBarrier
 from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.restorer import collector_paused
 from ftrain.runtime.state.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
 
 _unsaved = ""  # outlives the generation
+_restores: Counter[int] = Counter()  # by generation, in which a script may make several Sessions
 
 
 class Generation:
@@ -74,25 +78,47 @@ class Generation:
             self.page[Word.PROTECTION_NS] += time.monotonic_ns() - began_ns
 
     def restore(
-        self, run: RunState, waiting: Writing, loaded: Iterable[Callable[[], None]] = ()
+        self,
+        run: RunState,
+        waiting: Writing,
+        loaded: Iterable[Callable[[], None]] = (),
+        *,
+        alone: bool = False,
     ) -> dict[str, Any] | None:
         """Load the planned state into ``run``; returns its non-tensor part, or None for a new run.
 
         All ranks call it, and they wait for each other in ``waiting``.  ``loaded`` are called once
-        the registered objects have their values.
+        the registered objects have their values.  ``alone``: the ranks connect only afterwards.
         """
         run.loss, run.restored_inventory = LossWatch.of(self.environment), None
         NOTES.clear()
-        with collector_paused():
-            small = self.backend.restore(run.training, RestoreProgress(self.page))
-        for call in loaded:
-            call()
+        barrier = RestoreBarrier() if alone else self._barrier(waiting)
+        try:
+            with collector_paused():
+                small = self.backend.restore(run.training, RestoreProgress(self.page, barrier))
+            for call in loaded:
+                call()
+            if small is not None:
+                run.load(small, note)
+        except BaseException:  # the script may catch it, and then no agent ends the others' wait
+            barrier.release(*Point)
+            raise
         if small is not None:
-            run.load(small, note)
+            barrier.wait(Point.LOADED)
             with waiting():
                 run.load_buckets(small, note)
                 run.training.all_ranks_loaded()
         return small
+
+    def _barrier(self, waiting: Writing) -> RestoreBarrier:
+        environment, epoch = self.environment, self.backend.epoch
+        timeout_s = environment.config.detection.user_stall_s
+        if environment.context is not None:
+            timeout_s *= 2  # the watchdog comes first, because it names the rank that is stuck
+        _restores[epoch] += 1
+        store, ranks = group_store()
+        name = f"{epoch}-{_restores[epoch]}"
+        return RestoreBarrier(store, ranks, name, timeout_s, waiting)
 
     def start_heartbeat(self, poll: Callable[[], None] | None = None) -> None:
         """It runs until :meth:`close`: the watchdog takes a missing heartbeat for a hang."""

@@ -174,7 +174,10 @@ class StepLifecycle:
             call()
         with self.rollback.restoring(), labelled("restore"):
             small = self.generation.restore(
-                run, lambda: self.in_phase(Phase.UNTRACKED), self._on.tensors_restored
+                run,
+                lambda: self.in_phase(Phase.UNTRACKED),
+                self._on.tensors_restored,
+                alone=self.rollback.alone,
             )
         if not first and (small is None or IMPORTED in small):
             raise RestoreError(

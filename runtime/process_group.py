@@ -59,6 +59,13 @@ def collective_device() -> torch.device:
     return rank_gpu() if "cuda" in found and "cpu" not in found else torch.device("cpu")
 
 
+def group_store() -> tuple[Any, int]:
+    """The default group's current store and its number of ranks; no store without other ranks."""
+    if Agreement().lone or "fake" in backends().values():
+        return None, 1
+    return current_group(dist.group.WORLD).get_group_store(), dist.get_world_size()
+
+
 class Agreement:
     """Small decisions of all ranks; each call is a collective of the default group."""
 

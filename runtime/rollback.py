@@ -120,6 +120,11 @@ class Rollback:
         return self.requested or self._reason not in (Park.NO, Park.MOVE)
 
     @property
+    def alone(self) -> bool:
+        """Whether this rank has yet to connect to the others, so that no collective waits."""
+        return self.warming_up or (self._in_place is not None and self._in_place.joining)
+
+    @property
     def _reason(self) -> Park:
         return Park.ABORT if self.warming_up else Park(self._lifecycle.generation.page[Word.PARK])
 

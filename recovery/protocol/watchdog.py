@@ -21,8 +21,9 @@ timeouts at a step that has hung before.
 
 Before the first step of a Session, and in a script without one, only ``stopped`` applies here;
 ``diagnosis/idle_ranks.py`` has the job-wide rule for those phases.
-A restore stalls only while it uses neither CPU time nor I/O.  Where a host waits says nothing while
-its GPU is behind it, so such waits are left to the job-wide rules.
+A restore never stalls while its bytes arrive; other CPU time or I/O counts for a limited time.
+Where a host waits says nothing while its GPU is behind it, so such waits are left to the job-wide
+rules.
 
 The limit is ``max(hang_s, hang_steps x median step)``.  Time counts only while it is watched: a
 gap between two observations (a suspended machine, a starved agent) is cut to four polls, so that
@@ -51,7 +52,7 @@ _IDLE_NS = 20_000_000  # and two ticks of the kernel's CPU accounting
 _BOUNDARIES_KEPT = 64
 _FIRST_STEPS = 3  # of a process, in which it compiles
 _COMPILE_TIMEOUTS = 5  # a rank's own CPU time counts as work for so many times user_stall_s
-_WORK_TIMEOUTS = 36  # and that of its children and its GPU for so many
+_WORK_TIMEOUTS = 36  # and that of its children, its GPU and a restore for so many
 _WORK_LASTS_NS = _SECOND_NS  # after each sign of it
 _CHILD_LOG_BYTES = 32 * 1024  # a child's I/O counts in these units: a log line is not work
 
@@ -97,6 +98,7 @@ class RankSample:
     child_cpu_ns: int = 0  # of the processes started in this step, and their descendants
     child_io_bytes: int = 0
     child_runnable: bool = False
+    restore_progress: int = 0  # counts up while a restore reads, or its snapshot is rebuilt
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +176,8 @@ class _Track:
             self.gpu_worked_ns = now_ns
         in_collective = sample.where is not Where.USER
         progress = sample.step, sample.steps_done, sample.collectives, sample.gpu_events
-        spot = (sample.phase, progress, in_collective, stopped, sample.idle_allowed)
+        restored = sample.restore_progress if sample.phase is Phase.RESTORING else 0
+        spot = (sample.phase, progress, restored, in_collective, stopped, sample.idle_allowed)
         moved = spot != self._spot
         if moved:
             self._spot = spot
@@ -389,7 +392,7 @@ class Watchdog:
         held_ns, timeout = self._now_ns - track.since_ns, self._stall
         if sample.phase in _LOOP_PHASES:
             timeout = self._extended(timeout, sample.step)
-        else:
+        elif sample.phase is not Phase.RESTORING or held_ns < _WORK_TIMEOUTS * timeout.ns:
             held_ns = min(held_ns, self._now_ns - track.process.since_ns)
         phase = sample.phase.name.lower()
         how = f"no progress in phase {phase} after step {sample.step} for {_seconds(held_ns)}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -181,6 +182,7 @@ class SnapshotBackend:
         plan = self._context.formation.restore
         if plan.level == RestoreLevel.FRESH or plan.version is None:
             return None
+        self._client.on_progress = partial(self._show_progress, progress)
         try:
             if plan.level == RestoreLevel.DURABLE:
                 return self._restore_from_files(state, plan, progress)
@@ -188,6 +190,7 @@ class SnapshotBackend:
         except CorruptionError as error:
             raise RestoreError(f"step {plan.version.step} can't be restored: {error}") from error
         finally:
+            self._client.on_progress = self._show_progress
             self._topology = state.adopted_topology or self._topology
 
     def holds(self, step: int) -> bool:
@@ -277,10 +280,12 @@ class SnapshotBackend:
         """Only for state on a GPU: offloaded state gains nothing from it."""
         return pin_or_warn(slot, gpus_of(self._newest), self._note)
 
-    def _show_progress(self) -> None:
+    def _show_progress(self, restoring: RestoreProgress | None = None) -> None:
         """The snapshot manager works for this rank, which the watchdog must not take for idle."""
         with closing(TelemetryPage(self._context.telemetry_fd)) as page:
             page[Word.MANAGER_PROGRESS] += 1
+        if restoring is not None:
+            restoring.advance(0)
 
     def _open(self, version: VersionId) -> list[OpenedImage]:
         try:

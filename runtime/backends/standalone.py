@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import secrets
 import signal
 import sys
 import threading
@@ -51,6 +52,7 @@ from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.runtime.budget.stalls import Stall
 from ftrain.runtime.process_group import Agreement
+from ftrain.runtime.restore.barrier import Point
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.imported import IMPORTED
 from ftrain.runtime.restore.progress import RestoreProgress
@@ -272,13 +274,17 @@ class StandaloneBackend:
         self.epoch = self._fence
         for marked in survey.passed_over:
             self._tell(str(marked))
-        problems = list(survey.problems)
+        problems, progress = list(survey.problems), progress or RestoreProgress()
         for index in range(count):
             # To another rank the directory may look as it was a moment ago: rank 0 says which.
             own = survey.versions[index].key if not self._environment.rank else (0, 0)
-            fence, step = self._agreement.share(list(own))
+            fence, step, nonce = self._agreement.share([*own, secrets.randbits(62)])
+            progress.barrier.name = str(nonce)  # torchrun's store keeps the keys of earlier starts
             version = next((v for v in survey.versions if v.key == (fence, step)), None)
             small, problem = self._put_back(state, version, progress)
+            if small is None:
+                progress.barrier.release(Point.OPENED, Point.FILLED)
+            progress.barrier.wait(Point.TRIED)
             if self._agreement.everyone(small is not None):
                 assert version is not None
                 assert small is not None
@@ -345,7 +351,7 @@ class StandaloneBackend:
         return ""
 
     def _put_back(
-        self, state: TrainingState, version: DurableVersion | None, progress: RestoreProgress | None
+        self, state: TrainingState, version: DurableVersion | None, progress: RestoreProgress
     ) -> tuple[dict[str, Any] | None, str]:
         """The small tree of a version that was put back; otherwise why it can't be."""
         if version is None:

@@ -16,10 +16,12 @@ from ftrain.runtime.features.catalog import DIAGNOSIS
 from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.monitor.frames import read_stack
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.restore.barrier import RestoreBarrier
 
 _FRAMES_MAX = 60
 _COMMUNICATES = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
 _WRITES_FILES = "/torch/distributed/checkpoint/"
+_RESTORE_BARRIER = RestoreBarrier.wait.__code__.co_filename
 
 
 @guarded(DIAGNOSIS)
@@ -53,6 +55,8 @@ def locate(frame: FrameType | None) -> tuple[Where, int]:
         frame = frame.f_back
     digest = hash(tuple(stack))
     for path, function, _ in stack:
+        if path == _RESTORE_BARRIER:
+            return Where.COLLECTIVE, digest
         if "/torch/" not in path or _WRITES_FILES in path:
             break
         if function == "_engine_run_backward":

@@ -6,6 +6,7 @@ come through its node's snapshot manager, which fetches each of them once for al
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -21,7 +22,9 @@ from ftrain.snapshot.fetch import fetch_images
 from ftrain.snapshot.protocol.messages import ChunkId, Peer
 
 _DONORS_MAX = 16  # that one chunk may come from
-_AHEAD_MAX = 8  # chunks that are fetched while the rank copies one
+# Chunks that are fetched while the rank copies one: two for each of a node's 16 lanes, because all
+# of its ranks may want the same chunks.
+_AHEAD_MAX = 32
 
 _Fetch = Callable[[str, Sequence[ChunkId]], memoryview]
 
@@ -51,6 +54,7 @@ class Donors:
         self._context = context
         self._version = version
         self._client = client
+        self._lock = threading.Lock()  # several readers fetch
         places = _order(context, plan)
         rebuilding = {rebuild.node for rebuild in plan.rebuilds}
         self._helpers = [p for p in places if p.node not in rebuilding] if spread else []
@@ -106,10 +110,11 @@ class Donors:
             why = answer.lost or "no node holds it any more"
             raise CorruptionError(damage[0] if damage else f"{what} can't be fetched: {why}")
         if damage:
-            self.damage += damage
             source = f"step {self._version.step} in the memory of node {answer.node}"
-            if source not in self.sources:
-                self.sources.append(source)
+            with self._lock:
+                self.damage += damage
+                if source not in self.sources:
+                    self.sources.append(source)
         return data
 
 
@@ -128,7 +133,7 @@ class DonatedImage(ImageReader, ReadsAhead):
     def __init__(self, head: memoryview, fetch: _Fetch, *, where: str) -> None:
         super().__init__(head, where=where)
         self._fetch = fetch
-        self._coming: Sequence[int] = ()
+        self._coming: Sequence[ChunkId] = ()
         self._positions: dict[int, int] = {}
 
     @property
@@ -141,14 +146,14 @@ class DonatedImage(ImageReader, ReadsAhead):
 
     def announce(self, chunks: Sequence[int]) -> None:
         """See :class:`ReadsAhead`."""
-        self._coming = chunks
+        self._coming = [self._id(chunk) for chunk in chunks]
         self._positions = {chunk: position for position, chunk in enumerate(chunks)}
 
     def read(self, chunk: int, scratch: object = None, *, verify: bool = True) -> memoryview:
         """A chunk, which the snapshot manager has verified in any case; ``CorruptionError``."""
         following = self._positions.get(chunk, len(self._coming)) + 1
-        chunks = [chunk, *self._coming[following : following + _AHEAD_MAX]]
-        return self._fetch(f"{self.where}: chunk {chunk}", [self._id(one) for one in chunks])
+        chunks = [self._id(chunk), *self._coming[following : following + _AHEAD_MAX]]
+        return self._fetch(f"{self.where}: chunk {chunk}", chunks)
 
     def _id(self, chunk: int) -> ChunkId:
         start, stop = self.header.layout.chunk_range(chunk)

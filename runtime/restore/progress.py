@@ -1,10 +1,11 @@
-"""Shows on the telemetry page how far a rank's restore has come."""
+"""Shows the agent and the other ranks how far a rank's restore has come."""
 
 from __future__ import annotations
 
 import threading
 
 from ftrain.comms.telemetry import TelemetryPage, Word
+from ftrain.runtime.restore.barrier import RestoreBarrier
 
 
 class RestoreProgress:
@@ -12,9 +13,13 @@ class RestoreProgress:
 
     Args:
         page: None if nobody watches.
+        barrier: at which the other ranks wait for this one; None if none does.
     """
 
-    def __init__(self, page: TelemetryPage | None = None) -> None:
+    def __init__(
+        self, page: TelemetryPage | None = None, barrier: RestoreBarrier | None = None
+    ) -> None:
+        self.barrier = barrier or RestoreBarrier()
         self._words: TelemetryPage | dict[Word, int] = {} if page is None else page
         self._words[Word.RESTORE_BYTES] = self._words[Word.RESTORE_TOTAL_BYTES] = 0
         self._lock = threading.Lock()
@@ -27,3 +32,4 @@ class RestoreProgress:
         """So many more have been read; any thread may call it."""
         with self._lock:
             self._words[Word.RESTORE_BYTES] += nbytes
+            self.barrier.report_progress()

@@ -36,6 +36,7 @@ from ftrain.comms.protocol.messages import Share
 from ftrain.runtime.initial_weights.skipping import overwriting
 from ftrain.runtime.pipeline.repartition import repartition, saved_layout
 from ftrain.runtime.pipeline.stage import StageState
+from ftrain.runtime.restore.barrier import Point
 from ftrain.runtime.restore.imported import IMPORTED, take_model
 from ftrain.runtime.restore.placement import Span, Staging, Target, targets_of
 from ftrain.runtime.restore.progress import RestoreProgress
@@ -84,7 +85,7 @@ class ReadsAhead(ABC):
 
     @abstractmethod
     def announce(self, chunks: Sequence[int]) -> None:
-        """These chunks will be read next, in this order."""
+        """These chunks will be read next, by several threads that take them in this order."""
 
 
 Found = Sequence["Source | CorruptionError"]
@@ -104,7 +105,7 @@ class Restoration:
         verify: which chunks are compared with their digests before their bytes are used, and are
             read back from the live tensors afterwards: "always", "sampled" (one in 16) or "off".
         readers: threads that read and copy.
-        progress: counts the bytes.
+        progress: counts the bytes, and has the barrier at which :func:`restore` waits.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class Restoration:
         self._verify = verify
         self._first_sample = randrange(_SAMPLED)
         self._readers = readers
-        self._progress = progress or RestoreProgress()
+        self.progress = progress or RestoreProgress()
         self._gpus: tuple[torch.device, ...] = ()  # of the tensors being filled
         self._damaged: set[int] = set()  # images
         self._unreadable = False  # of what an image held nothing is known
@@ -196,7 +197,7 @@ class Restoration:
         self._targets = {
             (t.tensor.name, t.tensor.place.owner): t for t in every if tensor_bytes(t.live)
         }
-        self._progress.expect(sum(tensor_bytes(one.live) for one in self._targets.values()))
+        self.progress.expect(sum(tensor_bytes(one.live) for one in self._targets.values()))
         images: Sequence[Source] = self._images
         while self._targets:
             for image in images:
@@ -261,8 +262,8 @@ class Restoration:
 
     def _tried(self, image: Source, chunks: Sequence[int]) -> list[_Done]:
         """What was wanted of each chunk, once that was tried; this thread is one of the readers."""
-        # A packed one takes two chunks of memory for each thread; a fetched one arrives in order.
-        threads = 1 if image.packed or isinstance(image, ReadsAhead) else self._readers
+        # A packed one takes two chunks of memory for each thread.
+        threads = 1 if image.packed else self._readers
         # Claimed in order: which of two copies is read must not depend on the threads' timing.
         work = [(chunk, wanted) for chunk in chunks if (wanted := self._wanted(image, chunk))]
         return self._map(partial(self._do, image), work, threads)
@@ -332,7 +333,7 @@ class Restoration:
                 target.put(data, first, copy, staging)
             if verify:
                 target.expect(copy, data, first, None if isinstance(image, ImageReader) else home)
-        self._progress.advance(sum(math.prod(copy.shape) * to.item for to, _, copy, _ in copies))
+        self.progress.advance(sum(math.prod(copy.shape) * to.item for to, _, copy, _ in copies))
         return wanted, None
 
     def _verifies(self, chunk: int) -> bool:
@@ -488,6 +489,7 @@ def restore(
             f"redistributed: launch with {restoration.world_size} ranks, or export the weights "
             "with `ftrain checkpoints export` and load them in a new run"
         )
+    restoration.progress.barrier.wait(Point.OPENED)
     state.load_small(small["state"])
     topology = topology and (state.adopted_topology or topology)
     if not released and restoration.own and restoration.own.identity.topology != topology:
@@ -497,6 +499,7 @@ def restore(
     restoration.fill(
         [replace(one, name=released.get(one.name, one.name)) for one in wanted], topology
     )
+    restoration.progress.barrier.wait(Point.FILLED)
     state.finish_load()
     return small
 

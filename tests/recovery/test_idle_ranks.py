@@ -9,14 +9,14 @@ from dataclasses import dataclass, replace
 import pytest
 from fake_job import wait_for
 
-from ftrain.comms.protocol.diagnosis_messages import TelemetryReport
+from ftrain.comms.protocol.diagnosis_messages import QuietRank, TelemetryReport
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.comms.rank_tables import RankTables, Status
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.idleness import IdleTracker
 from ftrain.recovery.process_usage import Usage, usage_of
-from ftrain.recovery.protocol.diagnosis.idle_ranks import LongWait, idle_interval_s
+from ftrain.recovery.protocol.diagnosis.idle_ranks import IdleRules, LongWait, idle_interval_s
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules
 from ftrain.recovery.protocol.watchdog import RankSample
 
@@ -258,3 +258,11 @@ def test_usage_includes_the_traffic_and_the_cpu_time_of_a_grandchild():
                 wait_for(lambda: usage_of(shell.pid).bytes_since(before) >= 100_000)
                 assert sum(usage_of(shell.pid).tcp_bytes.values()) < 100_100
     assert usage_of(shell.pid) == Usage()
+
+
+def test_a_new_rank_is_not_blamed_while_it_waits_for_a_survivor_to_restore():
+    rules = IdleRules(CONFIG, 2, {0: 0, 1: 1}, None)
+    survivor = QuietRank(rank=0, phase=Phase.RESTORING, idle_s=100, collectives=9)
+    new = QuietRank(rank=1, phase=Phase.UNTRACKED, idle_s=100)
+    assert rules.judge([survivor, new]) is None
+    assert rules.judge([replace(survivor, waiting_s=100), new]).ranks == (1,)

@@ -138,6 +138,17 @@ def a_restore_stalls_only_when_it_does_nothing() -> None:
     assert named(world.run(6)) == [(1, "stall", "restart")]
 
 
+def a_restore_may_take_any_time_only_while_its_bytes_arrive() -> None:
+    world = World(config=DetectionConfig(poll_s=0.5, user_warn_s=1000, user_stall_s=2))
+    world.set(0, phase=Phase.UNTRACKED)
+    for count in range(100):
+        world.set(1, phase=Phase.RESTORING, restore_progress=count)
+        assert world.run(1) == []
+    world.set(1, state="D")
+    assert world.run(65) == []
+    assert named(world.run(10)) == [(1, "stall", "restart")]
+
+
 def a_rank_that_writes_a_checkpoint_is_never_restarted_for_slowness() -> None:
     world = World(config=DetectionConfig(user_warn_s=3, user_stall_s=5))
     world.set(0, **WAIT | {"phase": Phase.SAVING})

@@ -70,6 +70,8 @@ class IdleRules:
         """The hang that the job's quiet ranks prove, if any."""
         if len(ranks) < self._world_size or any(state.idle_allowed for state in ranks):
             return None
+        if any(s.phase is Phase.RESTORING and not (s.waiting_s or s.exited) for s in ranks):
+            return None  # it explains every wait, and its node's watchdog judges it
         waiting, idle = _split([state for state in ranks if not state.exited])
         if not waiting or not idle or not all(map(_may_be_hung, idle)):
             return None

@@ -1,0 +1,90 @@
+"""Keeps ranks out of collectives while another rank is still restoring.
+
+A collective ends at the process group's timeout, so they wait in the group's store instead, for as
+long as some restore advances.  The barrier only delays: when a rank fails, the store is lost or
+nothing advances, all ranks go on, and their next collective fails or times out as usual.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from datetime import timedelta
+from enum import Enum, auto
+from typing import Any
+
+_REPORTS = 8  # of one rank's progress within the timeout, at most
+_TIMEOUT_S_MAX = 7 * 24 * 3600.0  # a store's timeout overflows after 24 days
+
+
+class Point(Enum):
+    """Where a slow part of a restore ends, and collectives may follow."""
+
+    OPENED = auto()  # a rebuild is over; the script's load_state_dict methods follow
+    FILLED = auto()  # the tensors are read; the methods that need them follow
+    TRIED = auto()  # ranks that choose their own checkpoint vote on it
+    LOADED = auto()  # DDP's buckets, a framework's gathers and the script follow
+
+
+class RestoreBarrier:
+    """One rank's waits in one restore.  Each takes two requests to the store.
+
+    Args:
+        store: a torch store of all ranks; None: there is no rank to wait for.
+        name: of the restore, equal on all ranks and new to the store.
+        timeout_s: a wait ends after a period of this length in which no restore has advanced.
+        waiting: makes the context of each wait.
+    """
+
+    def __init__(
+        self,
+        store: Any = None,
+        ranks: int = 1,
+        name: str = "",
+        timeout_s: float = _TIMEOUT_S_MAX,
+        waiting: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        self.name = name
+        self._store, self._ranks, self._waiting = store, ranks, waiting
+        self._timeout_s = min(timeout_s, _TIMEOUT_S_MAX)
+        self._reported_s = time.monotonic()
+
+    def wait(self, point: Point) -> None:
+        """Return when all ranks have reached ``point``, or there is no use in waiting."""
+        if self._store is None:
+            return
+        with self._waiting(), suppress(RuntimeError):
+            if self._store.add(self._key(f"{point.name}/count"), 1) == self._ranks:
+                self.release(point)
+            reports = 0
+            while not self._is_released(point):
+                before, reports = reports, self._store.add(self._key("progress"), 0)
+                if reports == before:
+                    self.release(*Point)
+                    return
+
+    def release(self, *points: Point) -> None:
+        """Let all ranks pass ``points``, whoever is missing."""
+        if self._store is not None:
+            with suppress(RuntimeError):
+                for point in points:
+                    self._store.set(self._key(point.name), "1")
+
+    def report_progress(self) -> None:
+        """This rank's restore advances."""
+        now_s = time.monotonic()
+        if self._store is not None and now_s - self._reported_s > self._timeout_s / _REPORTS:
+            self._reported_s = now_s
+            with suppress(RuntimeError):
+                self._store.add(self._key("progress"), 1)
+
+    def _is_released(self, point: Point) -> bool:
+        try:
+            self._store.wait([self._key(point.name)], timedelta(seconds=self._timeout_s))
+        except RuntimeError:
+            return False
+        return True
+
+    def _key(self, what: str) -> str:
+        return f"ftrain/restore/{self.name}/{what}"
