@@ -9,10 +9,11 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from ftrain.comms.addresses import check_interfaces
 from ftrain.comms.errors import UsageError
 from ftrain.comms.process import STOP_SIGNALS
 from ftrain.configs.schema import FtrainConfig
-from ftrain.launch.common.formatting import size_text, table_text
+from ftrain.launch.common.formatting import age_text, size_text, table_text
 from ftrain.launch.selftest.results import Host, Report
 from ftrain.launch.selftest.run import Selftest
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
@@ -24,6 +25,7 @@ _RATES = {
     "hash": "on one thread",
     "disk_write": "synced, in the checkpoint directory",
     "disk_read": "from there",
+    "network": "snapshot traffic between hosts",
 }
 
 
@@ -34,8 +36,8 @@ def selftest_command(tokens: Sequence[str]) -> int:
         usage="ftrain selftest [--json] [launch options] [group=choice key=value ...]",
         description="Train a small built-in model on these devices and hosts through a resume, a "
         "killed rank, a hung rank and a lost node, compare it with plain PyTorch, and measure "
-        "copy, hash and disk rates. On a cluster, run it on every host with the options of "
-        "ftrain launch.",
+        "copy, hash, disk, network and all-reduce rates. On a cluster, run it on every host with "
+        "the options of ftrain launch.",
         epilog="Exit codes: 0 passed, 1 failed, 2 wrong command line.",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
@@ -77,6 +79,7 @@ def _check(request: LaunchRequest, config: FtrainConfig) -> None:
             "a lost replica group changes the others' average, so such runs can't be compared:"
             " test one group, without --replica-groups or --join"
         )
+    check_interfaces(config.snapshot.interfaces)
 
 
 def report_text(report: Report) -> str:
@@ -88,6 +91,7 @@ def report_text(report: Report) -> str:
         "\n".join(_host_lines(report.hosts)),
         table_text(checks) if checks else "",
         table_text(list(_rate_rows(report))) if report.slowest.copy else "",
+        table_text(list(_link_rows(report.hosts))) if report.slowest.network else "",
         "\n".join(f"warning: {text}" for text in dict.fromkeys((*warnings, *report.warnings))),
         "\n".join(f"error: {text}" for text in report.errors),
         _verdict(report),
@@ -109,14 +113,37 @@ def _host_lines(hosts: Sequence[Host]) -> Iterator[str]:
 
 
 def _rate_rows(report: Report) -> Iterator[tuple[str, str, str]]:
+    alone = len(report.hosts) == 1 and not report.errors
     for name, meaning in _RATES.items():
         title, rate = name.replace("_", " "), getattr(report.slowest, name)
         if rate is None:
-            yield title, "not measured", ""
+            yield title, "not measured", "there is one host" * (name == "network" and alone)
             continue
         slowest = next(host for host in report.hosts if getattr(host.rates, name) == rate)
         where = f"; slowest on node {slowest.node}" if len(report.hosts) > 1 else ""
         yield title, f"{size_text(round(rate))}/s", meaning + where
+    if (found := report.all_reduce) is None:
+        yield "all-reduce", "not measured", ""
+        return
+    where = f"on {found.hosts} hosts" if found.hosts > 1 else "within one host"
+    meaning = f"bus bandwidth of {found.ranks} ranks {where}, with {size_text(found.nbytes)}"
+    yield "all-reduce", f"{size_text(round(found.bus_bytes_per_s))}/s", meaning
+
+
+def _link_rows(hosts: Sequence[Host]) -> Iterator[tuple[str, ...]]:
+    yield "snapshot traffic", "rate", "interfaces", "lanes", "rebuild of 100 GB"
+    for host in hosts:
+        link, rate = host.link, host.rates.network
+        if not (link and rate):
+            yield f"to node {host.node}", "failed", "", "", ""
+            continue
+        yield (
+            f"to node {host.node} from {link.peer}",
+            f"{size_text(round(rate))}/s",
+            ",".join(link.interfaces),
+            str(link.lanes),
+            age_text(link.rebuild_100gb_s),
+        )
 
 
 def _verdict(report: Report) -> str:

@@ -20,7 +20,14 @@ from ftrain.launch.common.events import (
     WarningEvent,
     read_log,
 )
-from ftrain.launch.selftest.results import DIGESTS, REFERENCE, Check, StateDigest
+from ftrain.launch.selftest.results import (
+    ALL_REDUCE,
+    DIGESTS,
+    REFERENCE,
+    AllReduce,
+    Check,
+    StateDigest,
+)
 from ftrain.launch.selftest.scenarios import Scenario
 from ftrain.recovery.injection.injector import FAULTS_FILE
 
@@ -40,6 +47,7 @@ class Evidence(Struct, frozen=True, kw_only=True):
     incidents: tuple[IncidentEvent, ...] = ()
     restores: tuple[tuple[int, RestorePlan], ...] = ()  # by generation
     warnings: tuple[str, ...] = ()
+    all_reduces: tuple[AllReduce, ...] = ()  # at most one
 
 
 def read_digests(run_dir: Path) -> tuple[StateDigest, ...]:
@@ -67,6 +75,10 @@ def read_evidence(run_dir: Path) -> Evidence:
         restores=tuple((formation.epoch, formation.restore) for formation in formations),
         warnings=tuple(
             e.text for e in events if isinstance(e, WarningEvent | HardwareEvent) and e.text
+        ),
+        all_reduces=tuple(
+            msgspec.json.decode(path.read_bytes(), type=AllReduce)
+            for path in run_dir.glob(ALL_REDUCE)
         ),
     )
 

@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from ftrain.comms import wire
-from ftrain.comms.addresses import tune
+from ftrain.comms.addresses import is_loopback, parse_address, source_address, tune
 from ftrain.comms.channel_blocking import BlockingChannel, connect_blocking, shake_hands
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError
 from ftrain.comms.membership.protocol.roster import name_some
@@ -32,6 +32,7 @@ from ftrain.launch.supervisor.rendezvous import attempts
 from ftrain.launch.supervisor.start import meet_other_hosts, with_own_address
 
 _ROLE = "selftest"
+_DEFAULT_HOST = LaunchConfig().host
 _HANDSHAKE_S = 5.0
 _SILENCE_S = 60.0  # the hosts exchange their status several times a second
 _WAITING_S = 10.0  # between two lines about missing hosts
@@ -60,6 +61,7 @@ class Hosts:
         self.secret: str | None = None
         self.token = secrets.token_hex(4)  # names this self-test, the same on every host
         self.first = True
+        self.host = self.bind = _DEFAULT_HOST  # as a launch fills in launch.host and launch.bind
         self._channels: dict[int, BlockingChannel] = {}
 
     def meet(
@@ -92,6 +94,8 @@ class Hosts:
             else:
                 self._join(etcd.leader.address if etcd else settings.rdzv_endpoint, settings, say)
         self.token = self._share(self.token, str)
+        self.host = _own_host(settings)
+        self.bind = self.host if settings.bind == _DEFAULT_HOST else settings.bind
         for channel in self._channels.values():
             channel.settimeout(_SILENCE_S * (1 if self.first else 2))  # the first one knows more
 
@@ -216,6 +220,15 @@ class Hosts:
             return
         with channel, suppress(FtrainError):
             channel.send(SelftestMessage(b"", _not_free(node)))
+
+
+def _own_host(settings: LaunchConfig) -> str:
+    if settings.host == _DEFAULT_HOST and settings.rdzv_endpoint:
+        host, port = parse_address(settings.rdzv_endpoint)
+        if not is_loopback(host):
+            with suppress(OSError):  # the launch says what is wrong
+                return source_address(host, port)
+    return settings.host
 
 
 def _assign_node_rank(channel: BlockingChannel, free: set[int], settings: LaunchConfig) -> int:

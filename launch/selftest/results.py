@@ -7,6 +7,7 @@ from typing import Literal
 from msgspec import Struct
 
 DIGESTS = "digests"  # in the run directory: a file for each rank
+ALL_REDUCE = "all_reduce.json"  # in the run directory of rank 0
 REFERENCE = -1  # in place of a generation: plain PyTorch, without a Session
 
 
@@ -27,6 +28,25 @@ class Rates(Struct, frozen=True, kw_only=True):
     hash: float | None = None
     disk_write: float | None = None
     disk_read: float | None = None
+    network: float | None = None  # snapshot traffic from another host
+
+
+class Link(Struct, frozen=True, kw_only=True):
+    """How a host's network rate was measured, and what it means."""
+
+    peer: int  # the node that sent
+    interfaces: tuple[str, ...]
+    lanes: int
+    rebuild_100gb_s: float  # for the transfer alone
+
+
+class AllReduce(Struct, frozen=True, kw_only=True):
+    """The rate of an all-reduce among all ranks."""
+
+    bus_bytes_per_s: float  # nbytes / seconds * 2 (ranks - 1) / ranks
+    nbytes: int
+    ranks: int
+    hosts: int
 
 
 class Host(Struct, frozen=True, kw_only=True):
@@ -40,6 +60,7 @@ class Host(Struct, frozen=True, kw_only=True):
     rates: Rates = Rates()
     warnings: tuple[str, ...] = ()
     hardware: str = ""  # what was read of the GPUs' and ports' health
+    link: Link | None = None
 
 
 class Check(Struct, frozen=True):
@@ -62,3 +83,4 @@ class Report(Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     seconds: float = 0.0
     logs: str = ""  # this host's, if they were kept
+    all_reduce: AllReduce | None = None

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec import structs
@@ -32,8 +33,9 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.selftest import checks
 from ftrain.launch.selftest.directories import Directories
 from ftrain.launch.selftest.hosts import Hosts
+from ftrain.launch.selftest.network import measure_network, slow_network_warnings
 from ftrain.launch.selftest.phases import Phase, run_phase
-from ftrain.launch.selftest.results import REFERENCE, Check, Host, Rates, Report
+from ftrain.launch.selftest.results import REFERENCE, AllReduce, Check, Host, Rates, Report
 from ftrain.launch.selftest.scenarios import (
     STEPS,
     Scenario,
@@ -52,6 +54,12 @@ _JOB = str(Path(__file__).with_name("job.py"))
 _PROBE = "ftrain.launch.selftest.probe"
 _PROBE_S = 180.0
 _LAUNCH_S = 300.0  # besides the time in which a hang may go unnoticed
+
+
+class _Verdict(NamedTuple):
+    checks: tuple[Check, ...]
+    warnings: tuple[str, ...]
+    all_reduce: AllReduce | None
 
 
 class Selftest:
@@ -167,8 +175,10 @@ class Selftest:
         _, errors = run_phase(phase, self._hosts, self._say)
         own = msgspec.json.decode(file.read_bytes(), type=Host)
         self._update(hosts=(own,), errors=errors)
+        if self._spread and self._config.snapshot.enabled and not errors:
+            own = measure_network(own, self._hosts, self._config.snapshot.interfaces)
         found = self._hosts.combine(own, tuple, tuple[Host, ...])
-        self._update(hosts=found, slowest=_slowest(found))
+        self._update(hosts=found, slowest=_slowest(found), warnings=slow_network_warnings(found))
 
     def _train(self, config: FtrainConfig, scenarios: Sequence[Scenario]) -> None:
         total = max(scenario.end for scenario in scenarios)
@@ -182,16 +192,18 @@ class Selftest:
             errors = self._launch(2, config, scenarios[1:], *arguments)
         self._update(errors=errors)
 
-        def judge(parts: list[checks.Evidence]) -> tuple[tuple[Check, ...], tuple[str, ...]]:
+        def judge(parts: list[checks.Evidence]) -> _Verdict:
             evidence = checks.merged(parts)
             later = (replace(one, skipped=one.skipped or unstarted) for one in scenarios[1:])
             found = (checks.judge(s, evidence, world_size(config)) for s in (scenarios[0], *later))
-            return tuple(found), checks.warnings_of(evidence)
+            measured = next(iter(evidence.all_reduces), None)
+            return _Verdict(tuple(found), checks.warnings_of(evidence), measured)
 
         own = checks.read_evidence(self._directories.run)
-        found, warnings = self._hosts.combine(own, judge, tuple[tuple[Check, ...], tuple[str, ...]])
+        found, warnings, all_reduce = self._hosts.combine(own, judge, _Verdict)
+        warnings = (*self._report.warnings, *warnings)
         passed = not errors and all(check.state != "failed" for check in found)
-        self._update(passed=passed, checks=found, warnings=warnings)
+        self._update(passed=passed, checks=found, warnings=warnings, all_reduce=all_reduce)
 
     def _launch(
         self, number: int, config: FtrainConfig, scenarios: Sequence[Scenario], *arguments: str

@@ -17,13 +17,23 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.protocol.messages import RankFailure, RestorePlan, VersionId
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.cli import commands
+from ftrain.launch.cli.selftest import report_text
 from ftrain.launch.common.events import IncidentEvent
-from ftrain.launch.selftest import checks, run
+from ftrain.launch.selftest import checks, network, run
 from ftrain.launch.selftest.hosts import Hosts
 from ftrain.launch.selftest.phases import Phase, run_phase
-from ftrain.launch.selftest.results import REFERENCE, Host, StateDigest
+from ftrain.launch.selftest.results import (
+    REFERENCE,
+    AllReduce,
+    Host,
+    Link,
+    Rates,
+    Report,
+    StateDigest,
+)
 from ftrain.launch.selftest.scenarios import plan_scenarios, ranks_per_node, unequal_hosts
 from ftrain.runtime.config.resolve import resolve
+from ftrain.snapshot.network import Interfaces
 
 SECRET = "a-secret-of-this-test"
 # Only where it matters, because this variable needs warm start images of its own.
@@ -79,9 +89,82 @@ def test_two_hosts_pass_and_leave_the_users_directories_as_they_were(tmp_path):
     assert [host["node"] for host in report["hosts"]] == [0, 1]
     for name, slowest in report["slowest"].items():
         assert slowest == min(host["rates"][name] for host in report["hosts"]) > 0
+    for host in report["hosts"]:
+        assert (host["link"]["peer"], host["link"]["interfaces"]) == (1 - host["node"], ["lo"])
+        assert host["link"]["rebuild_100gb_s"] == 100e9 / host["rates"]["network"]
+    assert "to node 1 from 0" in text
+    assert "bus bandwidth of 2 ranks on 2 hosts" in text
+    assert report["all_reduce"]["bus_bytes_per_s"] > 0
     wanted = {"ftrain", "torch", "python", "CUDA", "NCCL", "xxhash", "kernel"}
     assert set(report["hosts"][1]["versions"]) == wanted
     assert files(tmp_path) == before
+
+
+# ---- the network
+
+
+@pytest.fixture
+def measure(monkeypatch):
+    """A ring of one host, whose interfaces are all loopback; those named "down" don't listen."""
+
+    def interfaces(setting, bind):
+        found = Interfaces("", bind)
+        for name in setting.split():
+            one = Interfaces("lo", "not loopback")
+            found.hosts += one.hosts
+            if name == "down":
+                one.listeners.pop().close()
+                one.addresses = [f"127.0.0.1:{free_port()}"]
+            found.addresses += one.addresses
+            found.listeners += one.listeners
+        return found
+
+    def measure(setting, host="127.0.0.1"):
+        hosts = Hosts()
+        hosts.secret, hosts.host = SECRET.encode().hex(), host
+        return network.measure_network(Host(node=0, name="h", versions={}), hosts, setting)
+
+    monkeypatch.setattr(network, "Interfaces", interfaces)
+    monkeypatch.setattr(network, "_MEASURE_S", 0.05)
+    return measure
+
+
+@pytest.mark.parametrize(
+    ("setting", "used"), [("", "lo"), ("a b c", "a b c"), ("a down", "a"), ("down", "lo")]
+)
+def test_the_interfaces_that_carried_traffic_are_reported(measure, setting, used):
+    host = measure(setting)
+    assert host.rates.network > 0
+    assert host.link.interfaces == tuple(used.split())
+    assert ["can't reach node 0" in text for text in host.warnings] == [True] * ("down" in setting)
+
+
+def test_an_unreachable_host_gives_a_warning_and_no_rate(measure):
+    host = measure("", host="127.0.0.2")
+    assert (host.rates.network, host.link) == (None, None)
+    assert "snapshot traffic from node 0 failed" in host.warnings[0]
+
+
+def test_a_rebuild_of_minutes_names_the_setting_once():
+    def host(node, rate):
+        link = rate and Link(
+            peer=node + 1, interfaces=("eth0",), lanes=2, rebuild_100gb_s=1e11 / rate
+        )
+        return Host(node=node, name="h", versions={}, rates=Rates(network=rate), link=link)
+
+    assert not network.slow_network_warnings([host(0, 1e9), host(1, None)])
+    (text,) = network.slow_network_warnings([host(0, 5e8), host(1, 1e8), host(2, None)])
+    for words in ("16.7 min", "node 2 to node 1", "100 MB/s on eth0", "snapshot.interfaces"):
+        assert words in text
+
+
+def test_one_host_claims_no_rate_between_hosts():
+    host = Host(node=0, name="h", versions={}, rates=Rates(copy=1e9))
+    all_reduce = AllReduce(bus_bytes_per_s=1e9, nbytes=1 << 20, ranks=2, hosts=1)
+    text = report_text(Report(hosts=(host,), slowest=host.rates, all_reduce=all_reduce))
+    assert "not measured  there is one host" in text
+    assert "2 ranks within one host" in text
+    assert "rebuild" not in text
 
 
 # ---- failures
@@ -207,6 +290,7 @@ def selftest(tmp_path, monkeypatch, capsys):
 def test_sound_evidence_passes(selftest, tmp_path):
     code, report = selftest(sound_evidence())
     assert (code, report["passed"], report["logs"], report["warnings"]) == (0, True, "", [])
+    assert report["slowest"]["network"] is None  # local nodes are one host
     assert not files(tmp_path)
 
 
@@ -291,11 +375,19 @@ def test_ranks_follow_the_gpus_of_all_hosts():
 
 
 @pytest.mark.parametrize(
-    "options", ["train.py", "faults=kill_rank faults.at_step=3", "--replica-groups=2", "--nnodes=2"]
+    "options",
+    [
+        "train.py",
+        "faults=kill_rank faults.at_step=3",
+        "--replica-groups=2",
+        "--nnodes=2",
+        "snapshot.interfaces=missing0",
+    ],
 )
 def test_wrong_options_exit_with_2(options, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(run, "run_phase", lambda *_: pytest.fail("something was started"))
     assert commands.main(["selftest", *options.split()]) == 2
     assert capsys.readouterr().err.startswith("ftrain: ")
     assert not files(tmp_path)
