@@ -19,13 +19,20 @@ def shown(script: str, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("parity", [pytest.param("1", marks=pytest.mark.soak), "2"])
-def test_from_capture_to_parity(parity: str) -> None:
-    text = shown("protect.py", "--mib", "6", "--parity", parity, "--rounds", "2")
-    (row,) = [line for line in text.splitlines() if line.startswith("6 MiB")]
-    assert f"4, {parity} may be lost" in row
-    sent = float(row.split(" x state")[0].split()[-1])
-    assert sent == pytest.approx(int(parity), rel=0.1)  # each node's state, once for each loss
+def test_the_data_path() -> None:
+    text = shown("data_path.py", "--mb", "24", "--rounds", "1")
+    rows = [line.rsplit(maxsplit=4) for line in text.splitlines()]
+    link = {row[0]: row[1] for row in rows if len(row) == 5}
+    for stage, copies in {
+        "Parity, 1 of 8": 1,
+        "Parity, 2 of 8": 2,
+        "Fetch a replica": 1,
+        "Rebuild 1 of 2": 1,
+        "Rebuild 1 of 8": 1,
+        "Rebuild 2 of 8": 2,
+    }.items():
+        assert float(link[stage]) == pytest.approx(copies, rel=0.1), stage
+    assert "70B on 8 nodes" in text
 
 
 @pytest.mark.soak
