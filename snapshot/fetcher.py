@@ -25,7 +25,7 @@ from ftrain.comms.errors import FtrainError, MemoryShortError, StateError
 from ftrain.comms.protocol.messages import Notice, VersionId
 from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.memory import in_words, populate
-from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.protocol.messages import ChunkFetched, ChunkId, FetchChunk, Peer
 from ftrain.snapshot.store import SlotStore
 
@@ -52,7 +52,7 @@ class _Donor:
     def __init__(self, peer: Peer, network: Network, lanes: int) -> None:
         self.node = peer.node
         self.lanes = ThreadPoolExecutor(lanes, "ftrain-fetch")
-        self._transfer = Transfer(network, lambda _: peer.address, urgent=True)
+        self._connections = Connections(network, lambda _: peer.address, urgent=True)
         self.queued = 0
         self.asked = 0
         self.failure = ""  # why it is asked no more
@@ -71,7 +71,7 @@ class _Donor:
                 f"({error.strerror}): free memory on this host"
             ) from None
         try:
-            with self._transfer.lane() as source_of:
+            with self._connections.lane() as source_of:
                 source_of(self.node).by_digest(version, chunk).read_into(view)
         except StateError:
             raise  # it holds other shards
@@ -82,7 +82,7 @@ class _Donor:
 
     def close(self) -> None:
         self.failure = self.failure or "the restore is over"
-        self._transfer.cancel()
+        self._connections.cancel()
         self.lanes.shutdown(wait=False)
 
 

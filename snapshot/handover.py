@@ -26,7 +26,7 @@ from ftrain.snapshot.flush import (
     paused_lanes,
     report_progress,
 )
-from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.layout import ImageRow
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.protocol.messages import (
@@ -55,7 +55,7 @@ class HandoverWriter:
         self._store = store
         self._directory = directory
         self._network = network or Network(identity, secret)
-        self._transfer: Transfer | None = None
+        self._connections: Connections | None = None
         self._answer = answer
         self._on_written = on_written
         self._pace = Pace()  # no limit: nobody trains meanwhile
@@ -71,8 +71,8 @@ class HandoverWriter:
         """Stop; a file being written is finished or left without a name."""
         for task in self._tasks.values():
             task.cancel()
-        if self._transfer is not None:
-            self._transfer.cancel()
+        if self._connections is not None:
+            self._connections.cancel()
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, flush: Flush, task: WriteTask) -> None:
@@ -108,11 +108,11 @@ class HandoverWriter:
         writers = Writers(task.local_world, task.absent) if striped else None
         writing = FileWriters(durable, flush.fence, version, writers, paused_lanes(self._store))
         own, peers = dict(self._contents(version, task, images)), dict(task.peers)
-        transfer = self._transfer = Transfer(self._network, peers.__getitem__, urgent=True)
+        connections = self._connections = Connections(self._network, peers.__getitem__, urgent=True)
         missing: list[tuple[Reconstruction, ImageRow]] = []
         for order in task.rebuilds:
             # No wait for a restarted manager: it would have another address.
-            lost = Reconstruction(order, version, transfer, [*peers], 0, self._pace.wait)
+            lost = Reconstruction(order, version, connections, [*peers], 0, self._pace.wait)
             missing += [(lost, row) for row in lost.images]
         sizes += [bytes_to_write(own, writers), *(2 * row.nbytes for _, row in missing)]
         files = []

@@ -157,7 +157,7 @@ class Network:
             )
 
 
-class Transfer:
+class Connections:
     """The connections of one parity round, rebuild or fetch, which can be cancelled together.
 
     ``urgent``: training waits for it, so its packets have normal priority.

@@ -10,7 +10,7 @@ from itertools import groupby, product
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES, NO_DIGEST, digest_of
 from ftrain.comms.errors import CorruptionError
 from ftrain.snapshot.lanes import BACKGROUND_LANES_MAX, ONE_LANE, Lanes
-from ftrain.snapshot.network import SourceOf, Transfer
+from ftrain.snapshot.network import Connections, SourceOf
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord, ParityWriter
 from ftrain.snapshot.parity.reuse import Inputs, ReusableBlocks
 from ftrain.snapshot.parity.stripes import Summer, Term, parity_parts
@@ -62,11 +62,11 @@ def encode(
     summer: Summer,
     require_current: Callable[[], None],
     lanes: Lanes = ONE_LANE,
-    transfer: Transfer | None = None,
+    connections: Connections | None = None,
 ) -> None:
     """Finish every block of ``writer``, which ``reusable`` has begun.
 
-    The ``lanes`` take their connections from ``transfer``. ``require_current`` raises once the
+    Several ``lanes`` need ``connections``. ``require_current`` raises once the
     round is given up. Raises CorruptionError for damaged frozen data, and whatever the sources
     raise.
     """
@@ -83,7 +83,7 @@ def encode(
                 missing[block] = inputs
         for _, run in groupby(enumerate(missing), lambda pair: pair[1] - pair[0]):
             blocks = [block for _, block in run]  # consecutive: one request to each node
-            with transfer.lane() if transfer else nullcontext(source_of) as lane:
+            with connections.lane() if connections else nullcontext(source_of) as lane:
                 terms = [
                     Term(part.factor, _VerifiedChunk(record, part, blocks, lane(part.node)))
                     for part in rows[number]

@@ -30,7 +30,7 @@ from ftrain.comms.protocol.ready import Address
 from ftrain.snapshot.chunks import node_row, own_images
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes
-from ftrain.snapshot.network import Network, SourceOf, Transfer
+from ftrain.snapshot.network import Connections, Network, SourceOf
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import (
     NodeRow,
@@ -65,7 +65,7 @@ class _Job:
     round: RoundId
     version: VersionId
     began_s: float
-    transfer: Transfer
+    connections: Connections
     sent_bytes: int = 0
     fetching_since_s: float = 0.0  # from the first block on
 
@@ -279,8 +279,8 @@ class Protector:
             self._tell(error)
             self._refuse(begin.round)
             return
-        transfer = Transfer(self._network, self._address_of)
-        job = self._job = _Job(round_, begin.version, time.monotonic(), transfer)
+        connections = Connections(self._network, self._address_of)
+        job = self._job = _Job(round_, begin.version, time.monotonic(), connections)
         self._loop.create_task(self._work(job, own))
 
     async def _work(self, job: _Job, own: NodeRow) -> None:
@@ -315,7 +315,7 @@ class Protector:
     def _give_up_job(self) -> None:
         job, self._job, self._waiting = self._job, None, None
         if job is not None:
-            job.transfer.cancel()
+            job.connections.cancel()
 
     def _pin(self, round_: RoundId, version: VersionId) -> bool:
         """Keep this node's images of a version for a round; False if they are not whole here."""
@@ -348,13 +348,13 @@ class Protector:
         """Fetch and add up; MemoryShortError, or what the others' nodes refuse for too long."""
         for tries in range(_TRIES):
             try:
-                with job.transfer.lane() as source_of:
+                with job.connections.lane() as source_of:
                     return self._try(job, own, source_of)
             except (PeerLostError, StateError, CorruptionError):
                 if tries == _TRIES - 1:
                     raise
                 self._raise_if_over(job)
-            if job.transfer.cancelled.wait(_RETRY_S):
+            if job.connections.cancelled.wait(_RETRY_S):
                 raise _Overtaken
         raise AssertionError("the last try returns or raises")
 
@@ -392,7 +392,7 @@ class Protector:
             self._loop.call_soon_threadsafe(self._tell, slow)
         summer = Summer(choice.engine, before)
         reusable, check = self._slots.reusable, partial(self._raise_if_over, job)
-        encode(writer, reusable, source_of, summer, check, self._lanes, job.transfer)
+        encode(writer, reusable, source_of, summer, check, self._lanes, job.connections)
         return writer
 
     def _lane_limit(self) -> int:
@@ -405,5 +405,5 @@ class Protector:
 
     @staticmethod
     def _raise_if_over(job: _Job) -> None:
-        if job.transfer.cancelled.is_set():
+        if job.connections.cancelled.is_set():
             raise _Overtaken

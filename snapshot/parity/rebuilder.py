@@ -12,7 +12,7 @@ from functools import partial
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.messages import Rebuild, VersionId
-from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.protocol.messages import RebuildProgress
 from ftrain.snapshot.store import SlotStore
@@ -66,7 +66,7 @@ class Rebuilder:
         self._order: Rebuild | None = None
         self._version: VersionId | None = None
         self._task: asyncio.Task[None] | None = None
-        self._transfer: Transfer | None = None
+        self._connections: Connections | None = None
         self._settled = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, "ftrain-rebuild")
 
@@ -78,9 +78,9 @@ class Rebuilder:
         self._order, self._version = order, version
         if order is None or version is None:
             return
-        self._transfer = Transfer(self._network, self._address_of, urgent=True)
+        self._connections = Connections(self._network, self._address_of, urgent=True)
         self._settled = asyncio.Event()
-        work = self._work(order, version, peers, self._transfer)
+        work = self._work(order, version, peers, self._connections)
         self._task = asyncio.get_running_loop().create_task(work)
 
     async def settled(self, version: VersionId) -> None:
@@ -91,33 +91,33 @@ class Rebuilder:
     def close(self) -> None:
         """Give up what is under way."""
         self._settled.set()
-        if self._transfer is not None:
-            self._transfer.cancel()
+        if self._connections is not None:
+            self._connections.cancel()
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     async def _work(
-        self, order: Rebuild, version: VersionId, peers: list[int], transfer: Transfer
+        self, order: Rebuild, version: VersionId, peers: list[int], connections: Connections
     ) -> None:
         try:
             if not self._has_been(version):  # else an earlier manager rebuilt it
-                self._on_rebuilt(await self._rebuild(order, version, peers, transfer))
+                self._on_rebuilt(await self._rebuild(order, version, peers, connections))
         except (FtrainError, OSError) as error:
             self._on_trouble(
                 f"step {version.step} of node {order.lost} can't be rebuilt here: {error}"
             )
         finally:
-            if not transfer.cancelled.is_set():
+            if not connections.cancelled.is_set():
                 self._settled.set()
                 self._task = None
                 self._on_settled()
 
     async def _rebuild(
-        self, order: Rebuild, version: VersionId, peers: list[int], transfer: Transfer
+        self, order: Rebuild, version: VersionId, peers: list[int], connections: Connections
     ) -> Rebuilt:
         began_s, advance = time.monotonic(), lambda _: self.progress.advance()
-        survey = partial(Reconstruction, order, version, transfer, peers, _TIMEOUT_S, advance)
+        survey = partial(Reconstruction, order, version, connections, peers, _TIMEOUT_S, advance)
         lost = await asyncio.get_running_loop().run_in_executor(self._thread, survey)
         nbytes = sum(image.nbytes for image in lost.images)
 

@@ -19,7 +19,7 @@ from ftrain.comms.errors import CorruptionError, FtrainError, StateError
 from ftrain.comms.protocol.messages import Rebuild, VersionId
 from ftrain.snapshot.lanes import Lanes
 from ftrain.snapshot.memory import map_lazily, populate
-from ftrain.snapshot.network import Transfer
+from ftrain.snapshot.network import Connections
 from ftrain.snapshot.parity.damage import DAMAGE_MAX
 from ftrain.snapshot.parity.layout import ImageRow
 from ftrain.snapshot.parity.stripes import lost_parts
@@ -88,7 +88,7 @@ class Reconstruction:
         self,
         order: Rebuild,
         version: VersionId,
-        transfer: Transfer,
+        connections: Connections,
         nodes: Sequence[int],
         timeout_s: float,
         on_progress: Callable[[int], None] = lambda nbytes: None,
@@ -96,7 +96,7 @@ class Reconstruction:
         self.received_bytes = 0  # without those that have to be fetched again
         self._order = order
         self._version = version
-        self._transfer = transfer
+        self._connections = connections
         self._nodes = nodes
         self._timeout_s = timeout_s
         self._on_progress = on_progress
@@ -135,7 +135,7 @@ class Reconstruction:
                 if schedule.unverified_bytes and (schedule.failure or not self._error):
                     found = "".join(f" ({text})" for text in self.damage[:1])
                     raise HopelessError(f"{schedule.failure or 'its size is wrong'}{found}")
-        self._transfer.raise_if_cancelled()
+        self._connections.raise_if_cancelled()
         while self._filling:
             self._filling.pop().publish()
 
@@ -165,7 +165,7 @@ class Reconstruction:
 
     def _ask(self, node: int) -> SoundAnswer | str:
         try:
-            with self._transfer.lane() as source_of:
+            with self._connections.lane() as source_of:
                 return source_of(node).sound(self._order.round, self._order.lost, _NOTHING)
         except FtrainError as error:
             return str(error)
@@ -179,8 +179,8 @@ class Reconstruction:
         elif time.monotonic() > self._deadline_s:
             raise error
         self._on_progress(0)  # those who wait must not give up before this does
-        self._transfer.cancelled.wait(_RETRY_S)
-        self._transfer.raise_if_cancelled()
+        self._connections.cancelled.wait(_RETRY_S)
+        self._connections.raise_if_cancelled()
 
     # ------------------------------------------------------------ in the lanes
 
@@ -193,7 +193,7 @@ class Reconstruction:
         within = StripeRange(self._stripes[chunk], start, start + len(span))
         try:
             if isinstance(task, Inspect):
-                found = damaged_inputs(self._transfer, self._record, within, task.nodes)
+                found = damaged_inputs(self._connections, self._record, within, task.nodes)
                 self._damage |= {text: None for texts in found.values() for text in texts}
                 return partial(schedule.inspected, task, found)
             self._decode(task, chunk, within)
@@ -215,7 +215,7 @@ class Reconstruction:
             self._on_progress(nbytes)
 
         try:
-            fetch_sum(self._transfer, record, within, parts, task.nodes[0], target, count)
+            fetch_sum(self._connections, record, within, parts, task.nodes[0], target, count)
         except FtrainError:
             discarded = sum(blocks)
             self.received_bytes -= discarded

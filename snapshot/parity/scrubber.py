@@ -20,7 +20,7 @@ from ftrain.comms.errors import CorruptionError, FtrainError, StateError
 from ftrain.comms.process import run_in_background
 from ftrain.comms.protocol.messages import RoundId
 from ftrain.snapshot.chunks import ChunkServer
-from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.damage import describe, find_damage
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord
 from ftrain.snapshot.parity.slots import ParitySlots
@@ -56,7 +56,7 @@ class Scrubber:
     ) -> None:
         self._slots = slots
         self._chunks = chunks
-        self._transfer = Transfer(chunks.network or Network(identity, secret), address_of)
+        self._connections = Connections(chunks.network or Network(identity, secret), address_of)
         self._every_s = every_s
         self._on_mended = on_mended
         self._on_trouble = on_trouble
@@ -70,7 +70,7 @@ class Scrubber:
         """Stop."""
         if self._task is not None:
             self._task.cancel()
-        self._transfer.cancel()
+        self._connections.cancel()
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self) -> None:
@@ -116,7 +116,7 @@ class Scrubber:
         """The bytes are written by the event loop, which also gives the slots to other rounds."""
         for start in range(damaged.start, damaged.stop, _REPAIR_BYTES):
             within = StripeRange(damaged.stripe, start, min(start + _REPAIR_BYTES, damaged.stop))
-            data = await self._do(partial(_recompute, self._transfer, reader.record, within))
+            data = await self._do(partial(_recompute, self._connections, reader.record, within))
             if not self._is_current(reader):
                 raise StateError("the round is over")
             with self._chunks.part(reader.record, within.stripe) as (bundle, chunk):
@@ -135,11 +135,11 @@ class Scrubber:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 
-def _recompute(transfer: Transfer, record: ParityRecord, within: StripeRange) -> memoryview:
+def _recompute(connections: Connections, record: ParityRecord, within: StripeRange) -> memoryview:
     """A range of this node's data or parity, from verified inputs on the other nodes."""
     group, stripe = record.group, within.stripe
     others = set(group.nodes) - {record.holder}
-    damaged = damaged_inputs(transfer, record, within, others)
+    damaged = damaged_inputs(connections, record, within, others)
     if record.holder in group.holders(stripe):
         parts = parity_parts(record, stripe, group.holders(stripe).index(record.holder))
         for part in parts:
@@ -149,5 +149,5 @@ def _recompute(transfer: Transfer, record: ParityRecord, within: StripeRange) ->
         chunk = group.stripes_of(record.holder).index(stripe)
         parts = lost_parts(record, record.holder, chunk, others.difference(damaged))
     data = page_buffer(within.stop - within.start)
-    fetch_sum(transfer, record, within, parts, parts[0].node, data)
+    fetch_sum(connections, record, within, parts, parts[0].node, data)
     return data

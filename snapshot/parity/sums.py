@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.protocol.messages import RoundId
 from ftrain.snapshot.erasure.engines import engine
-from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord
 from ftrain.snapshot.parity.stripes import Chunk, Part, Summer, Term
 from ftrain.snapshot.parity.survivors import has_part
@@ -18,7 +18,7 @@ _BLOCK_BYTES_MIN = 128 << 10
 
 
 def fetch_sum(
-    transfer: Transfer,
+    connections: Connections,
     record: ParityRecord,
     within: StripeRange,
     parts: Sequence[Part],
@@ -27,10 +27,10 @@ def fetch_sum(
     on_block: Callable[[int], None] = lambda nbytes: None,
 ) -> None:
     """Fill ``target`` with the unverified sum that ``node`` computes. Raises FtrainError."""
-    inputs = tuple(SumInput(p.factor, p.node, transfer.address_of(p.node)) for p in parts)
+    inputs = tuple(SumInput(p.factor, p.node, connections.address_of(p.node)) for p in parts)
     size = len(target) // _BLOCKS_MIN
     size = min(max(size + -size % PAGE_BYTES, _BLOCK_BYTES_MIN), BLOCK_BYTES)
-    with transfer.lane() as source_of:
+    with connections.lane() as source_of:
         chunk = source_of(node).sum(RoundId(record.epoch, record.round), within, inputs, size)
         for start in range(0, len(target), size):
             chunk.read_into(block := target[start : start + size])
@@ -38,11 +38,11 @@ def fetch_sum(
 
 
 def damaged_inputs(
-    transfer: Transfer, record: ParityRecord, within: StripeRange, nodes: Iterable[int]
+    connections: Connections, record: ParityRecord, within: StripeRange, nodes: Iterable[int]
 ) -> dict[int, tuple[str, ...]]:
     """Those of ``nodes`` whose part of a range is damaged, with the findings. FtrainError."""
     round_ = RoundId(record.epoch, record.round)
-    with transfer.lane() as source_of:
+    with connections.lane() as source_of:
         answers = {node: source_of(node).sound(round_, node, within) for node in nodes}
     return {
         node: answer.damage or (f"node {node}: {answer.reason}",)
@@ -62,7 +62,7 @@ def summed_blocks(
     stripe, start, stop = request.within.stripe, request.within.start, request.within.stop
     addresses = {one.node: one.address for one in request.inputs if one.node != record.holder}
     holders = group.holders(stripe)
-    with Transfer(network, addresses.__getitem__, urgent=True).lane() as source_of:
+    with Connections(network, addresses.__getitem__, urgent=True).lane() as source_of:
         sources = {node: source_of(node) for node in addresses}  # connect before the link fills
         terms = []
         for one in request.inputs:

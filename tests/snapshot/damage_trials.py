@@ -28,7 +28,7 @@ from ftrain.comms.protocol.messages import Rebuild, RoundId, Share, VersionId
 from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.chunks import ChunkServer, Request
 from ftrain.snapshot.memory import map_fd
-from ftrain.snapshot.network import Network, Transfer
+from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.layout import ImageRow, NodeRow, ParityRecord
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.parity.slots import ParitySlots
@@ -291,10 +291,10 @@ class Trial:
     def rebuild(self, lost: int, room: dict[int, memoryview], timeout_s=0.0) -> Reconstruction:
         """As a spare does."""
         network = Network(Identity("run", "smp", 99, 100), SECRET)
-        transfer = Transfer(network, lambda node: self.nodes[node].listening.address)
+        connections = Connections(network, lambda node: self.nodes[node].listening.address)
         try:
             order = Rebuild(ROUND, lost, 99)
-            found = Reconstruction(order, VERSION, transfer, [*self.nodes], timeout_s)
+            found = Reconstruction(order, VERSION, connections, [*self.nodes], timeout_s)
             found.fill(room, lanes=1)
             return found
         finally:
