@@ -2,11 +2,11 @@
 
 ::
 
-    python benchmarks/data_path.py [--mb 1000] [--rounds 5] [--stages ranks 8+1 8+2 2+1]
+    python benchmarks/data_path.py [--mb 4000] [--rounds 3] [--stages ranks 8+1 8+2 2+1]
 
 Real snapshot managers and ranks' code, with the lanes that they have on a host with 64 cores and
 eight ranks. The figures are bytes and CPU time, so they can be measured with fewer cores.
-Needs ``cc``, ``ss`` and 17 times a node's state in memory.
+Needs ``cc``, ``ss``, five times a node's state in memory, and eight times on disk.
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ from data_path_nodes import (
     SECRET,
     VERSION,
     Node,
-    capture_all,
+    SharedData,
     engine_of,
     set_group,
     state_of,
 )
 from data_path_probe import CORES, Cost, build, measured, probed
 
+from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.storage.files import LocalFile, page_buffer
@@ -122,8 +123,8 @@ class Stages:
 
 def rank_stages(stages: Stages) -> None:
     """One rank with a node's whole state, and the threads that each of eight ranks gets."""
-    tensors, expected = state_of(0, stages.nbytes), state_of(0, stages.nbytes)
-    cores = Cores()
+    tensors, cores = state_of(0, stages.nbytes), Cores()
+    expected = [digest_of(one.tensor.numpy()) for one in tensors]
 
     def restore(
         name: str, *images: Source, nodes: Sequence[Node] = (), more: Callable[[], Found] = tuple
@@ -132,9 +133,9 @@ def rank_stages(stages: Stages) -> None:
             one.tensor.zero_()
         with stages.measure(name, nodes, RANKS):
             Restoration(images, more, readers=file_readers(RANKS)).fill(tensors)
-        assert all(torch.equal(a.tensor, b.tensor) for a, b in zip(tensors, expected, strict=True))
+        assert [digest_of(one.tensor.numpy()) for one in tensors] == expected
 
-    with closing(Node(stages.folder, 0, slots=2)) as node, ExitStack() as stack:
+    with closing(Node(stages.folder, 0)) as node, ExitStack() as stack:
         set_group([node], 1, local_world=1)
         client = stack.enter_context(closing(node.client(0, 1, 1)))
         engine = stack.enter_context(closing(engine_of(client, 0, 0, 1)))
@@ -193,22 +194,22 @@ def _scrub(stages: Stages, image: ImageReader, cores: Cores) -> None:
 
 def group_stages(stages: Stages, size: int, parity: int) -> None:
     """Parity, then the loss of as many nodes as it covers."""
-    epochs, group = count(1), f"{parity} of {size}"
+    epochs, group = count(2), f"{parity} of {size}"
     with ExitStack() as stack:
-        nodes = [stack.enter_context(closing(Node(stages.folder, n))) for n in range(size)]
-        set_group(nodes, next(epochs), parity=parity)
-        capture_all(nodes, stages.nbytes)
-        kept = _protected(nodes)
-        for number in range(len(stages.rounds) + 1):  # the first one allocates the second slot
+        data = stack.enter_context(closing(SharedData(stages.nbytes // RANKS)))
+        nodes = [
+            stack.enter_context(closing(data.node(stages.folder, n, size))) for n in range(size)
+        ]
+        for number in range(len(stages.rounds) + 1):  # the first one allocates the slot
             with stages.measure(f"Parity, {group}", nodes) if number else ExitStack():
-                set_group(nodes, next(epochs), parity=parity, kept=kept)
+                set_group(nodes, next(epochs), parity=parity, kept=RoundId(0, 0))  # frees the slot
                 kept = _protected(nodes)
         for _ in stages.rounds if size == 2 else ():
             _write(stages, "Write a checkpoint", [(nodes[0], Flush(VERSION, 1))])
         survivors = nodes[parity:]
         for node in nodes[:parity]:
             node.close()
-        for _ in stages.rounds if parity == 1 else ():
+        if parity == 1:  # once: it writes all nodes' state
             _write(stages, f"Save without {group}", _handover(survivors, size))
         for _ in stages.rounds:
             with ExitStack() as inner:
@@ -285,8 +286,8 @@ def main() -> None:
     """Measure, print, write."""
     every = ["ranks", "8+1", "8+2", "2+1"]
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
-    parser.add_argument("--mb", type=int, default=1000, help="of each node's state")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--mb", type=int, default=4000, help="of each node's state")
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--stages", nargs="+", choices=every, default=every, help="nodes+lost")
     parser.add_argument("--no-results", action="store_true")
     options = parser.parse_args()

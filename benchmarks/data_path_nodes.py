@@ -6,21 +6,34 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
+from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.capture.engine import CaptureEngine
-from ftrain.checkpoint.formats.header import ImageIdentity
+from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES, write_label
+from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
+from ftrain.checkpoint.formats.image import ImageWriter
+from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms import local
 from ftrain.comms.protocol.messages import Notice, Rebuild, Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.snapshot.client import SnapshotClient
-from ftrain.snapshot.protocol.messages import FlushRefused, ManagerStarted, Peer, SetGroup, Setup
+from ftrain.snapshot.memory import Region
+from ftrain.snapshot.protocol.messages import (
+    FlushRefused,
+    ManagerStarted,
+    Peer,
+    SetGroup,
+    Setup,
+    Taken,
+)
 
 RANKS = 8  # of a node
 RUN_ID, SECRET = "bench", "00" * 32
@@ -32,7 +45,8 @@ _WAIT_S = 300.0
 class Node:
     """A snapshot manager."""
 
-    def __init__(self, folder: Path, node: int, slots: int = 1) -> None:
+    def __init__(self, folder: Path, node: int, taken: dict[Taken, int] | None = None) -> None:
+        taken = taken or {}
         self.node = node
         self.socket_path = local.abstract_name(f"smp{node}")
         self.link, theirs = local.pair()
@@ -50,11 +64,13 @@ class Node:
                 socket_path=self.socket_path,
                 bind="127.0.0.1",
                 host="127.0.0.1",
-                slots=slots,
+                slots=2,
                 memory_share_max=0.9,
                 bytes_per_s_max=0.0,
                 checkpoint_dir=str(folder / "checkpoints"),
-            )
+                taken=tuple(taken),
+            ),
+            list(taken.values()),
         )
         self.address = self.expect(ManagerStarted).address
 
@@ -119,14 +135,38 @@ def engine_of(client: SnapshotClient, node: int, rank: int, world_size: int) -> 
     )
 
 
-def capture_all(nodes: Sequence[Node], nbytes: int) -> None:
-    """Give each node a snapshot of ``nbytes``."""
-    world_size = RANKS * len(nodes)
-    for rank in range(world_size):
-        node = nodes[rank // RANKS]
-        with (
-            closing(node.client(rank, world_size, 1)) as client,
-            closing(engine_of(client, node.node, rank, world_size)) as engine,
-        ):
-            engine.start(VERSION, state_of(rank, nbytes // RANKS), b"", wait_s=_WAIT_S)
-            engine.drain(_WAIT_S)
+class SharedData:
+    """Random tensor data that all ranks' snapshots map as their frozen block, so that a group of
+    large nodes fits in memory. It is much larger than the CPU's caches."""
+
+    def __init__(self, nbytes: int) -> None:
+        self._nbytes, size = nbytes - nbytes % PAGE_BYTES, SnapshotConfig().chunk_bytes
+        self._block = Region.create("shared", LABEL_BYTES + self._nbytes)
+        data = self._block.view[LABEL_BYTES:]
+        np.random.default_rng(0).random(out=np.frombuffer(data))
+        self._digests = b"".join(
+            digest_of(data[at : at + size]) for at in range(0, len(data), size)
+        )
+        write_label(self._block.view, self._digests)
+
+    def node(self, folder: Path, node: int, nodes: int) -> Node:
+        """A manager that holds a snapshot of each of its ranks."""
+        taken, size = {}, self._nbytes
+        with ExitStack() as stack:
+            for rank in range(node * RANKS, (node + 1) * RANKS):
+                whole, share = Placement.whole((size,)), Share(str(rank), node, 0, 1)
+                segment = Segment(f"model/{rank}", "uint8", (size,), share.key, 0, size, whole)
+                plan = ImagePlan((segment,), (share,), 0, SnapshotConfig().chunk_bytes)
+                slot = stack.enter_context(closing(Region.create("slot", plan.total_bytes - size)))
+                who = ImageIdentity(RUN_ID, "", VERSION, rank, nodes * RANKS, node, 1)
+                writer = ImageWriter(slot.view, plan, who, block_bytes=size)
+                writer.begin(b"")
+                writer.expect_block(self._digests)
+                writer.finish_block()
+                writer.seal()
+                taken |= {Taken(rank, -1): self._block.fd, Taken(rank, 0): slot.fd}
+            return Node(folder, node, taken)
+
+    def close(self) -> None:
+        """Free the memory."""
+        self._block.close()

@@ -1,6 +1,7 @@
 """Samples a process's CPU time by thread and under the GIL, and shows it a host with 64 cores.
 
-The kernel sends SIGPROF to the thread that is running, so a wait for a core does not count.
+Each thread gets SIGPROF by its own CPU clock, so a wait for a core does not count. Each
+sample stands for that thread's CPU time since its last one.
 ``python data_path_probe.py FOLDER --fd N`` runs a snapshot manager that way.
 """
 
@@ -12,6 +13,7 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import time
 from array import array
 from collections import Counter
@@ -21,26 +23,42 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ftrain.snapshot import lanes, manager
+from ftrain.snapshot.parity.frozen_digests import FrozenDigests
 
 CORES = 64
 TRAINING_CORES = 16  # that ranks and data loaders keep busy
-_COUNTERS = 1 << 16  # the first is the GIL's, the others are threads'
+_COUNTERS = 1 << 16  # nanoseconds; the first is the GIL's, the others are threads'
 _SOURCE = f"""
 #define _GNU_SOURCE
 #include <signal.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
+#include <time.h>
 #include <unistd.h>
 int PyGILState_Check(void);
-static unsigned *counts;
+static long *counts;
+static __thread long last __attribute__((tls_model("initial-exec")));
 static void sample(int number) {{
-    __sync_fetch_and_add(counts, PyGILState_Check());
-    counts[1 + syscall(SYS_gettid) % {_COUNTERS - 1}]++;
+    struct timespec now;
+    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now);
+    long *own = counts + 1 + syscall(SYS_gettid) % {_COUNTERS - 1};
+    long passed = now.tv_sec * 1000000000 + now.tv_nsec - last;
+    last += passed;
+    *own += passed;
+    __sync_fetch_and_add(counts, passed * PyGILState_Check());
 }}
 void start(int fd) {{
     struct sigaction action = {{.sa_handler = sample, .sa_flags = SA_RESTART}};
-    counts = mmap(0, 4 * {_COUNTERS}, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    counts = mmap(0, 8 * {_COUNTERS}, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     sigaction(SIGPROF, &action, 0);
+}}
+void sample_thread(void) {{
+    struct sigevent event = {{.sigev_notify = SIGEV_THREAD_ID, .sigev_signo = SIGPROF}};
+    struct itimerspec every_tick = {{{{0, 1000}}, {{0, 1000}}}};
+    timer_t timer;
+    event._sigev_un._tid = syscall(SYS_gettid);
+    timer_create(CLOCK_THREAD_CPUTIME_ID, &event, &timer);
+    timer_settime(timer, 0, &every_tick, 0);
 }}
 """
 
@@ -57,7 +75,7 @@ class Cost:
 
 def build(folder: Path) -> None:
     """Compile the signal handler."""
-    command = ["cc", "-shared", "-fPIC", "-O", "-xc", "-", "-o", str(folder / "probe.so")]
+    command = ["cc", "-shared", "-fPIC", "-O", "-xc", "-", "-lrt", "-o", str(folder / "probe.so")]
     subprocess.run(command, input=_SOURCE, text=True, check=True)
 
 
@@ -68,13 +86,15 @@ def probed(folder: Path) -> Iterator[None]:
     lanes.usable_cores = lambda: CORES
     lanes._others_busy_s = lambda: TRAINING_CORES * time.monotonic()
     with (folder / f"{os.getpid()}.samples").open("w+b") as file:
-        file.truncate(4 * _COUNTERS)
-        ctypes.CDLL(str(folder / "probe.so")).start(file.fileno())
-    signal.setitimer(signal.ITIMER_PROF, 0.001, 0.001)
+        file.truncate(8 * _COUNTERS)
+        (probe := ctypes.CDLL(str(folder / "probe.so"))).start(file.fileno())
+    run = threading.Thread.run
+    threading.Thread.run = lambda thread: (probe.sample_thread(), run(thread))
+    probe.sample_thread()
     try:
         yield
     finally:
-        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, signal.SIG_IGN)
         os.sched_getaffinity = affinity
 
 
@@ -96,7 +116,7 @@ def measured(folder: Path, pids: Sequence[int]) -> Iterator[list[Cost]]:
 
 def _samples(folder: Path, pid: int) -> tuple[float, array[int]]:
     cpu_s = time.clock_gettime(~pid << 3 | 2)  # the process's CPU clock
-    return cpu_s, array("I", (folder / f"{pid}.samples").read_bytes())
+    return cpu_s, array("q", (folder / f"{pid}.samples").read_bytes())
 
 
 _WAYS = "bytes_acked", "bytes_received"
@@ -117,6 +137,11 @@ def _traffic() -> Counter[tuple[int, str, str, str]]:
     )
 
 
+async def _nothing_frozen(*_: object) -> bytes:
+    return b""
+
+
 if __name__ == "__main__":
+    FrozenDigests.of_chunk = _nothing_frozen  # the shared block stands for state that changes
     with probed(Path(sys.argv[1])):
         manager.main(sys.argv[2:])

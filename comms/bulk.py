@@ -59,10 +59,14 @@ def round_trip_s(sock: socket.socket) -> float | None:
 
 
 def send_frames(
-    sock: socket.socket, sender: FrameSender, views: Iterable[memoryview], urgent: bool = False
+    sock: socket.socket,
+    sender: FrameSender | None,
+    views: Iterable[memoryview],
+    urgent: bool = False,
 ) -> None:
     """Send everything in ``views``, one behind the other; the socket may be non-blocking.
 
+    Without a ``sender`` the bytes have no frames, and nothing checks them.
     Unless ``urgent``, the packets are marked so that a network may let training's go first.
     Raises OSError, TimeoutError among them when the peer takes nothing for too long.
     """
@@ -72,9 +76,12 @@ def send_frames(
             sock.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, 0 if urgent else _LOWER_EFFORT)
     timeout_s = sock.gettimeout()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval(STALLED_S))
-    sock.setblocking(True)  # the kernel waits, so a frame takes the GIL once
+    sock.setblocking(True)  # the kernel waits, so a buffer takes the GIL once
     try:
         for view in views:
+            if sender is None:
+                _send(sock, [view])
+                continue
             for start in range(0, view.nbytes, DATA_BYTES_MAX):
                 chunk = view[start : start + DATA_BYTES_MAX]
                 _send(sock, [memoryview(sender.data(chunk)), chunk])

@@ -180,12 +180,18 @@ class Channel:
             raise
 
     async def send_data_by(
-        self, pool: Executor, views: Iterable[memoryview], urgent: bool = False
+        self,
+        pool: Executor,
+        views: Iterable[memoryview],
+        urgent: bool = False,
+        *,
+        raw: bool = False,
     ) -> None:
         """The same for several buffers, by a thread of ``pool``: with its priority, and the loop
         has nothing to do with it.  Messages that are sent meanwhile follow behind.
 
-        That thread draws from ``views``.  ``urgent``: see :func:`send_frames`.
+        That thread draws from ``views``.  ``urgent``: see :func:`send_frames`.  ``raw``: without
+        frames, for :meth:`BlockingChannel.receive_raw`.
         """
         async with self._data_lock:
             await self._wait_sent(self._position())
@@ -193,7 +199,7 @@ class Channel:
             try:
                 with self._socket.dup() as sock:  # this one may be closed under the thread
                     work = self._loop.run_in_executor(
-                        pool, send_frames, sock, self._sender, views, urgent
+                        pool, send_frames, sock, None if raw else self._sender, views, urgent
                     )
                     await self._wait_for_thread(work)
             except OSError as error:

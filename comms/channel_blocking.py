@@ -86,6 +86,19 @@ class BlockingChannel:
                 self._backlog.append(self._decode(frame))
         self._receiver.expect_data(None)
 
+    def receive_raw(self, buffer: memoryview) -> None:
+        """Fill ``buffer`` with bytes that a message has announced. The caller has to verify them.
+
+        This takes the GIL once for any size, and frames take it three times for each.
+        """
+        try:
+            while buffer:
+                if not (count := self._socket.recv_into(buffer, 0, socket.MSG_WAITALL)):
+                    raise ConnectionResetError(0, "it closed the connection")
+                buffer = buffer[count:]
+        except OSError as error:
+            self._lose(error)
+
     def settimeout(self, timeout_s: float) -> None:
         """How long a call may wait without anything moving."""
         self._timeout_s = timeout_s

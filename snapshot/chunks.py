@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+
+import xxhash
 
 from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.header import PAGE_BYTES, sealed_header
@@ -50,6 +52,7 @@ from ftrain.snapshot.protocol.messages import (
 )
 from ftrain.snapshot.store import Image, Place, SlotStore, places_of
 
+_HASH_BYTES = 8 << 20  # sent while they are in the cache
 _SENDERS = 1 << 14  # in effect no limit: a request that waits for a thread may hold up another
 
 _DataRequest = ChunkRequest | DigestRequest | RowRequest | SumRequest
@@ -163,13 +166,12 @@ class ChunkServer:
                 await channel.send(ChunkAnswer(str(error)))
                 return
             await channel.send(ChunkAnswer())
-            failures: list[FtrainError] = []
             urgent = not isinstance(request, ChunkRequest) or request.urgent
-            with closing(_until_failure(blocks, failures)) as views:
-                await channel.send_data_by(self._pool, views, urgent)
-        if failures:
-            await channel.send(ChunkAnswer(f"node {self._node} can't decode: {failures[0]}"))
-            await channel.finish()
+            views = blocks if urgent else _with_digest(blocks)
+            try:
+                await channel.send_data_by(self._pool, views, urgent, raw=True)
+            except FtrainError:  # also of an input to a sum: whoever asked finds out which
+                channel.close()
 
     def _blocks(self, request: _DataRequest, pins: ExitStack) -> Iterable[memoryview]:
         if isinstance(request, DigestRequest):
@@ -188,7 +190,7 @@ class ChunkServer:
             images = pins.enter_context(self.pinned(request.version))
             bundle = Bundle({image.rank: image.view for image in images}, request.chunk_bytes)
             chunk = request.chunk
-        return _by_block(bundle, chunk, request.start, request.nbytes, request.block_bytes)
+        return list(bundle.pieces(chunk, request.start, request.nbytes))
 
     def _sum(self, request: SumRequest, pins: ExitStack) -> Iterable[memoryview]:
         record, within = self._slots.reader(request.round).record, request.within
@@ -204,9 +206,9 @@ class ChunkServer:
             raise StateError(f"{within} of nodes {sorted(factors)} can't be added up")
         bundle, chunk = pins.enter_context(self.part(record, within.stripe))
         if factors == {self._node: 1} and within.stop <= bundle.present(chunk):  # a mirror
-            return _by_block(bundle, chunk, within.start, within.stop, request.block_bytes)
+            return list(bundle.pieces(chunk, within.start, within.stop))
         own = BundleChunk(bundle, chunk, within.start)
-        return summed_blocks(self.network, record, request, own)
+        return pins.enter_context(closing(summed_blocks(self.network, record, request, own)))
 
     @contextmanager
     def part(self, record: ParityRecord, stripe: int) -> Iterator[tuple[Bundle, int]]:
@@ -265,23 +267,13 @@ class ChunkServer:
         return self._store.view(*image.place)
 
 
-def _by_block(bundle: Bundle, chunk: int, start: int, stop: int, size: int) -> list[memoryview]:
-    """Bytes of a chunk, so that no frame goes beyond a block that is read at once; StateError."""
-    size = size or BLOCK_BYTES
-    if not 0 <= start <= stop <= bundle.present(chunk) or size < PAGE_BYTES:
-        raise StateError(f"chunk {chunk} has {bundle.present(chunk)} bytes, not {stop}")
-    starts = range(start, stop, size)
-    return [piece for at in starts for piece in bundle.pieces(chunk, at, min(at + size, stop))]
-
-
-def _until_failure(
-    blocks: Iterable[memoryview], failures: list[FtrainError]
-) -> Generator[memoryview, None, None]:
-    """Keeps an input's error apart from those of the connection that the blocks are sent on."""
-    try:
-        yield from blocks
-    except FtrainError as error:
-        failures.append(error)
+def _with_digest(pieces: Iterable[memoryview]) -> Iterator[memoryview]:
+    digest = xxhash.xxh3_128()
+    for piece in pieces:
+        for start in range(0, len(piece), _HASH_BYTES):
+            digest.update(block := piece[start : start + _HASH_BYTES])
+            yield block
+    yield memoryview(digest.digest())
 
 
 __getattr__ = moved_names(__name__)

@@ -29,6 +29,7 @@ _MIB = 1 << 20
 _PAGE_BYTES = mmap.PAGESIZE
 _BLOCK_BYTES = 512  # unit of st_blocks
 _ALLOCATION_BYTES = 256 * _MIB  # between two reports of progress
+_libc = ctypes.CDLL(None)
 
 
 class Region:
@@ -156,8 +157,7 @@ def populate(view: memoryview) -> None:
     if view.nbytes:
         anchor = ctypes.c_char.from_buffer(view)
         size = -(-view.nbytes // _PAGE_BYTES) * _PAGE_BYTES
-        libc = ctypes.CDLL(None, use_errno=True)
-        libc.madvise(
+        _libc.madvise(
             ctypes.c_void_p(ctypes.addressof(anchor)), ctypes.c_size_t(size), _MADV_POPULATE_WRITE
         )
 

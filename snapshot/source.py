@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TypeVar
 
+import xxhash
+
+from ftrain.checkpoint.formats.digest import DIGEST_BYTES
 from ftrain.comms.channel import Identity, connect_blocking
 from ftrain.comms.channel_blocking import BlockingChannel
-from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError, StateError
+from ftrain.comms.errors import (
+    CorruptionError,
+    FtrainError,
+    PeerLostError,
+    RemoteProtocolError,
+    StateError,
+)
 from ftrain.comms.protocol.messages import RoundId, VersionId
 from ftrain.snapshot.parity.layout import ImageRow, NodeRow
 from ftrain.snapshot.protocol.messages import (
@@ -43,7 +51,7 @@ class Source:
     the other manager says that it is working on an answer.
     """
 
-    urgent = False  # chunks are sent with normal priority
+    urgent = False  # see ChunkRequest
 
     def __init__(
         self,
@@ -121,29 +129,17 @@ class Source:
         return answer.digests
 
     def chunk(
-        self,
-        version: VersionId,
-        chunk: int,
-        chunk_bytes: int,
-        nbytes: int,
-        start: int = 0,
-        block_bytes: int = 0,
+        self, version: VersionId, chunk: int, chunk_bytes: int, nbytes: int, start: int = 0
     ) -> RemoteChunk:
         """The first bytes of a chunk of images, without those before ``start``."""
-        request = ChunkRequest(version, chunk, chunk_bytes, nbytes, start, block_bytes, self.urgent)
+        request = ChunkRequest(version, chunk, chunk_bytes, nbytes, start, self.urgent)
         return self._open(request, nbytes, start)
 
     def row(
-        self,
-        round_: RoundId,
-        stripe: int,
-        row: int,
-        nbytes: int,
-        start: int = 0,
-        block_bytes: int = 0,
+        self, round_: RoundId, stripe: int, row: int, nbytes: int, start: int = 0
     ) -> RemoteChunk:
         """The same of a chunk of parity."""
-        request = RowRequest(round_, stripe, row, nbytes, start, block_bytes)
+        request = RowRequest(round_, stripe, row, nbytes, start)
         return self._open(request, nbytes, start)
 
     def sum(
@@ -160,7 +156,8 @@ class Source:
     def _open(self, request: object, nbytes: int, start: int = 0) -> RemoteChunk:
         """The answer is read with the first bytes, so requests to several nodes overlap."""
         channel = self._send(request)
-        self._chunk = RemoteChunk(channel, nbytes, start, self._accept)
+        checked = isinstance(request, ChunkRequest) and not request.urgent
+        self._chunk = RemoteChunk(channel, nbytes, start, self._accept, checked)
         return self._chunk
 
     def _accept(self) -> None:
@@ -196,7 +193,10 @@ class Source:
 
 
 class RemoteChunk:
-    """A chunk that another node sends, from ``start`` on; ``accept`` reads what precedes it."""
+    """A chunk that another node sends, from ``start`` on; ``accept`` reads what precedes it.
+
+    ``checked``: a digest follows, which the last read compares with all of it.
+    """
 
     def __init__(
         self,
@@ -204,7 +204,9 @@ class RemoteChunk:
         nbytes: int,
         start: int = 0,
         accept: Callable[[], None] | None = None,
+        checked: bool = False,
     ) -> None:
+        self._hash = xxhash.xxh3_128() if checked else None
         self.nbytes = nbytes
         self._channel = channel
         self._at = start
@@ -220,11 +222,11 @@ class RemoteChunk:
         if self._accept is not None:
             self._accept()
             self._accept = None
-        try:
-            self._channel.receive_into(buffer)
-        except PeerLostError as error:
-            with suppress(PeerLostError):  # a node that breaks off a sum says why
-                if isinstance(last := self._channel.receive(), ChunkAnswer):
-                    error.args = (last.reason,)
-            raise
+        self._channel.receive_raw(buffer)
+        if self._hash is not None:
+            self._hash.update(buffer)
+            if self._at + len(buffer) == self.nbytes:
+                self._channel.receive_raw(digest := memoryview(bytearray(DIGEST_BYTES)))
+                if digest != self._hash.digest():
+                    raise CorruptionError(f"data from {self._channel.peer} was damaged on its way")
         self._at += len(buffer)

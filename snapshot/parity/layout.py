@@ -29,7 +29,7 @@ from ftrain.snapshot.protocol.placement import ParityGroup
 FORMAT: Final = 2
 MAGIC = b"FTPARTY\x01"
 CODE: Final = "reed-solomon-gf256-0x11d"
-BLOCK_BYTES = DATA_BYTES_MAX  # encoded, hashed and repaired at once, and one frame when it is sent
+BLOCK_BYTES = DATA_BYTES_MAX  # encoded, hashed and repaired at once
 RECORD_BYTES_MAX = 64 * 1024 * 1024
 _PREFIX = struct.Struct("<8sQ16s")
 

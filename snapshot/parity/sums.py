@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
+from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.messages import RoundId
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.network import Connections, Network
@@ -32,8 +33,12 @@ def fetch_sum(
     size = min(max(size + -size % PAGE_BYTES, _BLOCK_BYTES_MIN), BLOCK_BYTES)
     with connections.lane() as source_of:
         chunk = source_of(node).sum(RoundId(record.epoch, record.round), within, inputs, size)
-        for start in range(0, len(target), size):
-            chunk.read_into(block := target[start : start + size])
+        for start in range(0, len(target), 2 * size):
+            try:
+                chunk.read_into(block := target[start : start + 2 * size])
+            except PeerLostError as error:
+                nodes = ", ".join(str(part.node) for part in parts)
+                raise PeerLostError(f"{error}, while it decoded from nodes {nodes}") from None
             on_block(len(block))
 
 
@@ -53,7 +58,7 @@ def damaged_inputs(
 
 def summed_blocks(
     network: Network, record: ParityRecord, request: SumRequest, own: Chunk
-) -> Iterator[memoryview]:
+) -> Generator[memoryview, None, None]:
     """The other end of :func:`fetch_sum`. Each block is valid until the next one is drawn.
 
     ``own`` is this node's part, from the start of the range on.
@@ -69,14 +74,14 @@ def summed_blocks(
             chunk = own
             if one.node in sources and one.node in holders:
                 row = holders.index(one.node)
-                chunk = sources[one.node].row(request.round, stripe, row, stop, start, size)
+                chunk = sources[one.node].row(request.round, stripe, row, stop, start)
             elif one.node in sources:
                 number = group.stripes_of(one.node).index(stripe)
                 end = min(stop, record.of(one.node).nbytes - number * record.chunk_bytes)
                 if end <= start:
                     continue  # zeros
                 chunk = sources[one.node].chunk(
-                    record.version, number, record.chunk_bytes, end, start, size
+                    record.version, number, record.chunk_bytes, end, start
                 )
             terms.append(Term(one.factor, chunk))
         summer = Summer(engine().engine)

@@ -587,7 +587,8 @@ class BundleAnswer:
 class ChunkRequest:
     """Send me the bytes from ``start`` to ``nbytes`` of a chunk of your images of ``version``.
 
-    Answered by :class:`ChunkAnswer`, which data frames follow unless it has a reason.
+    Answered by :class:`ChunkAnswer`, which the bytes follow without frames, unless it has a reason.
+    Unless they are urgent, they have low priority and their digest follows them.
     """
 
     version: VersionId
@@ -595,8 +596,7 @@ class ChunkRequest:
     chunk_bytes: int
     nbytes: int
     start: int = 0
-    block_bytes: int = 0  # that are read at once, so no frame crosses one; 0: the largest
-    urgent: bool = False  # send with normal priority
+    urgent: bool = False  # for a restore, which verifies its result
 
 
 @dataclass(frozen=True, slots=True)
@@ -618,14 +618,13 @@ class FrozenAnswer:
 
 @dataclass(frozen=True, slots=True)
 class RowRequest:
-    """The same as :class:`ChunkRequest`, of a chunk of parity."""
+    """The same as an urgent :class:`ChunkRequest`, of a chunk of parity."""
 
     round: RoundId
     stripe: int
     row: int
     nbytes: int
     start: int = 0
-    block_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -650,14 +649,13 @@ class SumInput:
 class SumRequest:
     """Fetch the other inputs, add your own, and send me the sum.
 
-    Answered like :class:`ChunkRequest`. If an input fails, a second :class:`ChunkAnswer` says why,
-    and the connection ends.
+    Answered like :class:`RowRequest`. If an input fails, the connection ends.
     """
 
     round: RoundId
     within: StripeRange
     inputs: tuple[SumInput, ...]
-    block_bytes: int
+    block_bytes: int  # that are added up and sent at once
 
 
 @dataclass(frozen=True, slots=True)
@@ -674,7 +672,7 @@ class InterfacesAnswer:
 
 @dataclass(frozen=True, slots=True)
 class DigestRequest:
-    """Send me this chunk of any image of ``version``. Answered like :class:`ChunkRequest`."""
+    """Send me this chunk of any image of ``version``. Answered like :class:`RowRequest`."""
 
     version: VersionId
     chunk: ChunkId

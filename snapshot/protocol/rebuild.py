@@ -73,7 +73,7 @@ class RebuildSchedule:
         chunk_bytes: how much of a node is in one stripe.
         inputs: the parts of a stripe that decoding needs.
         holders: for each chunk of the lost node, the nodes that have their part of its stripe.
-        lanes: how many tasks the host can run at once; :attr:`lanes` may be more.
+        lanes: how many tasks the host can run at once; :attr:`lanes` is how many it should.
     """
 
     def __init__(
@@ -91,6 +91,7 @@ class RebuildSchedule:
         self._inputs = inputs
         self._holders = holders
         self._survivors = max(1, *map(len, holders))
+        lanes = min(lanes, 2 * self.unverified_bytes // RANGE_BYTES_MAX)  # each costs connections
         self.lanes = max(lanes, _LANES_PER_SURVIVOR * self._survivors)
         self._queues: dict[int, deque[Decode]] = defaultdict(deque)  # by the node that decodes
         self._running: Counter[int] = Counter()

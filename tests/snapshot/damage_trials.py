@@ -95,7 +95,7 @@ class Answers:
         """See Channel."""
         self.messages.append(message)
 
-    async def send_data_by(self, pool: object, views: Sequence[memoryview], urgent: bool) -> None:
+    async def send_data_by(self, pool: object, views: Sequence[memoryview], urgent, raw) -> None:
         """See Channel."""
         for view in views:
             self.data += view

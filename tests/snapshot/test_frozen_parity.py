@@ -15,7 +15,7 @@ from parity_samples import encoded, record_of_rows
 from test_parity_deaths import lose
 
 from ftrain.checkpoint.boxes import Placement
-from ftrain.checkpoint.formats.digest import digest_of
+from ftrain.checkpoint.formats.digest import DIGEST_BYTES, digest_of
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES, write_label
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
@@ -122,7 +122,7 @@ class Node(Source):
 
     def _open(self, request, nbytes, start=0):
         assert not self._ask(request, None).reason
-        self.sent_bytes += len(self.answers.data)
+        self.sent_bytes += len(self.answers.data) - DIGEST_BYTES  # which follows each range
         return RowChunk(memoryview(self.answers.data))
 
     def close(self):
