@@ -214,7 +214,7 @@ def group_stages(stages: Stages, size: int, parity: int) -> None:
         for _ in stages.rounds:
             with ExitStack() as inner:
                 spares = [
-                    inner.enter_context(closing(Node(stages.folder, size + n)))
+                    inner.enter_context(closing(data.spare(stages.folder, size + n, n)))
                     for n in range(parity)
                 ]
                 orders = [Rebuild(kept, lost, spare.node) for lost, spare in enumerate(spares)]

@@ -25,7 +25,7 @@ from ftrain.comms import local
 from ftrain.comms.protocol.messages import Notice, Rebuild, Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
 from ftrain.snapshot.client import SnapshotClient
-from ftrain.snapshot.memory import Region
+from ftrain.snapshot.memory import Region, populate
 from ftrain.snapshot.protocol.messages import (
     FlushRefused,
     ManagerStarted,
@@ -165,6 +165,16 @@ class SharedData:
                 writer.finish_block()
                 writer.seal()
                 taken |= {Taken(rank, -1): self._block.fd, Taken(rank, 0): slot.fd}
+            return Node(folder, node, taken)
+
+    def spare(self, folder: Path, node: int, lost: int) -> Node:
+        """A manager whose slots are allocated and cleared, like those of an idle spare."""
+        taken = {}
+        with ExitStack() as stack:
+            for rank in range(lost * RANKS, (lost + 1) * RANKS):
+                slot = stack.enter_context(closing(Region.create("slot", self._nbytes + (1 << 20))))
+                populate(slot.view)
+                taken[Taken(rank, 0)] = slot.fd
             return Node(folder, node, taken)
 
     def close(self) -> None:

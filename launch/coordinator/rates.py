@@ -17,9 +17,7 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.formatting import age_text, size_text
 from ftrain.launch.common.parity_groups import guard_groups
-from ftrain.recovery.protocol.rates import RateMeter, planner_rates
-
-_SLOW_REBUILD_S = 120.0
+from ftrain.recovery.protocol.rates import SLOW_REBUILD_S, RateMeter, planner_rates
 
 
 class JobRates:
@@ -58,7 +56,7 @@ class JobRates:
     def _warn_if_slow(self, state_bytes: int) -> None:
         measured = self._meter.measured
         rate = planner_rates(measured).parity_bytes_per_s
-        if measured.warned or not rate or state_bytes / rate < _SLOW_REBUILD_S:
+        if measured.warned or not rate or state_bytes / rate < SLOW_REBUILD_S:
             return
         self._meter.measured = replace(measured, warned=True)
         used = self._config.snapshot.interfaces or "the interface of launch.host"

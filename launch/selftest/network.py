@@ -21,8 +21,9 @@ from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.formatting import age_text, size_text
 from ftrain.launch.selftest.hosts import Hosts
 from ftrain.launch.selftest.results import Host, Link
+from ftrain.recovery.protocol.rates import SLOW_REBUILD_S
 from ftrain.snapshot.lanes import LANES_MAX, Cores, Lanes
-from ftrain.snapshot.network import Interfaces, Network, Transfer
+from ftrain.snapshot.network import Connections, Interfaces, Network
 from ftrain.snapshot.parity.layout import BLOCK_BYTES
 from ftrain.snapshot.protocol.messages import ChunkAnswer, InterfacesAnswer, InterfacesRequest
 from ftrain.snapshot.protocol.rebuild import RANGE_BYTES_MAX
@@ -34,7 +35,6 @@ _REQUEST_BYTES_MIN = 32 << 10
 _REQUEST_BLOCKS_MIN = 4
 _REQUEST_SHORT_S = 0.25  # after a shorter request, the next one is larger
 _STATE_BYTES = 100e9
-_SLOW_REBUILD_S = 120.0
 
 
 class _Addresses(Struct, frozen=True):
@@ -59,12 +59,12 @@ def measure_network(own: Host, hosts: Hosts, setting: str) -> Host:
         peer = (hosts.node + 1) % len(ring)
         network = Network(identity, secret, interfaces.hosts, warnings.append)
         stack.callback(network.close)
-        transfer = Transfer(network, lambda node: ring[node].main, urgent=True)
+        connections = Connections(network, lambda node: ring[node].main, urgent=True)
         lanes = max(Cores().paused(), 2, len(interfaces.hosts))  # so every interface is tried
         buffers = [memoryview(bytearray(BLOCK_BYTES)) for _ in range(lanes)]
         sources, rate = [], None
         with _reported(peer, warnings):
-            sources = [stack.enter_context(transfer.lane())(peer) for _ in range(lanes)]
+            sources = [stack.enter_context(connections.lane())(peer) for _ in range(lanes)]
         hosts.combine(True, all, bool)  # all are connected
         with _reported(peer, warnings):
             rate = _fetch_rate(sources, buffers)
@@ -83,7 +83,7 @@ def slow_network_warnings(hosts: Sequence[Host]) -> tuple[str, ...]:
     """One warning if the slowest host would need minutes for a rebuild."""
     host = max(hosts, key=lambda one: one.link.rebuild_100gb_s if one.link else 0)
     link, rate = host.link, host.rates.network
-    if not (link and rate) or link.rebuild_100gb_s < _SLOW_REBUILD_S:
+    if not (link and rate) or link.rebuild_100gb_s < SLOW_REBUILD_S:
         return ()
     return (
         f"rebuilding a lost node may take {age_text(link.rebuild_100gb_s)} per 100 GB of its state:"
@@ -138,7 +138,7 @@ def _fetch_blocks(source: Source, buffer: memoryview) -> Iterator[int]:
     nbytes = _REQUEST_BYTES_MIN
     while True:
         asked_s, size = time.monotonic(), min(nbytes // _REQUEST_BLOCKS_MIN, BLOCK_BYTES)
-        chunk = source.chunk(VersionId(0, 0), 0, nbytes, nbytes, block_bytes=size)
+        chunk = source.chunk(VersionId(0, 0), 0, nbytes, nbytes)
         for _ in range(nbytes // size):
             chunk.read_into(buffer[:size])
             yield size
@@ -162,8 +162,8 @@ def _serving(
                 await channel.send(InterfacesAnswer(tuple(interfaces.addresses)))
             else:
                 await channel.send(ChunkAnswer())
-                blocks = [data[: request.block_bytes]] * (request.nbytes // request.block_bytes)
-                await channel.send_data_by(senders, blocks, request.urgent)
+                blocks = [data[: request.nbytes - at] for at in range(0, request.nbytes, len(data))]
+                await channel.send_data_by(senders, blocks, request.urgent, raw=True)
 
     async def serve() -> None:
         listeners = (listener, *interfaces.listeners)

@@ -11,6 +11,7 @@ from typing import Any
 from ftrain.comms.protocol.messages import MeasuredRates
 from ftrain.recovery.protocol.planner import Rates
 
+SLOW_REBUILD_S = 120.0  # from here on, the user is warned
 _BYTES_MIN = 16 << 20  # a smaller transfer measures latency
 _STATE_SHARE_MIN = 0.25  # so may a parity round that fetches less of a node's state, as with LoRA
 _SAMPLES = 32

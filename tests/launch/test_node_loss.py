@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from launching import INTERVAL
-from sharded_job import ShardedRun, recomputed
+from launching import INTERVAL, launched
+from sharded_job import SOURCE, ShardedRun, read_losses, recomputed
 
 JOB = {"steps": 18, "pause_s": 0.06, "checks": "exact"}
 BOUNDED = ("snapshot.parity_lag_max=1", "snapshot.parity_wait_share_max=1")  # on a busy machine too
@@ -61,6 +61,23 @@ def test_two_nodes_at_once_with_two_spares(tmp_path: Path, undisturbed: ShardedR
     incidents = run.events("incident")
     assert {incident["restore"]["level"] for incident in incidents} == {"parity"}
     assert max(recomputed(incidents)) <= INTERVAL
+
+
+@pytest.mark.end_to_end
+def test_survivors_divide_a_lost_nodes_ranks_when_the_job_stops(tmp_path):
+    plain = ShardedRun(tmp_path / "plain", nodes=6, steps=12, width=300, plain=True)
+    place, script = ("--local-nodes=3", "--nproc-per-node=2"), {"arguments": (12, 300, 0.06)}
+    outage = schedule("{kind:node,node:1,at_step:8,down_s:600}"), "launch.replace_timeout_s=1"
+    with launched(
+        tmp_path, SOURCE, *place, *outage, *BOUNDED, lapses=("final",), **script
+    ) as first:
+        assert first.wait() == 75
+    one, other = (event["data"]["nbytes"] for event in first.events("written"))
+    assert one == pytest.approx(other, rel=0.05)
+    with launched(tmp_path, SOURCE, *place, **script) as second:
+        assert second.wait() == 0
+    assert "resumes at step 6 " in second.shown
+    assert read_losses([tmp_path], 6, 12) == plain.losses()
 
 
 @pytest.mark.end_to_end

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import socket
+import struct
 import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from parity_samples import record_of_rows, write_parity
@@ -113,6 +115,7 @@ class Node:
     touched: bool = False  # something of it was damaged
     server: ChunkServer | None = None
     listening: Server | None = None
+    channels: list[Channel] = field(default_factory=list)
     before: Callable[[Request], None] = lambda request: None  # may raise, as if it had died
 
     def start(self) -> None:
@@ -130,6 +133,7 @@ class Node:
         self.listening = self.run(serve("127.0.0.1:0", identity, SECRET, self._answer))
 
     async def _answer(self, channel: Channel) -> None:
+        self.channels.append(channel)
         while True:
             self.before(request := await channel.receive())
             await self.server.serve(channel, request)
@@ -288,17 +292,30 @@ class Trial:
             node.start()
         return Counter(self._outcome(lost) for lost in self.lost)
 
-    def rebuild(self, lost: int, room: dict[int, memoryview], timeout_s=0.0) -> Reconstruction:
+    def rebuild(self, lost: int, room: dict[int, memoryview], ranks=()) -> Reconstruction:
         """As a spare does."""
         network = Network(Identity("run", "smp", 99, 100), SECRET)
         connections = Connections(network, lambda node: self.nodes[node].listening.address)
         try:
-            order = Rebuild(ROUND, lost, 99)
-            found = Reconstruction(order, VERSION, connections, [*self.nodes], timeout_s)
+            order = Rebuild(ROUND, lost, 99, ranks=ranks)
+            found = Reconstruction(order, VERSION, connections, [*self.nodes], timeout_s=0)
             found.fill(room, lanes=1)
+            self.traffic = self._traffic()
             return found
         finally:
             network.close()
+
+    def _traffic(self) -> Counter[tuple[int, int]]:
+        """The kernel's count of the bytes on open connections, by sender and receiver."""
+        counts = Counter()
+        for node in self.nodes.values():
+            for channel in node.channels:
+                with suppress(OSError):
+                    info = channel._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 216)
+                    received, sent, resent = struct.unpack("=128xQ64xQQ", info)
+                    counts[node.number, channel.peer.node] += sent - resent
+                    counts[channel.peer.node, node.number] += received
+        return counts
 
     def _outcome(self, lost: int) -> str:
         room = {

@@ -7,9 +7,10 @@ import time
 from pathlib import Path
 
 import pytest
-from manager_process import state
+from manager_process import Rank, state
 from parity_group import ParityNodes
 
+from ftrain.comms.errors import StateError
 from ftrain.comms.protocol.messages import RoundId, VersionId
 
 MB = 1_000_000
@@ -103,6 +104,34 @@ def test_all_managers_at_once(tmp_path: Path) -> None:
         world.group(**world.last)
         world.protect(2)
         require_rebuilt(world, 2, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.waits
+@pytest.mark.parametrize("parity", [1, 2])
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["dies", "stalls"])
+def test_a_survivor_that_fails_for_good_after_it_has_offered_its_part(tmp_path, parity, fault):
+    with ParityNodes(tmp_path, 4, parity=parity, sizes=[4 * MB] * 4) as world:
+        world.join()
+        world.protect(1)
+        newest = lose(world, 3)
+        world.managers[0].process.send_signal(signal.SIGSTOP)  # decoding waits for all answers
+        world.replace([3], [4], newest, VersionId(1, 1))
+        spare, survivor = world.managers[4], world.managers[1]
+        time.sleep(0.5)
+        survivor.process.send_signal(fault)
+        world.managers[0].process.send_signal(signal.SIGCONT)
+        try:
+            with Rank(spare, 3, epoch=2, world_size=4) as rank:
+                if parity == 2:
+                    assert rank.restored(1, epoch=1)[3] == state(3, 1, 4 * MB)
+                else:
+                    with pytest.raises(StateError, match="holds nothing"):
+                        rank.restored(1, epoch=1)
+                    spare.drain()
+                    assert any("of node 3 can't be rebuilt here" in n for n in spare.notices)
+        finally:
+            survivor.kill()
 
 
 def lose(world: ParityNodes, node: int) -> RoundId:
