@@ -17,7 +17,7 @@ from ftrain.launch.reporting.status import read_status, status_text
 
 STEPS, WIDTH, TIMEOUT_S, REBUILD_S = 12, 1400, 8, 14
 STATE_BYTES = 12 * (WIDTH + 42) * WIDTH // NODES
-PROGRESS = re.compile(r"rebuild.* of .*B/s.* left")
+PROGRESS = re.compile(r"rebuilt from parity; node 3: .* of .* MB at .*B/s, about .* left")
 SCRIPT = SOURCE.replace(
     "session = ftrain.Session(model=model, optimizer=optimizer, total_steps=steps)\n",
     f"""
@@ -139,11 +139,13 @@ def test_a_survivor_is_lost_in_the_middle(undisturbed, job):
 
 
 def test_a_survivor_holds_a_corrupt_byte(undisturbed, job):
+    files = {}
     for path in Path(f"/proc/{job.manager(1)}/fd").iterdir():
         with suppress(FileNotFoundError):
-            if "ftrain-parity" in os.readlink(path):
-                with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as slot:
-                    slot[STATE_BYTES // 4] ^= 1
+            files[os.readlink(path)] = path
+    for path in [path for name, path in files.items() if "ftrain-parity" in name]:
+        with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as slot:
+            slot[STATE_BYTES // 4] ^= 1
     job.lose_node(until=0.1)
     assert job.finish() == undisturbed
     assert "row 0 of parity on node 1" in job.first.shown
