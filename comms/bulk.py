@@ -12,7 +12,7 @@ from ftrain.comms.protocol.frames import DATA_BYTES_MAX, FrameSender
 
 _LOWER_EFFORT = 1 << 2  # RFC 8622, as a byte of the header
 STALLED_S = 10.0  # without the peer taking anything
-WINDOW_BYTES = 256 * 1024  # under way within one host
+WINDOW_BYTES = 256 * 1024  # under way within one host, and in the background on a short line
 _SHORT_S = 100e-6  # as many bytes in each of these are 2.6 GB/s
 _PLAIN = b"reno"  # built into every kernel, and allowed to everybody
 _MIN_RTT_AT = 148  # in Linux's struct tcp_info: u32, in microseconds
@@ -28,6 +28,12 @@ def limit_window(sock: socket.socket, option: int) -> None:
     if _is_short(sock) and _is_local(sock):
         sock.setsockopt(socket.SOL_SOCKET, option, WINDOW_BYTES)
     send_unpaced(sock)
+
+
+def limit_receiving(sock: socket.socket, nbytes: int, *, if_short: bool = False) -> None:
+    """Let the peer run only so far ahead of the reader, for as long as the connection lasts."""
+    if not if_short or _is_short(sock):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, nbytes)
 
 
 def _is_local(sock: socket.socket) -> bool:

@@ -15,7 +15,7 @@ import xxhash
 
 from ftrain.comms import wire
 from ftrain.comms.addresses import parse_address, tune
-from ftrain.comms.bulk import limit_window, timeval
+from ftrain.comms.bulk import limit_receiving, limit_window, timeval
 from ftrain.comms.errors import FtrainError, PeerLostError, ProtocolError, RemoteProtocolError
 from ftrain.comms.protocol.frames import (
     DATA_BYTES_MAX,
@@ -111,6 +111,10 @@ class BlockingChannel:
     def fileno(self) -> int:
         """The descriptor, for select; -1 once closed."""
         return self._socket.fileno()
+
+    def limit_receiving(self, nbytes: int, *, if_short: bool = False) -> None:
+        """See :func:`~ftrain.comms.bulk.limit_receiving`."""
+        limit_receiving(self._socket, nbytes, if_short=if_short)
 
     def readable(self) -> bool:
         """Whether something has arrived, or the connection has ended."""

@@ -19,9 +19,10 @@ from ftrain.comms.addresses import (
     is_loopback,
     listen_tcp,
 )
+from ftrain.comms.bulk import WINDOW_BYTES
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
-from ftrain.snapshot.source import Source
+from ftrain.snapshot.source import TIMEOUT_S, Source
 
 SourceOf = Callable[[int], Source]
 _CONNECT_S = 3.0  # over a named interface: whoever waits for this node must not time out first
@@ -32,6 +33,17 @@ class _Path(NamedTuple):
     manager: str  # the address by which the job knows it
     address: str
     local_host: str = ""
+
+
+class Buffer(NamedTuple):
+    """The receive buffer of a connection between hosts."""
+
+    nbytes: int = 0  # 0: the kernel fits it to the link
+    if_short: bool = False  # only on a link with a short round trip
+
+
+_AUTOMATIC = Buffer()
+_BESIDE_TRAINING = Buffer(WINDOW_BYTES, if_short=True)  # more would queue up before its packets
 
 
 class Interfaces:
@@ -79,7 +91,7 @@ class Network:
         self._hosts = hosts
         self._on_trouble = on_trouble
         self._lock = threading.Lock()
-        self._idle: dict[_Path, list[Source]] = defaultdict(list)
+        self._idle: dict[tuple[_Path, Buffer], list[Source]] = defaultdict(list)
         self._paths: dict[str, list[_Path]] = {}  # over the named interfaces, by manager
         self._busy: Counter[str] = Counter()  # connections, by local host
         self._used: Counter[_Path] = Counter()
@@ -87,19 +99,19 @@ class Network:
         self._warned: set[str] = set()
 
     @contextmanager
-    def connection(self, node: int, address: str) -> Iterator[Source]:
+    def connection(self, node: int, address: str, buffer: Buffer) -> Iterator[Source]:
         """A connection over the least busy interface that works, or else to ``address``."""
         failures: dict[str, FtrainError] = {}
         with ExitStack() as stack:
             for path in self._choices(node, address):
                 try:
-                    source = stack.enter_context(self._lend(node, path))
+                    source = stack.enter_context(self._lend(node, path, buffer))
                     break
                 except FtrainError as error:
                     self._avoided_until_s[path] = time.monotonic() + _AVOID_S
                     failures[path.local_host] = error
             else:
-                source = stack.enter_context(self._lend(node, _Path(address, address)))
+                source = stack.enter_context(self._lend(node, _Path(address, address), buffer))
             for host, why in failures.items():  # so the node itself is alive
                 self._warn(host, f"can't reach node {node} from {host} ({why})")
             yield source
@@ -107,16 +119,16 @@ class Network:
     def close(self, keep: Collection[str] = ()) -> None:
         """Close the idle connections, except to the managers at these addresses."""
         with self._lock:
-            for path in [path for path in self._idle if path.manager not in keep]:
+            for path, buffer in [key for key in self._idle if key[0].manager not in keep]:
                 self._paths.pop(path.manager, None)
-                for source in self._idle.pop(path):
+                for source in self._idle.pop((path, buffer)):
                     source.close()
 
     def _choices(self, node: int, address: str) -> list[_Path]:
         if not self._hosts:
             return []
         if (paths := self._paths.get(address)) is None:
-            with self._lend(node, _Path(address, address)) as source:
+            with self._lend(node, _Path(address, address), _AUTOMATIC) as source:
                 pairs = zip(source.interfaces(), self._hosts, strict=False)
             paths = self._paths[address] = [_Path(address, *pair) for pair in pairs if all(pair)]
             if not paths:
@@ -125,25 +137,26 @@ class Network:
         return sorted(usable, key=lambda path: (self._busy[path.local_host], self._used[path]))
 
     @contextmanager
-    def _lend(self, node: int, path: _Path) -> Iterator[Source]:
+    def _lend(self, node: int, path: _Path, buffer: Buffer) -> Iterator[Source]:
+        if path.address.startswith("127."):  # these all have the same one
+            buffer = _AUTOMATIC
         with self._lock:
-            idle = self._idle[path]
+            idle = self._idle[path, buffer]
             source = (
                 idle.pop() if idle else Source(node, path.address, self._identity, self._secret)
             )
             self._busy[path.local_host] += 1
             self._used[path] += 1
         try:
-            if path.local_host:
-                source.connect(path.local_host, _CONNECT_S)
-            else:
-                source.connect()
+            channel = source.connect(path.local_host, _CONNECT_S if path.local_host else TIMEOUT_S)
+            if buffer.nbytes:
+                channel.limit_receiving(buffer.nbytes, if_short=buffer.if_short)
             yield source
         finally:
             with self._lock:
                 self._busy[path.local_host] -= 1
                 if source.idle:
-                    self._idle[path].append(source)
+                    self._idle[path, buffer].append(source)
                 else:
                     source.close()
 
@@ -160,16 +173,23 @@ class Network:
 class Connections:
     """The connections of one parity round, rebuild or fetch, which can be cancelled together.
 
-    ``urgent``: training waits for it, so its packets have normal priority.
+    ``urgent``: training waits for it, so its packets have normal priority, and the kernel sizes its
+    buffers unless ``buffer_bytes`` does.
     """
 
     def __init__(
-        self, network: Network, address_of: Callable[[int], str], *, urgent: bool = False
+        self,
+        network: Network,
+        address_of: Callable[[int], str],
+        *,
+        urgent: bool = False,
+        buffer_bytes: int = 0,
     ) -> None:
         self.address_of = address_of
         self.cancelled = threading.Event()
         self._network = network
         self._urgent = urgent
+        self._buffer = Buffer(buffer_bytes) if urgent else _BESIDE_TRAINING
         self._lock = threading.Lock()
         self._lent: set[Source] = set()
 
@@ -180,7 +200,7 @@ class Connections:
 
         def source_of(node: int) -> Source:
             if node not in sources:
-                lent = self._network.connection(node, self.address_of(node))
+                lent = self._network.connection(node, self.address_of(node), self._buffer)
                 source = sources[node] = stack.enter_context(lent)
                 source.urgent = self._urgent
                 with self._lock:

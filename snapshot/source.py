@@ -39,7 +39,7 @@ from ftrain.snapshot.protocol.messages import (
     Working,
 )
 
-_TIMEOUT_S = 10.0  # without anything moving
+TIMEOUT_S = 10.0  # without anything moving
 _Answer = TypeVar("_Answer")
 
 
@@ -74,7 +74,7 @@ class Source:
         """Whether it is connected, and every answer has been read."""
         return self._channel is not None and (self._chunk is None or self._chunk.finished)
 
-    def connect(self, local_host: str = "", timeout_s: float = _TIMEOUT_S) -> BlockingChannel:
+    def connect(self, local_host: str = "", timeout_s: float = TIMEOUT_S) -> BlockingChannel:
         """Connect from that address, unless the connection is still usable."""
         if self._channel is None or not self.idle or self._channel.readable():
             self.close()
@@ -87,7 +87,7 @@ class Source:
                 timeout_s=timeout_s,
                 local_host=local_host,
             )
-            self._channel.settimeout(_TIMEOUT_S)
+            self._channel.settimeout(TIMEOUT_S)
         return self._channel
 
     def close(self) -> None:

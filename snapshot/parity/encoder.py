@@ -110,7 +110,8 @@ def _contributions(
         if nbytes > 0 and part.factor:
             frozen = source_of(part.node).frozen_digests(record.version, chunk, record.chunk_bytes)
             found.append(_Contribution(part.node, part.factor, chunk, nbytes, frozen))
-    return found
+    # Each node begins with its successor, or all would read from the same link at once.
+    return sorted(found, key=lambda one: (one.node < record.holder, one.node))
 
 
 def _inputs(parts: Sequence[_Contribution], block: int) -> Inputs:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Sequence
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
+from ftrain.comms.bulk import WINDOW_BYTES
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.messages import RoundId
 from ftrain.snapshot.erasure.engines import engine
@@ -14,8 +15,9 @@ from ftrain.snapshot.parity.stripes import Chunk, Part, Summer, Term
 from ftrain.snapshot.parity.survivors import has_part
 from ftrain.snapshot.protocol.messages import StripeRange, SumInput, SumRequest
 
-_BLOCKS_MIN = 8  # of a range: the first ones leave the node while later inputs arrive
-_BLOCK_BYTES_MIN = 128 << 10
+_BLOCKS_MIN = 32  # of a range: the first ones leave the node while later inputs arrive
+_BLOCK_BYTES_MIN = 64 << 10
+_BUFFERS_PER_CHUNK = 128
 
 
 def fetch_sum(
@@ -67,7 +69,11 @@ def summed_blocks(
     stripe, start, stop = request.within.stripe, request.within.start, request.within.stop
     addresses = {one.node: one.address for one in request.inputs if one.node != record.holder}
     holders = group.holders(stripe)
-    with Connections(network, addresses.__getitem__, urgent=True).lane() as source_of:
+    # If socket buffers can hold much of the state, the inputs take the links before any sum leaves.
+    ahead = max(record.chunk_bytes // _BUFFERS_PER_CHUNK, _BLOCK_BYTES_MIN)
+    ahead = ahead if ahead < WINDOW_BYTES else 0
+    inputs = Connections(network, addresses.__getitem__, urgent=True, buffer_bytes=ahead)
+    with inputs.lane() as source_of:
         sources = {node: source_of(node) for node in addresses}  # connect before the link fills
         terms = []
         for one in request.inputs:
