@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import groupby, product
 
@@ -58,20 +58,24 @@ class _VerifiedChunk:
 def encode(
     writer: ParityWriter,
     reusable: ReusableBlocks,
-    source_of: SourceOf,
+    source_of: SourceOf | Connections,
     summer: Summer,
     require_current: Callable[[], None],
     lanes: Lanes = ONE_LANE,
-    connections: Connections | None = None,
 ) -> None:
     """Finish every block of ``writer``, which ``reusable`` has begun.
 
-    Several ``lanes`` need ``connections``. ``require_current`` raises once the
+    Several ``lanes`` need :class:`Connections`. ``require_current`` raises once the
     round is given up. Raises CorruptionError for damaged frozen data, and whatever the sources
     raise.
     """
     record = writer.record
-    rows = [_contributions(record, row.stripe, row.row, source_of) for row in record.rows]
+
+    def borrow() -> AbstractContextManager[SourceOf]:
+        return source_of.lane() if isinstance(source_of, Connections) else nullcontext(source_of)
+
+    with borrow() as first:
+        rows = [_contributions(record, row.stripe, row.row, first) for row in record.rows]
 
     def encode_range(task: tuple[int, range]) -> None:
         number, wanted = task
@@ -83,7 +87,7 @@ def encode(
                 missing[block] = inputs
         for _, run in groupby(enumerate(missing), lambda pair: pair[1] - pair[0]):
             blocks = [block for _, block in run]  # consecutive: one request to each node
-            with connections.lane() if connections else nullcontext(source_of) as lane:
+            with borrow() as lane:
                 terms = [
                     Term(part.factor, _VerifiedChunk(record, part, blocks, lane(part.node)))
                     for part in rows[number]
@@ -110,8 +114,7 @@ def _contributions(
         if nbytes > 0 and part.factor:
             frozen = source_of(part.node).frozen_digests(record.version, chunk, record.chunk_bytes)
             found.append(_Contribution(part.node, part.factor, chunk, nbytes, frozen))
-    # Each node begins with its successor, or all would read from the same link at once.
-    return sorted(found, key=lambda one: (one.node < record.holder, one.node))
+    return found
 
 
 def _inputs(parts: Sequence[_Contribution], block: int) -> Inputs:

@@ -30,7 +30,7 @@ from ftrain.comms.protocol.ready import Address
 from ftrain.snapshot.chunks import node_row, own_images
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.lanes import Lanes
-from ftrain.snapshot.network import Connections, Network, SourceOf
+from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import (
     NodeRow,
@@ -348,8 +348,7 @@ class Protector:
         """Fetch and add up; MemoryShortError, or what the others' nodes refuse for too long."""
         for tries in range(_TRIES):
             try:
-                with job.connections.lane() as source_of:
-                    return self._try(job, own, source_of)
+                return self._try(job, own)
             except (PeerLostError, StateError, CorruptionError):
                 if tries == _TRIES - 1:
                     raise
@@ -358,11 +357,12 @@ class Protector:
                 raise _Overtaken
         raise AssertionError("the last try returns or raises")
 
-    def _try(self, job: _Job, own: NodeRow, source_of: SourceOf) -> ParityWriter:
-        rows = [
-            own if node == own.node else source_of(node).bundle(job.version)
-            for node in self._group.nodes
-        ]
+    def _try(self, job: _Job, own: NodeRow) -> ParityWriter:
+        with job.connections.lane() as source_of:
+            rows = [
+                own if node == own.node else source_of(node).bundle(job.version)
+                for node in self._group.nodes
+            ]
         data = self._group.data
         record = ParityRecord(
             run_id=self._identity.run_id,
@@ -392,7 +392,7 @@ class Protector:
             self._loop.call_soon_threadsafe(self._tell, slow)
         summer = Summer(choice.engine, before)
         reusable, check = self._slots.reusable, partial(self._raise_if_over, job)
-        encode(writer, reusable, source_of, summer, check, self._lanes, job.connections)
+        encode(writer, reusable, job.connections, summer, check, self._lanes)
         return writer
 
     def _lane_limit(self) -> int:

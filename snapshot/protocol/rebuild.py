@@ -15,7 +15,6 @@ from itertools import pairwise
 RANGE_BYTES_MAX = 64 << 20  # of one request; a failure loses what is under way
 RANGE_BYTES_MIN = 256 << 10
 _VERIFY_BYTES = 16 << 20  # small regions are verified together
-_LANES_PER_SURVIVOR = 2  # at least: one transfers while the other one waits for an answer
 
 
 @dataclass(eq=False, slots=True)
@@ -92,7 +91,7 @@ class RebuildSchedule:
         self._holders = holders
         self._survivors = max(1, *map(len, holders))
         lanes = min(lanes, 2 * self.unverified_bytes // RANGE_BYTES_MAX)  # each costs connections
-        self.lanes = max(lanes, _LANES_PER_SURVIVOR * self._survivors)
+        self.lanes = max(lanes, self._survivors, 2)
         self._queues: dict[int, deque[Decode]] = defaultdict(deque)  # by the node that decodes
         self._running: Counter[int] = Counter()
         self._complete: deque[Region] = deque()

@@ -149,8 +149,7 @@ def test_lanes_encode_the_same_parity_as_one_thread_and_the_scrub_finds_each_ran
         reusable.begin(0, writer)
         peers = Connections(node.server.network, lambda n: group.nodes[n].listening.address)
         summer = Summer(engine().engine, lambda _: threads.add(threading.get_ident()))
-        with peers.lane() as source_of:
-            encode(writer, reusable, source_of, summer, lambda: None, lanes, peers)
+        encode(writer, reusable, peers, summer, lambda: None, lanes)
         assert writer.seal() == reader.record
         assert len(threads) > 1
 
