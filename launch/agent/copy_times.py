@@ -6,7 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from ftrain.comms.protocol.messages import NodeReport, VersionId
+from ftrain.comms.protocol.messages import Formation, NodeReport, VersionId
 from ftrain.comms.telemetry import TelemetryPage, Word
 
 
@@ -15,16 +15,26 @@ class CopyTimes:
 
     def __init__(self) -> None:
         self._newest: dict[tuple[Word, Word], tuple[VersionId, int]] = {}
+        self._rebuilt_in = 0  # the newest generation that began with a rebuild
+
+    def follow(self, formation: Formation) -> None:
+        """After a rebuild, older parity is incomplete: the lost node held a part of it."""
+        if formation.restore.rebuilds and formation.epoch > self._rebuilt_in:
+            self._rebuilt_in = formation.epoch
+            self._newest.pop((Word.PARITY_STEP, Word.PARITY_NS), None)
 
     def publish(
         self, report: NodeReport, pages: Sequence[TelemetryPage], replicated: bool = False
     ) -> None:
         """Write what the node's newest report says, and whether its snapshot is on other nodes."""
+        protected = report.protected if report.protected_in >= self._rebuilt_in else None
         for page in pages:
             page[Word.REPLICATED] = int(replicated)
+            if (Word.PARITY_STEP, Word.PARITY_NS) not in self._newest:
+                page[Word.PARITY_STEP] = 0  # a rank that stays in place keeps its page
         for words, version in (
             ((Word.COMMITTED_STEP, Word.COMMITTED_NS), report.committed),
-            ((Word.PARITY_STEP, Word.PARITY_NS), report.protected),
+            ((Word.PARITY_STEP, Word.PARITY_NS), protected),
         ):
             if version is not None and version not in self._newest.get(words, ()):
                 self._newest[words] = version, time.monotonic_ns()

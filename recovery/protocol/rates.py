@@ -13,7 +13,8 @@ from ftrain.recovery.protocol.planner import Rates
 
 SLOW_REBUILD_S = 120.0  # from here on, the user is warned
 _BYTES_MIN = 16 << 20  # a smaller transfer measures latency
-_STATE_SHARE_MIN = 0.25  # so may a parity round that fetches less of a node's state, as with LoRA
+_SLOW_BYTES_MIN, _SLOW_S = 4 << 20, 5.0  # unless it takes this long
+_STATE_SHARE_MIN = 0.25  # of a node's state; a round with less, as with LoRA, may measure latency
 _SAMPLES = 32
 _CHANGE_MIN = 0.2  # the coordinator persists every change
 
@@ -49,7 +50,7 @@ class RateMeter:
     def _add(
         self, name: str, nbytes: int, seconds: float, pick: Callable[[Iterable[float]], float]
     ) -> None:
-        if nbytes < _BYTES_MIN or seconds <= 0:
+        if nbytes < (_SLOW_BYTES_MIN if seconds >= _SLOW_S else _BYTES_MIN) or seconds <= 0:
             return
         samples, known = self._samples[name], getattr(self.measured, name)
         if known and not samples:

@@ -48,6 +48,11 @@ def test_a_round_that_says_nothing_about_the_link_is_left_out(round_):
     assert Coordinator().round(*round_) == MeasuredRates()
 
 
+def test_a_small_round_counts_if_the_link_is_slow():
+    assert Coordinator().round(0.1, 8_000_000, 8_000_000) == MeasuredRates()
+    assert Coordinator().round(10, 8_000_000, 8_000_000) == MeasuredRates(800_000)
+
+
 def test_the_rate_ignores_noise_and_follows_a_lasting_change():
     job = Coordinator()
     assert {job.round(s) for s in (10.5, 10, 300, 11)} == {MeasuredRates(10 * GB)}

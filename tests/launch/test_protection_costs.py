@@ -9,10 +9,14 @@ from ftrain.comms.protocol.messages import (
     NodeReport,
     NodeState,
     ProtectionCost,
+    Rebuild,
     RestorePlan,
+    RoundId,
     VersionId,
 )
+from ftrain.comms.telemetry import Word
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
+from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.common import events
 from ftrain.launch.coordinator.protection_costs import ProtectionCosts
 from ftrain.launch.reporting.schedule import ScheduleRules, schedule_of
@@ -237,3 +241,19 @@ def test_a_failure_costs_the_steps_since_the_newest_copy_that_survives_it(
         for what, cost in (("rank", rank_loss), ("node", node_loss))
         if cost
     ]
+
+
+def test_parity_does_not_count_from_a_rebuild_until_the_next_round():
+    copies, page = CopyTimes(), {}
+
+    def shown(epoch, protected_in, *rebuilds):
+        report = NodeReport(0, 1, 0, 0, NodeState.IDLE, 1, "", "")
+        copies.follow(Formation(epoch, (), "", 1, RestorePlan("parity", rebuilds=rebuilds), 1))
+        copies.publish(
+            replace(report, protected=VersionId(1, 6), protected_in=protected_in), [page]
+        )
+        return page[Word.PARITY_STEP] - 1
+
+    lost = Rebuild(RoundId(1, 1), 1, 2)
+    found = shown(1, 1), shown(2, 1), shown(3, 1, lost), shown(4, 1), shown(4, 4)
+    assert found == (6, 6, -1, -1, 6)
