@@ -18,6 +18,7 @@ from ftrain.comms.addresses import (
     interface_names,
     is_loopback,
     listen_tcp,
+    parse_address,
 )
 from ftrain.comms.bulk import WINDOW_BYTES
 from ftrain.comms.channel import Identity
@@ -138,8 +139,8 @@ class Network:
 
     @contextmanager
     def _lend(self, node: int, path: _Path, buffer: Buffer) -> Iterator[Source]:
-        if path.address.startswith("127."):  # these all have the same one
-            buffer = _AUTOMATIC
+        if path.address and is_loopback(parse_address(path.address)[0]):
+            buffer = _AUTOMATIC  # limit_window sizes them all, so any transfer can reuse one
         with self._lock:
             idle = self._idle[path, buffer]
             source = (

@@ -15,6 +15,7 @@ from ftrain.comms.protocol.messages import Rebuild, VersionId
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.protocol.messages import RebuildProgress
+from ftrain.snapshot.source import Source
 from ftrain.snapshot.store import SlotStore
 
 _TIMEOUT_S = 10.0  # for a survivor's manager to be replaced
@@ -57,6 +58,7 @@ class Rebuilder:
         self._store = store
         self.progress = store.progress
         self._network = network or Network(identity, secret)
+        self._identity, self._secret = identity, secret
         self._on_progress = on_progress
         self._grow = grow
         self._address_of = address_of
@@ -153,3 +155,8 @@ class Rebuilder:
         await asyncio.wrap_future(work)
         for place in places:
             self._store.reload(*place)
+
+    def source(self, node: int) -> Source:
+        """A connection to another node's manager; for programs written against a release."""
+        address = self._address_of(node)
+        return Source(node, address, self._identity, self._secret, self.progress.advance)

@@ -27,6 +27,7 @@ from ftrain.snapshot.parity.slots import ParitySlots
 from ftrain.snapshot.parity.stripes import lost_parts, parity_parts
 from ftrain.snapshot.parity.sums import damaged_inputs, fetch_sum
 from ftrain.snapshot.protocol.messages import StripeRange
+from ftrain.snapshot.source import Source
 
 _REPAIR_BYTES = 16 << 20
 _T = TypeVar("_T")
@@ -57,6 +58,7 @@ class Scrubber:
         self._slots = slots
         self._chunks = chunks
         self._connections = Connections(chunks.network or Network(identity, secret), address_of)
+        self._identity, self._secret = identity, secret
         self._every_s = every_s
         self._on_mended = on_mended
         self._on_trouble = on_trouble
@@ -130,6 +132,10 @@ class Scrubber:
             return self._slots.reader(RoundId(record.epoch, record.round)) is reader
         except StateError:
             return False
+
+    def source(self, node: int) -> Source:
+        """A connection to another node's manager; for programs written against a release."""
+        return Source(node, self._connections.address_of(node), self._identity, self._secret)
 
     async def _do(self, work: Callable[[], _T]) -> _T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
