@@ -1,4 +1,4 @@
-"""What the default protection costs, beside no protection and beside torch's async DCP.
+"""What protection costs at its budget, beside no protection and beside torch's async DCP.
 
 ::
 
@@ -59,7 +59,8 @@ def run(args: argparse.Namespace, host: str, nodes: int, rate: float, *arm: str)
         launcher = (*TORCHRUN, "--standalone", f"--nproc-per-node={2 if nodes == 1 else nodes}")
         if "--protected" in arm:
             shape = "--nproc-per-node=2" if nodes == 1 else f"--local-nodes={nodes}"
-            launcher = (*FTRAIN, "launch", shape, "--run-dir", folder, *args.overrides)
+            budget = f"snapshot.overhead_max={BUDGET_PERCENT / 100}"  # the most that defaults spend
+            launcher = (*FTRAIN, "launch", shape, "--run-dir", folder, budget, *args.overrides)
         size = f"--state-bytes={int(rate * args.step_s * 1e9)}", f"--step-s={args.step_s}"
         command = (*launcher, JOB, *size, f"--host={host}", f"--out={folder}", *arm)
         with launched(command, Path(folder)) as launch:
@@ -164,7 +165,7 @@ def main() -> None:
         write_results("overhead", {"records": records})
         if importlib.util.find_spec("matplotlib"):
             plot(records, RESULTS / "overhead.png")
-    print_records("overhead with the default settings", COLUMNS, records)
+    print_records("overhead at the budget", COLUMNS, records)
 
 
 if __name__ == "__main__":

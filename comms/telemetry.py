@@ -103,6 +103,8 @@ class Word(IntEnum):
     STEP_OVERHEAD_PPM = 63  # the part of that which no longer interval would save
     SNAPSHOT_EVERY = 64  # steps between snapshots; 0 = only for checkpoints, or no snapshots
     PARITY_EVERY = 65  # steps between snapshots with parity; 0 = none is needed
+    MTBF_S = 66  # agent -> rank: the time between failures to assume; 0 = follow the budget alone
+    NODE_MTBF_S = 67  # likewise between node losses
     EVERY_UPDATE = 69  # agent -> rank: 1 = take a snapshot after every update from now on
     FLEET_SENT_BYTES = 70  # by this process to other replica groups: collectives and state
     FLEET_RECEIVED_BYTES = 71

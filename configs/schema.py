@@ -81,8 +81,8 @@ class SnapshotConfig:
     """``snapshot``: copies in memory, on the node itself and as parity on others."""
 
     enabled: bool = True
-    overhead_max: float = 0.03  # share of the time that snapshots and parity may take
-    every_steps: int | None = None  # None: as often as the budget allows
+    overhead_max: float | None = None  # share of the time to spend; None: 3 % at most
+    every_steps: int | None = None  # None: by the cost and the failure rate
     replicated_every_s: float = 1.0  # at most, while other replica groups have the same state
     slots: int = 3  # newest committed, one in capture, one for a reader
     lean: str = "auto"  # two slots, fewer snapshots: auto (if memory is short) | always | never
@@ -103,6 +103,16 @@ class SnapshotConfig:
     scrub_every_s: float = 60.0  # between looks whether what is protected is as it was; 0: none
     node_mtbf_s: float = 3.6e7  # mean time between losses of one node, for what is predicted
     rack_mtbf_s: float = 0.0  # ... of one rack; 0: they are not lost
+
+    @property
+    def budget(self) -> float:
+        """The share of the time that snapshots and parity may take."""
+        return 0.03 if self.overhead_max is None else self.overhead_max
+
+    @property
+    def follows_failures(self) -> bool:
+        """Whether the intervals minimize the expected loss, instead of using up the budget."""
+        return self.enabled and self.overhead_max is None and not self.fixed
 
     @property
     def fixed(self) -> bool:
@@ -135,7 +145,7 @@ class CheckpointConfig:
     deduplicate: bool = True  # replicated state is written once; False: once by each node
     verify: str = "always"  # what is read: always | sampled | off
     data_stage: int = 0  # above the saved run's: the data starts anew, all else resumes
-    mtbf_s: float = 0.0  # > 0: mean time between failures, for the interval that is proposed
+    mtbf_s: float = 0.0  # the job's mean time between failures; 0: from the run's history
     remote: str = ""  # URI of an object store for copies: s3:// gs:// hdfs:// file://; "": none
     remote_every_s: float = 1800.0
     remote_every_steps: int = 0  # > 0: instead, the first checkpoint in each so many steps

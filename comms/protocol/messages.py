@@ -235,6 +235,17 @@ class ProtectionCost:
     parity_steps: int = 0  # 0: no parity
 
 
+@dataclass(frozen=True, slots=True)
+class Mtbf:
+    """To each node: the mean times between failures that the intervals assume; 0: none."""
+
+    any_s: float = 0.0  # between failures of any kind
+    node_s: float = 0.0  # between node losses
+
+
+NO_MTBF = Mtbf()
+
+
 class Repair(StrEnum):
     """What is done about a lapse of protection, cheapest first."""
 

@@ -1,6 +1,6 @@
 enabled: true
-overhead_max: 0.03  # share of the time that snapshots and parity may take
-every_steps: null  # null: as often as the budget allows
+overhead_max: null  # share of the time to spend on snapshots and parity; null: 0.03 at most
+every_steps: null  # null: by the cost and the failure rate
 replicated_every_s: 1.0  # at most, while other replica groups have the same state
 slots: 3
 lean: auto  # two slots, fewer snapshots: auto (if memory is short) | always | never

@@ -12,8 +12,10 @@ from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.diagnosis_messages import ProbeOrder, RestartOrder, StackRequest
 from ftrain.comms.protocol.messages import (
+    NO_MTBF,
     Directive,
     LastStepAge,
+    Mtbf,
     NodeReport,
     NodeState,
     Notice,
@@ -55,6 +57,7 @@ class CoordinatorClient:
         self.on_diagnosis: Callable[[ProbeOrder | StackRequest | RestartOrder], None] | None = None
         self.on_upload: Callable[[UploadOrder | UploadCancel], None] | None = None
         self.on_repair: Callable[[RepairOrder], None] | None = None
+        self.mtbf = NO_MTBF  # the newest that any coordinator has sent
         self._channel: Channel | None = None
         self._notices: list[Notice] = []
         self._repeated: dict[str, Notice] = {}  # by kind: what a new coordinator must hear again
@@ -117,6 +120,8 @@ class CoordinatorClient:
     def _dispatch(self, message: object) -> None:
         if isinstance(message, Directive):
             self._on_directive(message)
+        elif isinstance(message, Mtbf):
+            self.mtbf = message
         elif isinstance(message, OpenStore):
             self._on_store(message)
         elif isinstance(message, ProbeOrder | StackRequest | RestartOrder) and self.on_diagnosis:

@@ -26,6 +26,7 @@ from ftrain.comms.protocol.messages import (
     CheckOutcome,
     FailureKind,
     Formation,
+    Mtbf,
     Park,
     Phases,
     ProtectionCost,
@@ -367,6 +368,12 @@ class RankGroup:
                 rank.lost = rank.diagnosed = True
             else:
                 rank.page[Word.PARK] = Park.ABORT
+
+    def assume(self, mtbf: Mtbf) -> None:
+        """Tell every rank the failure rate to choose its intervals for."""
+        for rank in self.ranks:
+            rank.page[Word.MTBF_S] = round(mtbf.any_s)
+            rank.page[Word.NODE_MTBF_S] = round(mtbf.node_s)
 
     def snapshot_every_update(self) -> None:
         """Tell every rank to leave its schedule, because the generation is about to end."""

@@ -416,6 +416,8 @@ class ScheduleData:
     parity_s: float
     overhead: float  # share of the time
     step_overhead: float = 0.0  # the part of it that longer intervals would not save
+    mtbf_s: float = 0.0  # that the intervals assume; 0: they don't follow the failure rate
+    node_mtbf_s: float = 0.0  # likewise between node losses; 0 also without parity
 
 
 class ScheduleEvent(TextEvent, frozen=True, kw_only=True, tag="schedule"):

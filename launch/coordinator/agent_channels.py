@@ -52,6 +52,11 @@ class AgentChannels:
             if self._agents.get(node) is agent:
                 del self._agents[node]
 
+    def broadcast(self, message: object) -> None:
+        """Send to every agent that is connected."""
+        for node in list(self._agents):
+            self.send(node, message)
+
     def send(self, node: int, message: object) -> None:
         """Send without waiting."""
         agent = self._agents.get(node)

@@ -99,6 +99,7 @@ from ftrain.launch.coordinator.checked_incidents import CheckedIncidents
 from ftrain.launch.coordinator.checkpoint_interval import History, JobInterval, advise
 from ftrain.launch.coordinator.checkpoints import CheckpointAccess
 from ftrain.launch.coordinator.diagnosis import AgentMessage, JobDiagnosis
+from ftrain.launch.coordinator.failure_rate import JobFailureRate
 from ftrain.launch.coordinator.first_cause import FirstCause
 from ftrain.launch.coordinator.grace import GraceCheck
 from ftrain.launch.coordinator.hardware import JobHardware
@@ -220,7 +221,7 @@ class Coordinator:
         self._tasks: set[asyncio.Task[None]] = set()
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._effects, self._waits = self._effect_handlers(), self._make_waits(may_act)
-        self._lapses = self._make_lapses()
+        self._lapses, self._failure_rate = self._make_lapses(), self._make_failure_rate(summary)
         self._rates = JobRates(config, self._machine.hard.rates, self._warn)
         self._interval = JobInterval(config.checkpoint, summary, self._notifier.announce)
 
@@ -293,6 +294,10 @@ class Coordinator:
             save=partial(self._input, partial(self._machine.request_flush, kept=True)),
         )
 
+    def _make_failure_rate(self, summary: LaunchSummary) -> JobFailureRate:
+        config, broadcast = self._job.config, self._agents.broadcast
+        return JobFailureRate(config, self._machine, summary, self._state, self._files, broadcast)
+
     def _make_rewinds(self) -> RewindCheckpoints:
         enabled, state = bool(self._job.config.numerics.rewinds_max), self._machine.hard.replay
         store, bad = self._checkpoint_store, self._policy.bad_versions
@@ -337,6 +342,7 @@ class Coordinator:
         self._spawn(self._retry_persist())
         self._spawn(self._waits.run())
         self._spawn(self._lapses.run())
+        self._spawn(self._failure_rate.run())
         self._spawn(report_stalls(self._job, self._files, self._notifier.announce))
         if self._term is not None:
             self._notifier.announce(self._term.notice)
@@ -406,7 +412,7 @@ class Coordinator:
         for notice in self._parity_coverage.hear(reports, formation, now_s):
             self._notifier.announce(notice)
         if self._machine.phase is Phase.RUNNING:
-            self._costs.training(reports, time.time())
+            self._costs.training(reports, time.time(), self._failure_rate.assumed)
 
     def _input(self, call: Callable[..., None], *arguments: object) -> None:
         """Every input of the machine goes through here."""
@@ -439,6 +445,7 @@ class Coordinator:
         self._waits.update()
         if self._account.running_s == 0:
             self._log_first_step()
+        self._failure_rate.look(time.monotonic())
         if self._phase is not Phase.RUNNING:
             return
         self._progress.begin()
@@ -704,6 +711,8 @@ class Coordinator:
     async def _handle_agent(self, channel: Channel) -> None:
         node = channel.peer.node
         with self._agents.connected(channel):
+            if self._failure_rate.assumed.any_s:
+                self._agents.send(node, self._failure_rate.assumed)
             while True:
                 message = await channel.receive()
                 if isinstance(message, NodeReport) and message.node == node:
@@ -932,6 +941,7 @@ class Coordinator:
         if effect.exit_code in (0, 75):
             self._costs.finish(self._machine.member_reports())
         self._lapses.finish()
+        self._failure_rate.look(time.monotonic())  # an end that loses updates is a sign of trouble
         rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
         failed = effect.exit_code not in (0, 75)
         saved = effect.exit_code == 75 and hard.durable is not None

@@ -32,6 +32,7 @@ from ftrain.recovery.protocol.lapses import FINAL, Copies, Lapse, Tier, TierWatc
 _LOOK_S = 0.25
 _FROM_SNAPSHOTS = (RestoreLevel.MEMORY, RestoreLevel.PARITY)
 _LEAD_UPDATES = 4  # a checkpoint is ordered for a step ahead of the ranks
+_RETRY_UPDATES = 16  # by then, ranks that heard of the order late have taken its snapshot too
 # Slow rates per node, for copies whose duration is not measured, or not yet.
 _MEMORY_BYTES_PER_S, _TRANSFER_BYTES_PER_S = 1e9, 5e7
 _ALLOCATION_S = 20.0  # likewise, until the snapshots' memory is allocated and its size is known
@@ -137,7 +138,11 @@ class JobLapses:
         plan = hard.formation.restore if hard.formation is not None else None
         restored = plan.version if plan is not None and plan.level in _FROM_SNAPSHOTS else None
         protected = (r.protected if r.protected_in == hard.epoch else None for r in reports)
-        lead_steps = max(snapshot, _LEAD_UPDATES * update)
+        # Unless the schedule is fixed, a checkpoint gets a snapshot of its own.
+        awaited = (
+            snapshot if self._config.snapshot.fixed else min(snapshot, _RETRY_UPDATES * update)
+        )
+        lead_steps = max(awaited, _LEAD_UPDATES * update)
         every = max(config.every_steps, lead_steps)
         every_s = 0.0 if config.every_steps else interval_of(config, self._launch).every_s
         first, copied = self._launch.account.first_step, self._summary.copied

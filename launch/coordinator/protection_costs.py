@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ftrain.comms.protocol.messages import NodeReport, Notice, VersionId
+from ftrain.comms.protocol.messages import NO_MTBF, Mtbf, NodeReport, Notice, VersionId
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.events import (
     Event,
@@ -52,7 +52,7 @@ class ProtectionCosts:
         if report.protection.lost_s > known_s:
             self._costliest[report.epoch] = report
 
-    def training(self, reports: Sequence[NodeReport], now_s: float) -> None:
+    def training(self, reports: Sequence[NodeReport], now_s: float, mtbf: Mtbf = NO_MTBF) -> None:
         """All ranks are training; ``reports``: the newest of each of their nodes."""
         every_s = (now_s - self._summary.account.began_s) / 10
         if abs(now_s - self._logged_s) >= min(max(every_s, _LOG_EVERY_S_MIN), _LOG_EVERY_S_MAX):
@@ -60,7 +60,7 @@ class ProtectionCosts:
             self.flush()
         if text := self._memory.due(reports, now_s):
             self._show(Notice("info", text, {}))
-        schedule = _measured_schedule(reports)
+        schedule = _measured_schedule(reports, mtbf)
         if schedule and (text := self._rules.announcement(schedule, self._summary.schedule, now_s)):
             self._log(ScheduleEvent(text=text, data=schedule))
             self._show(Notice("warning" if self._rules.is_warning(schedule) else "info", text, {}))
@@ -118,15 +118,15 @@ class MemoryLine:
         return f"snapshots take {size}, {most.slots} slots per rank"
 
 
-def _measured_schedule(reports: Sequence[NodeReport]) -> ScheduleData | None:
+def _measured_schedule(reports: Sequence[NodeReport], mtbf: Mtbf) -> ScheduleData | None:
     """None until every node has measured its cost, and while they change to another schedule."""
     costs = [report.protection for report in reports]
     intervals = {(cost.snapshot_steps, cost.parity_steps) for cost in costs}
     step_s = max((report.step_s for report in reports), default=0.0)
     if len(intervals) != 1 or not step_s or not all(cost.overhead for cost in costs):
         return None
-    overhead = max(cost.overhead for cost in costs)
-    return schedule_of(*intervals.pop(), step_s, overhead, max(c.step_overhead for c in costs))
+    overheads = max(cost.overhead for cost in costs), max(cost.step_overhead for cost in costs)
+    return schedule_of(*intervals.pop(), step_s, *overheads, mtbf)
 
 
 def _step_share(report: NodeReport) -> float:

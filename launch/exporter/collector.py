@@ -221,6 +221,9 @@ def _rank_samples(rank: RankStatus, *, in_fleet: bool) -> Iterator[Sample]:
 def _protection_samples(status: ProtectionStatus) -> Iterator[Sample]:
     if (schedule := status.schedule) is not None:
         yield "protection_overhead_ratio", {}, schedule.overhead
+        for failure, mtbf_s in (("any", schedule.mtbf_s), ("node", schedule.node_mtbf_s)):
+            if mtbf_s:
+                yield "assumed_mtbf_seconds", {"failure": failure}, mtbf_s
         intervals: dict[str, tuple[float, float]] = {
             "memory": (schedule.snapshot_steps, schedule.snapshot_s)
         }

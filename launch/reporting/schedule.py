@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.configs.schema import CheckpointConfig, SnapshotConfig
 from ftrain.launch.common.events import ScheduleData, ScheduleEvent
 from ftrain.launch.common.formatting import age_text, count_text
+from ftrain.recovery.protocol.failure_history import MTBF_S_MAX
 
 _LARGE_CHANGE = 2.0
-_QUIET_S = 60.0  # at least, between two announcements
+_QUIET_S = 60.0  # at least, between two announcements, unless the failure rate has risen
 
 
 def schedule_of(
@@ -18,6 +20,7 @@ def schedule_of(
     step_s: float,
     overhead: float,
     step_overhead: float = 0.0,
+    mtbf: Mtbf = NO_MTBF,
 ) -> ScheduleData:
     """The record for two intervals in steps, when a step takes ``step_s``."""
     return ScheduleData(
@@ -27,18 +30,25 @@ def schedule_of(
         parity_s=round(parity_steps * step_s, 6),
         overhead=overhead,
         step_overhead=step_overhead,
+        mtbf_s=round(mtbf.any_s) if snapshot_steps else 0,
+        node_mtbf_s=round(mtbf.node_s) if parity_steps else 0,
     )
 
 
-def schedule_text(schedule: ScheduleData) -> str:
-    """``snapshots every 12 steps (about 6 s), parity every 40 s; cost 2.6 %``."""
+def schedule_text(schedule: ScheduleData, cost_remark: str = "") -> str:
+    """``snapshots every 12 steps (about 6 s); cost 0.7 %; assuming a failure every 10.0 min``."""
     steps, text = schedule.snapshot_steps, "snapshots only for checkpoints"
     if steps:
         every = "step" if steps == 1 else f"{steps} steps"
         text = f"snapshots every {every} (about {duration_text(schedule.snapshot_s)})"
         if schedule.parity_steps:
             text += f", parity every {duration_text(schedule.parity_s)}"
-    return f"{text}; cost {_percent(schedule.overhead)}"
+    text += f"; cost {_percent(schedule.overhead)}{cost_remark}"
+    if schedule.mtbf_s:
+        text += f"; assuming a failure every {age_text(schedule.mtbf_s)}"
+    if schedule.node_mtbf_s:
+        text += f" and a node loss every {age_text(schedule.node_mtbf_s)}"
+    return text
 
 
 def duration_text(seconds: float) -> str:
@@ -60,17 +70,21 @@ class ScheduleRules:
         if self.snapshot.fixed:
             return self._fixed_text(now) if last is None and self._over_budget(now) else ""
         if last is not None:
-            quiet = 0 <= now_s - last.wall_s < _QUIET_S
+            troubled = now.mtbf_s * _LARGE_CHANGE < last.data.mtbf_s
+            quiet = 0 <= now_s - last.wall_s < _QUIET_S and not troubled
             if quiet or not self._has_changed(last.data, now):
                 return ""
         if not now.snapshot_steps:
             return self._no_snapshots_text()
+        remark = ""
         if self._is_bookkeeping(now):
-            return (
-                f"{schedule_text(now)}, more than {self._budget_text} because steps are so short "
-                f"that the bookkeeping in each takes {_percent(now.step_overhead)}"
+            remark = (
+                f", more than {self._budget_text} because steps are so short that the bookkeeping "
+                f"in each takes {_percent(now.step_overhead)}"
             )
-        return schedule_text(now)
+        grows = last is None and 0 < now.mtbf_s < MTBF_S_MAX / 2 and not self.checkpoint.mtbf_s
+        hint = " for now: the intervals grow while nothing fails" if grows else ""
+        return schedule_text(now, remark) + hint
 
     def is_warning(self, now: ScheduleData) -> bool:
         """Whether the line asks the user to change a setting."""
@@ -78,14 +92,14 @@ class ScheduleRules:
 
     @property
     def _budget_text(self) -> str:
-        return f"snapshot.overhead_max={self.snapshot.overhead_max:g}"
+        return f"snapshot.overhead_max={self.snapshot.budget:g}"
 
     def _over_budget(self, now: ScheduleData) -> bool:
         """By enough to show in the printed figure."""
-        return round(now.overhead, 3) > self.snapshot.overhead_max
+        return round(now.overhead, 3) > self.snapshot.budget
 
     def _is_bookkeeping(self, now: ScheduleData) -> bool:
-        return self._over_budget(now) and now.step_overhead > self.snapshot.overhead_max / 2
+        return self._over_budget(now) and now.step_overhead > self.snapshot.budget / 2
 
     def _has_changed(self, old: ScheduleData, new: ScheduleData) -> bool:
         """Slower steps alone change no schedule, and good news about the cost needs no line."""

@@ -20,7 +20,7 @@ import msgspec
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.process import start_ticks, stat_fields
-from ftrain.comms.protocol.messages import Repair
+from ftrain.comms.protocol.messages import Mtbf, Repair
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.launch.common.checkpoint_location import versions_folder
 from ftrain.launch.common.events import (
@@ -78,6 +78,8 @@ class RankStatus:
     parity_every_steps: int = 0  # 0: no parity
     overhead: float = 0.0  # share of the time that protection takes; 0: not measured yet
     step_overhead: float = 0.0  # the part of it that longer intervals would not save
+    mtbf_s: float = 0.0  # that the intervals assume; 0: they don't follow the failure rate
+    node_mtbf_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,7 +265,8 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
     slowest, schedule = max(ranks, key=lambda rank: rank.overhead), None
     if all(rank.overhead for rank in ranks):
         intervals = slowest.snapshot_every_steps, slowest.parity_every_steps
-        schedule = schedule_of(*intervals, step_s, slowest.overhead, slowest.step_overhead)
+        mtbf = Mtbf(slowest.mtbf_s, slowest.node_mtbf_s)
+        schedule = schedule_of(*intervals, step_s, slowest.overhead, slowest.step_overhead, mtbf)
     latest = max(ranks, key=lambda rank: rank.committed_step)
     memory, disk = {"memory": latest.committed_step}, {"disk": summary.disk_step}
     elsewhere = memory if latest.replicated else {"parity": max(r.parity_step for r in ranks)}
@@ -433,6 +436,8 @@ def _rank(agent_pid: int, rank: NodeRank, pid: int) -> RankStatus:
             parity_every_steps=page[Word.PARITY_EVERY],
             overhead=page[Word.OVERHEAD_PPM] / 1e6,
             step_overhead=page[Word.STEP_OVERHEAD_PPM] / 1e6,
+            mtbf_s=page[Word.MTBF_S],
+            node_mtbf_s=page[Word.NODE_MTBF_S],
             step=page[Word.COUNTED_STEP] or page[Word.STEP],  # last, so that no copy is newer
         )
     finally:

@@ -6,6 +6,7 @@ import math
 from collections import deque
 from dataclasses import dataclass, field
 
+from ftrain.comms.protocol.messages import Mtbf
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import SnapshotBackend
 from ftrain.runtime.budget.stalls import RunQueue, Stall
@@ -58,6 +59,7 @@ class BudgetObserver(StepObserver):
         self._host_ns = 0
         self._wish: Wish | None = None
         self._changed_step = 0  # from which the newest wish may be in force
+        self._settled_step = math.inf  # likewise for the first wish that was no trial
         self._windows: deque[tuple[float, float, int]] = deque(maxlen=_WINDOWS)
 
     def loop_started(self) -> None:
@@ -151,7 +153,8 @@ class BudgetObserver(StepObserver):
     def _review(self, backend: SnapshotBackend, now_s: float) -> None:
         page, pacer, strategy = self._page, backend.pacer, self._lifecycle.strategy
         groups = len(strategy.groups) if strategy.has_live_copy else 1
-        needs = Needs(pacer.client.needs_parity, pacer.client.lean, groups)
+        mtbf = Mtbf(page[Word.MTBF_S], page[Word.NODE_MTBF_S])
+        needs = Needs(pacer.client.needs_parity, pacer.client.lean, groups, mtbf)
         parity_every = parity_steps(pacer.every, pacer.parity_every)
         if self._meter.snapshots < _SNAPSHOTS_MIN or (costs := self._meter.costs()) is None:
             return
@@ -177,14 +180,26 @@ class BudgetObserver(StepObserver):
         changed = before is None or before.intervals != wish.intervals
         if changed:
             self._changed_step = wish.from_step
+        if budget.settled:
+            self._settled_step = min(self._settled_step, self._changed_step)
         if (changed or now_s >= self._wished_s + _REPEAT_WISH_S) and client.wish(wish):
             self._wish, self._wished_s = wish, now_s
 
     def _is_granted(self, backend: SnapshotBackend) -> bool:
-        """Whether the schedule in force is the newest, and follows this rank's newest wish."""
-        step, schedule = self._run.step, backend.pacer.schedule
-        if schedule is None or schedule is not backend.pacer.timetable.newest:
+        """Whether the schedule in force is the newest, and follows this rank's newest wish.
+
+        A longer interval begins only at the next snapshot, and in a healthy job one is often
+        pending.  It then suffices that the schedule in force follows a wish that was no trial.
+        """
+        step, schedule, newest = (
+            self._run.step,
+            backend.pacer.schedule,
+            backend.pacer.timetable.newest,
+        )
+        if schedule is None or newest is None:
             return False
+        if schedule is not newest:
+            return self._settled_step <= schedule.from_step and schedule.every <= newest.every
         return step >= self._changed_step and schedule.every >= self._budget.every
 
     def _measured_share(self) -> float:

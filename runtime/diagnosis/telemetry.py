@@ -56,7 +56,7 @@ class RankTelemetry:
         self._rank, self._world_size = environment.rank, environment.world_size
         config = environment.config
         every_steps = config.detection.digest_every_steps
-        self._schedule = DigestSchedule(every_steps, config.snapshot.overhead_max)
+        self._schedule = DigestSchedule(every_steps, config.snapshot.budget)
         # For a repair, replicas are also compared at the start, at checkpoints and at the end.
         self._repairs = config.numerics.enabled and not config.fleet.coordinator
         self._checkpoint_every = config.checkpoint.durable_every_steps

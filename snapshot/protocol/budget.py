@@ -1,10 +1,15 @@
-"""Turns one rank's measured costs into the intervals that ``snapshot.overhead_max`` allows."""
+"""Turns one rank's measured costs into the intervals of snapshots and parity.
+
+Each is the longer of two: the interval with the least expected loss at the assumed failure rate,
+and the shortest that the budget allows.
+"""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
 
+from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.configs.schema import FtrainConfig
 from ftrain.snapshot.protocol.costs import Cost, Costs
 from ftrain.snapshot.protocol.schedule import NEVER
@@ -20,11 +25,12 @@ _LEAN_ROUNDS = 1.5  # a lean interval, in durations of a parity round
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """What the job's protection consists of at present."""
+    """What the job's protection consists of at present, and what it is against."""
 
     parity: bool = False
     lean: bool = False  # a snapshot needs the previous one's parity first
     groups: int = 1  # replica groups that hold the same state, and wait for each other
+    mtbf: Mtbf = NO_MTBF  # without one, the budget is used up
 
 
 class Budget:
@@ -37,7 +43,7 @@ class Budget:
 
     def choose(self, costs: Costs, needs: Needs, snapshots: int) -> None:
         """Update the intervals; ``snapshots`` have been measured so far."""
-        every, parity_every = self._affordable(costs, needs)
+        every, parity_every = _with_least_loss(costs, needs, *self._affordable(costs, needs))
         update = costs.update_steps
         spared = self._config.snapshot.replicated_every_s / costs.step_s if needs.groups > 1 else 0
         self.settled = not self._needs_trial(costs, needs, snapshots, max(update, spared))
@@ -78,7 +84,7 @@ class Budget:
         return self._affordable(replace(costs, parity=at_most), needs)[1] > parity_every
 
     def _affordable(self, costs: Costs, needs: Needs) -> tuple[float, float]:
-        share = self._config.snapshot.overhead_max
+        share = self._config.snapshot.budget
         if share >= 1:
             return 1, 1
         total_s = _AIM * share / (1 - share) * costs.step_s  # per step, like all below
@@ -110,6 +116,21 @@ class Budget:
 def parity_steps(every: int, parity_every: int) -> int:
     """The steps between parity rounds, each of which is for a snapshot."""
     return max(1, -(-parity_every // every)) * every
+
+
+def _with_least_loss(
+    costs: Costs, needs: Needs, every: float, parity_every: float
+) -> tuple[float, float]:
+    """The intervals in steps, lengthened to Young's: the square root of 2 × cost × MTBF."""
+
+    def best_steps(cost_s: float, mtbf_s: float) -> float:
+        return math.sqrt(2 * cost_s * needs.groups * mtbf_s) / costs.step_s
+
+    snapshot_s, parity_s = costs.snapshot.seconds, _round(costs).seconds * needs.parity
+    best = best_steps(snapshot_s + parity_s * needs.lean, needs.mtbf.any_s)
+    # Both are rounded up later, to whole updates and to whole snapshot intervals.
+    every = max(every, best - costs.update_steps / 2)
+    return every, max(parity_every, best_steps(parity_s, needs.mtbf.node_s) - every / 2)
 
 
 def _round(costs: Costs) -> Cost:

@@ -84,7 +84,7 @@ def test_a_schedule_that_begins_within_an_update_is_reported_only_after_it(every
     client = Mock(schedules=schedules, schedule_status=ScheduleStatus(), lean=False)
     pacer = Pacer(FtrainConfig(), client, print)
     pacer.wait_for_parity = Mock()
-    observer = Mock(_changed_step=31, _budget=Mock(every=every))
+    observer = Mock(_changed_step=31, _settled_step=31, _budget=Mock(every=every))
     reported = {}
     for step in range(30, 34):
         if step % 3 == 0:
@@ -93,3 +93,12 @@ def test_a_schedule_that_begins_within_an_update_is_reported_only_after_it(every
         if BudgetObserver._is_granted(observer, Mock(pacer=pacer)):
             reported[step] = pacer.every
     assert reported == {33: every}
+
+
+def test_a_longer_interval_that_is_pending_does_not_delay_the_report():
+    schedules = deque([Schedule(1, 1, 20, 600, 1), Schedule(1, 2, 620, 700, 1)])
+    client = Mock(schedules=schedules, schedule_status=ScheduleStatus(), lean=False)
+    pacer = Pacer(FtrainConfig(), client, print)
+    pacer.at_boundary(30, last=False, copied_step_s=0.0)
+    observer = Mock(_changed_step=35, _settled_step=18, _budget=Mock(every=700))
+    assert BudgetObserver._is_granted(observer, Mock(pacer=pacer))

@@ -216,3 +216,29 @@ def test_the_first_copy_of_a_large_state_may_take_many_short_intervals():
     job.summary.latest.memory[0] = MemoryData(0, 300 << 30, 3, 8)
     job.train(600)
     assert not job.told
+
+
+def long_intervals():
+    job = Job(0)
+    job.config = FtrainConfig(checkpoint=CheckpointConfig(durable_every_s=60, remote_every_s=90))
+    job.update, job.step_s, job.every = 1, 1, {"snapshot": 500, "parity": 1500}
+    job.new_coordinator()
+    return job
+
+
+def test_intervals_of_hundreds_of_steps_that_end_abruptly_are_no_lapse():
+    job = long_intervals()
+    job.train(4400)
+    job.every = {"snapshot": 2, "parity": 4}  # after a sign of trouble
+    job.train(100)
+    assert job.told == []
+
+
+@pytest.mark.parametrize(("tier", "steps"), [("snapshot", 1500), ("checkpoint", 180)])
+def test_each_tier_lapses_after_three_of_its_own_intervals(tier, steps):
+    job = long_intervals()
+    job.broken = {tier}
+    job.train(steps - 5)
+    assert job.told == []
+    job.train(10)
+    assert job.told[0]["tier"] == tier

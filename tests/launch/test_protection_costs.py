@@ -6,6 +6,7 @@ import pytest
 
 from ftrain.comms.protocol.messages import (
     Formation,
+    Mtbf,
     NodeReport,
     NodeState,
     ProtectionCost,
@@ -257,3 +258,20 @@ def test_parity_does_not_count_from_a_rebuild_until_the_next_round():
     lost = Rebuild(RoundId(1, 1), 1, 2)
     found = shown(1, 1), shown(2, 1), shown(3, 1, lost), shown(4, 1), shown(4, 4)
     assert found == (6, 6, -1, -1, 6)
+
+
+def test_the_line_gives_the_assumed_failure_rate_and_follows_a_failure_at_once():
+    healthy = schedule_of(120, 1200, 0.5, 0.003, 0.002, Mtbf(28800, 604800))
+    line = (
+        "snapshots every 120 steps (about 1.0 min), parity every 10.0 min; cost 0.3 %; "
+        "assuming a failure every 8.0 h and a node loss every 7.0 d"
+    )
+    stated = ScheduleRules(SnapshotConfig(), CheckpointConfig(mtbf_s=28800))
+    assert stated.announcement(healthy, None, 0) == line
+    assert RULES.announcement(healthy, None, 0).startswith(f"{line} for now: the intervals grow")
+    troubled = schedule_of(3, 0, 0.5, 0.026, 0.002, Mtbf(4, 604800))
+    assert RULES.announcement(troubled, events.ScheduleEvent(wall_s=1, data=healthy), 2) == (
+        "snapshots every 3 steps (about 1.5 s); cost 2.6 %; assuming a failure every 4 s"
+    )
+    assert not RULES.announcement(healthy, events.ScheduleEvent(wall_s=1, data=troubled), 2)
+    assert RULES.announcement(healthy, events.ScheduleEvent(wall_s=1, data=troubled), 61) == line

@@ -1,13 +1,15 @@
 """The cost estimates and the intervals, against a model of a job whose true costs are known."""
 
+import math
 import random
 from dataclasses import dataclass, replace
 
 import pytest
 
+from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
-from ftrain.snapshot.protocol.budget import Budget, Needs
-from ftrain.snapshot.protocol.costs import CostMeter, Update
+from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
+from ftrain.snapshot.protocol.costs import Cost, CostMeter, Costs, Update
 from ftrain.snapshot.protocol.schedule import NEVER
 
 
@@ -33,7 +35,7 @@ class Run:
         self.meter, self.budget = CostMeter(), Budget(FtrainConfig(**config))
         self.draw = random.Random(0)
         self.since_snapshot = self.since_parity = NEVER
-        self.changes = 0
+        self.changes, self.mtbf = 0, NO_MTBF
 
     def step(self, job):
         """Returns the step's time, and the part of it that protection took."""
@@ -59,7 +61,7 @@ class Run:
         self.since_snapshot += 1
         self.since_parity += 1
         if self.meter.snapshots >= 2 and self.since_snapshot % 4 == 1:
-            before, needs = budget.every, Needs(job.parity_steps > 0, job.lean)
+            before, needs = budget.every, Needs(job.parity_steps > 0, job.lean, mtbf=self.mtbf)
             budget.choose(self.meter.costs(), needs, self.meter.snapshots)
             self.changes += budget.every != before
         return update.seconds, lost_s
@@ -164,3 +166,49 @@ def test_the_ends_of_the_range(config, every):
     run = Run(**config)
     run.shares(Job(), steps=90)
     assert run.budget.every == every
+
+
+@pytest.mark.parametrize("mtbf_s", [600, 3600, 86400])
+def test_a_measured_cost_gives_youngs_interval(mtbf_s):
+    run = Run()
+    run.mtbf = Mtbf(mtbf_s, mtbf_s)
+    run.shares(Job(), steps=3000)
+    assert run.budget.every * 0.1 == pytest.approx(math.sqrt(2 * 0.1 * mtbf_s), rel=0.15)
+
+
+def test_the_budget_is_the_ceiling_and_a_failure_returns_to_it_at_once():
+    job, spending, run = Job(parity_steps=15, parity_s=0.03), Run(), Run()
+    run.mtbf = Mtbf(1, 1)
+    assert run.shares(job) == spending.shares(job)
+    costs, budget = run.meter.costs(), run.budget
+    short = budget.every, budget.parity_every
+    budget.choose(costs, Needs(parity=True, mtbf=Mtbf(3600, 86400)), 100)
+    assert budget.every > 3 * short[0]
+    assert (parity_every := budget.parity_every) > 3 * short[1]
+    budget.choose(costs, Needs(parity=True, mtbf=Mtbf(1, 86400)), 100)  # only a rank was lost
+    assert (budget.every, budget.parity_every) == (pytest.approx(short[0], rel=0.15), parity_every)
+    budget.choose(costs, Needs(parity=True, mtbf=Mtbf(1, 1)), 100)
+    assert (budget.every, budget.parity_every) == pytest.approx(short, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("needs", "update_steps", "intervals"),
+    [
+        (Needs(parity=True), 1, (100, 600)),
+        (Needs(parity=True), 8, (96, 576)),
+        (Needs(parity=True, lean=True), 1, (316, 0)),  # each snapshot costs a round too
+        (Needs(parity=True, groups=4), 1, (200, 1200)),  # each group's saves stall all groups
+    ],
+)
+def test_the_intervals_of_each_kind_of_protection(needs, update_steps, intervals):
+    costs = Costs(1.0, update_steps, 0.0, Cost(0.05, 1, True), Cost(0.45, 1, True))
+    budget = Budget(FtrainConfig())
+    budget.choose(costs, replace(needs, mtbf=Mtbf(1e5, 4e5)), 100)
+    parity = budget.parity_every and parity_steps(budget.every, budget.parity_every)
+    assert (budget.every, parity) == intervals
+
+
+def test_an_interval_beyond_that_of_checkpoints_does_not_turn_snapshots_off():
+    budget = Budget(FtrainConfig())
+    budget.choose(Costs(1.0, 1, 0.0, Cost(0.5, 1, True), None), Needs(mtbf=Mtbf(1e6, 1e6)), 100)
+    assert budget.every == 1000

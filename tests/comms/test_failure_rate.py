@@ -1,0 +1,203 @@
+"""The run's failure history: what counts, what the nodes are told, and what is kept."""
+
+from types import SimpleNamespace
+
+import pytest
+from coordinated_job import STOPPED, running
+
+from ftrain.comms.errors import ConfigError
+from ftrain.comms.protocol.messages import (
+    HardwareFinding,
+    Mtbf,
+    NodeGone,
+    RankFailure,
+    StopRequest,
+)
+from ftrain.launch.common import events
+from ftrain.launch.coordinator.failure_rate import HISTORY_FILE, JobFailureRate
+from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.failure_history import MTBF_S_MAX, FailureHistory
+from ftrain.runtime.config.resolve import resolve
+
+HOUR = 3600.0
+THROTTLED = HardwareFinding("throttling", "GPU 3", "is throttled (temperature)")
+
+
+class Run:
+    """Two nodes and a spare, with the real membership machine."""
+
+    def __init__(self, directory, *overrides):
+        self.directory, self.config = directory, resolve(list(overrides))
+        self.job, self.epoch = running(spares=1)
+        self.job.say(2)
+        log = [
+            events.LaunchEvent(launch="a", wall_s=1),
+            events.RunningEvent(wall_s=2, first_step=0),
+        ]
+        self.launch, self.now_s, self.told, self.writes = RunSummary.of(log).latest, 1e6, [], 0
+        self.new_coordinator()
+
+    def new_coordinator(self):
+        files = SimpleNamespace(submit=self.write)
+        arguments = self.job.machine, self.launch, self.directory, files, self.told.append
+        self.rate = JobFailureRate(self.config, *arguments)
+        self.wait(0)
+
+    def write(self, work):
+        self.writes += 1
+        work()
+
+    def wait(self, seconds, looks=1):
+        for _ in range(looks):
+            self.now_s += seconds / looks
+            self.rate.look(self.now_s)
+        return self.rate.assumed.any_s, self.rate.assumed.node_s
+
+    def restart(self):
+        self.wait(0)
+        self.job.say(*self.job.reports, state=STOPPED, epoch=self.epoch)
+        self.wait(100)  # no training
+        self.epoch = self.job.run(0)
+        self.wait(0)
+
+    def kill_rank(self):
+        self.job.say(1, failures=(RankFailure(1, "signal", "SIGKILL", 5),))
+
+    def hardware(self, *findings):
+        self.launch.add(events.HardwareEvent(data=events.HardwareData(1, findings)))
+
+    @property
+    def counts(self):
+        return self.rate.history.failures.count, self.rate.history.node_losses.count
+
+
+def test_the_estimate_is_the_training_time_over_one_more_than_the_failures(tmp_path):
+    run = Run(tmp_path)
+    assert run.wait(0) == (1, 1)
+    assert run.wait(HOUR) == (HOUR, HOUR)
+    run.kill_rank()
+    assert run.wait(0) == (1, HOUR)
+    run.restart()
+    assert run.wait(60) == (120, HOUR + 60)
+    assert run.wait(3 * HOUR - 60) == (2 * HOUR, 4 * HOUR)
+    assert run.wait(1e8) == (MTBF_S_MAX, MTBF_S_MAX)
+    assert run.counts == (1, 0)
+
+
+def test_a_failure_counts_once_although_its_node_is_missed_later_by_a_new_coordinator(tmp_path):
+    run = Run(tmp_path)
+    run.wait(HOUR)
+    run.kill_rank()
+    run.wait(0)
+    run.new_coordinator()
+    run.job.give(NodeGone(1, 1, "SIGKILL"))
+    assert run.wait(5, looks=10) == (1, 1)
+    assert run.counts == (1, 1)
+
+
+def test_a_swap_and_a_stop_are_no_failures(tmp_path):
+    run = Run(tmp_path)
+    run.wait(HOUR)
+    assert not run.job.machine.request_swap(1, run.epoch, "GPU 0 has lost NVLink 2")
+    run.job.take()
+    assert run.job.machine.hard.incident is not None
+    run.restart()
+    run.wait(HOUR)
+    run.job.give(StopRequest("SIGTERM"))
+    run.job.say(0, failures=(RankFailure(0, "signal", "SIGTERM", 5),))
+    assert run.wait(0) == (2 * HOUR, 2 * HOUR)
+    assert run.counts == (0, 0)
+    assert Run(tmp_path).wait(0) == (2 * HOUR, 2 * HOUR)  # the next launch
+
+
+def test_a_launch_that_fails_before_its_first_step_leaves_the_history_alone(tmp_path):
+    Run(tmp_path).wait(HOUR)
+    run = Run(tmp_path)
+    run.launch.account.running_s = 0
+    run.kill_rank()
+    assert run.wait(0) == (HOUR, HOUR)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        events.HardwareEvent(data=events.HardwareData(1, (THROTTLED,))),
+        events.VerdictEvent(syndrome="noncommunication_slow", ranks=(1,)),
+        events.parse_event(
+            {
+                "kind": "lapse",
+                "data": {"tier": "parity", "step": 9, "saved_step": 1}
+                | {"at_risk_steps": 8, "at_risk_s": 8},
+            }
+        ),
+    ],
+    ids=["hardware", "slow rank", "lapse"],
+)
+def test_a_sign_of_trouble_shortens_both_intervals_and_is_no_failure(tmp_path, event):
+    run = Run(tmp_path)
+    run.wait(HOUR)
+    run.launch.add(event)
+    assert run.wait(0) == (1, 1)
+    assert run.wait(60) == (120, 120)
+    run.new_coordinator()
+    assert run.wait(HOUR * 2) == (3 * HOUR + 60, 3 * HOUR + 60)
+
+
+def test_throttling_that_comes_and_goes_does_not_keep_the_job_at_its_budget(tmp_path):
+    run = Run(tmp_path)
+    for _ in range(1000):
+        run.hardware(THROTTLED)
+        run.wait(30)
+        run.hardware()
+        any_s, _ = run.wait(30)
+    assert any_s > 10 * HOUR
+
+
+def test_a_stated_time_applies_from_the_start_and_gives_way_to_a_failure(tmp_path):
+    run = Run(tmp_path, "checkpoint.mtbf_s=8h")
+    assert run.wait(0) == (8 * HOUR, 8 * HOUR)
+    assert run.wait(24 * HOUR) == (8 * HOUR, 24 * HOUR)
+    run.kill_rank()
+    run.restart()
+    assert run.wait(60)[0] == 120
+    assert run.wait(24 * HOUR)[0] == 8 * HOUR
+
+
+@pytest.mark.parametrize("value", ["-1", ".inf", ".nan", "1e99", "weekly"])
+def test_a_stated_time_that_is_none_is_refused(value):
+    with pytest.raises(ConfigError, match=r"checkpoint\.mtbf_s"):
+        resolve([f"checkpoint.mtbf_s={value}"])
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["overhead_max=0.03", "every_steps=5", "parity_lag_max=2", "enabled=false"],
+)
+def test_an_explicit_budget_or_schedule_assumes_no_failure_rate(tmp_path, setting):
+    run = Run(tmp_path, f"snapshot.{setting}", "checkpoint.mtbf_s=8h")
+    run.wait(HOUR)
+    assert run.told == []
+    assert Run(tmp_path).wait(0) == (HOUR, HOUR)  # its history is kept all the same
+
+
+def test_a_healthy_day_costs_few_messages_and_a_write_a_minute(tmp_path):
+    run = Run(tmp_path)
+    run.wait(24 * HOUR, looks=24 * 360)
+    assert len(run.told) < 100
+    assert run.writes <= 24 * 60
+
+
+def test_a_job_of_more_nodes_is_expected_to_fail_more_often():
+    assert FailureHistory().after_training(64 * HOUR, 1).mtbf(64) == Mtbf(HOUR, HOUR)
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"\xff", b"[]", b'{"failures":{"count":-1}}', b'{"trained_node_s":-5}']
+)
+def test_a_damaged_history_protects_like_a_new_one(tmp_path, content):
+    (tmp_path / HISTORY_FILE).write_bytes(content)
+    assert Run(tmp_path).wait(0) == (1, 1)
+
+
+def test_a_directory_that_takes_no_history_does_not_end_the_job(tmp_path):
+    assert Run(tmp_path / "missing").wait(HOUR) == (HOUR, HOUR)

@@ -1,0 +1,109 @@
+"""The default schedule through ``ftrain launch``, at intervals of hundreds of steps."""
+
+import json
+from pathlib import Path
+
+import long_interval_job
+import pytest
+import torch
+from launching import PATIENT, Launch, wait_for
+from prometheus_server import get
+from s3_server import free_port
+
+from ftrain.launch.cli import main
+from ftrain.launch.reporting.status import read_status
+
+JOB = Path(long_interval_job.__file__)
+DAY = 86400
+
+pytestmark = [pytest.mark.end_to_end, pytest.mark.waits]
+
+
+def launch_job(folder, fault, *tokens, **expected):
+    tokens = "--nproc-per-node=2", "detection.slow_ratio=1000", *tokens  # a busy machine is no sign
+    return Launch(folder, *tokens, script=JOB, arguments=[fault], settings=PATIENT, **expected)
+
+
+def schedule_when(launch, condition):
+    def found():
+        schedule = launch.events("schedule") and read_status(launch.run_dir).protection.schedule
+        return schedule if schedule and condition(schedule) else None
+
+    return wait_for(found, 200)
+
+
+def stop(launch):
+    launch.popen.terminate()
+    assert launch.wait() == 75
+
+
+def require_plain_weights(launch, skipped=-1):
+    model, optimizer = long_interval_job.build()
+    for step in range(launch.events("published")[-1]["version"]["step"]):
+        if step != skipped:
+            long_interval_job.loss_of(model, step).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    exported = launch.folder / "weights.pt"
+    assert (
+        main(
+            [
+                "checkpoints",
+                "export",
+                "--to=torch",
+                "--model-only",
+                str(launch.run_dir),
+                str(exported),
+            ]
+        )
+        == 0
+    )
+    saved = torch.load(exported, weights_only=True)
+    torch.testing.assert_close(saved, model.state_dict(), rtol=0, atol=0)
+
+
+def test_the_interval_grows_is_kept_over_a_stop_and_shrinks_after_a_kill(tmp_path):
+    with launch_job(tmp_path, "none", f"metrics.port={(port := free_port())}") as launch:
+        first = schedule_when(launch, bool)
+        schedule_when(
+            launch,
+            lambda s: s.snapshot_steps > first.snapshot_steps and s.mtbf_s > 2 * first.mtbf_s,
+        )
+        wait_for(lambda: 'ftrain_assumed_mtbf_seconds{failure="any"}' in get(port, "/metrics"))
+        last = schedule_when(launch, bool)
+        stop(launch)
+        assert "for now: the intervals grow while nothing fails" in launch.shown
+
+    path = launch.run_dir / "state" / "failure_history.json"
+    history = json.loads(path.read_text())
+    assert history["failures"]["count"] == 0
+    assert history["trained_node_s"] >= last.mtbf_s - 0.5
+    path.write_text(json.dumps(history | {"trained_node_s": history["trained_node_s"] + DAY}))
+
+    with launch_job(tmp_path, "kill", checks="exact") as launch:
+        (incident,) = wait_for(lambda: launch.events("incident"), 200)
+        assert incident["restore"]["level"] == "memory"
+        assert incident["steps_recomputed"] == long_interval_job.GAP
+        wait_for(lambda: len(launch.events("schedule")) > 1)
+        stop(launch)
+        before, after, *_ = (event["data"] for event in launch.events("schedule"))
+        assert before["mtbf_s"] > DAY > 1000 > after["mtbf_s"]
+        assert before["snapshot_steps"] > 2 * after["snapshot_steps"]
+        assert "assuming a failure every 1.0 d" in launch.shown
+        require_plain_weights(launch)
+    assert json.loads(path.read_text())["failures"]["count"] == 1
+
+
+def test_a_bad_batch_is_found_by_a_replay_of_hundreds_of_steps(tmp_path):
+    with launch_job(tmp_path, "nan", "checkpoint.mtbf_s=1d", "numerics=skip") as launch:
+
+        def skips():
+            return [e["data"] for e in launch.events("numerics") if e["data"]["action"] == "skip"]
+
+        (skip,) = wait_for(skips, 200)
+        bad = int((tmp_path / "fault").read_text())
+        assert skip["skip"] == {"step": bad, "count": 1}
+        wait_for(lambda: any(r.step > bad + 1 for r in read_status(launch.run_dir).nodes[0].ranks))
+        stop(launch)
+        assert launch.events("incident")[0]["steps_recomputed"] >= long_interval_job.GAP
+        require_plain_weights(launch, skipped=bad)
