@@ -10,8 +10,9 @@ import linecache
 import struct
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import islice
 from types import FunctionType
@@ -23,10 +24,19 @@ import xxhash
 from ftrain.runtime.check.generators import find_generators, state_holder
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.unsaved.reach import VALUES_MAX, Reach
+from ftrain.runtime.unsaved.reach import VALUES_MAX, Reach, Visits
 from ftrain.runtime.unsaved.values import Key, Look, is_metric, look_at
 from ftrain.runtime.values.objects import class_name, is_scripts, items
 from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, Budget, Reading, Walker, is_atom
+from ftrain.runtime.values.watch import (
+    Run,
+    Runs,
+    UnwatchableError,
+    View,
+    Watch,
+    addresses,
+    is_watchable,
+)
 
 VERSION = 1  # of the labels and digests; an inventory of another version is not compared
 _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)
@@ -94,32 +104,118 @@ def stored_entries(entries: bytes) -> dict[int, Stored]:
     return {label: Stored(*digests) for label, *digests in _ENTRY.iter_unpack(entries)}
 
 
+_Row = tuple[str, Reading, Reading | None]  # a label, its reading, and its first
+
+
+def _packed(row: _Row) -> bytes:
+    label, now, first = row
+    then = short_digest(first) if first else _ABSENT
+    return _ENTRY.pack(label_digest(label), short_digest(now), then)
+
+
 @dataclass(frozen=True, slots=True)
 class Pending:
     """An inventory whose samples may still be on their way from a GPU."""
 
-    rows: list[tuple[str, Reading, Reading | None]]  # each label, its reading, and its first
+    rows: list[_Row | bytes]  # those of unchanged values are packed already
     complete: bool
 
     @property
     def nbytes(self) -> int:
         """Of :meth:`entries`."""
-        return len(self.rows) * _ENTRY.size
+        return sum(len(row) if isinstance(row, bytes) else _ENTRY.size for row in self.rows)
 
     @property
     def gpus(self) -> set[torch.device]:
         """Those that :meth:`entries` waits for."""
-        samples = (one.sample for _, *pair in self.rows for one in pair if one is not None)
-        return {gpu for sample in set(samples) if sample is not None for gpu in sample.gpus}
+        pairs = (row[1:] for row in self.rows if not isinstance(row, bytes))
+        samples = {one.sample for pair in pairs for one in pair if one is not None}
+        return {gpu for sample in samples if sample is not None for gpu in sample.gpus}
 
     def entries(self) -> bytes:
         """For a snapshot."""
-        return b"".join(
-            _ENTRY.pack(
-                label_digest(label), short_digest(now), short_digest(first) if first else _ABSENT
-            )
-            for label, now, first in self.rows
-        )
+        return b"".join(row if isinstance(row, bytes) else _packed(row) for row in self.rows)
+
+
+@dataclass(frozen=True, slots=True)
+class _Digests:
+    """Of some consecutive values."""
+
+    homes: set[Any]  # of their keys
+    context: list[object]
+    rows: bytes = b""
+
+
+class _Entries:
+    """Lists the entries of a look, other than those of values that ``earlier`` has unchanged."""
+
+    def __init__(self, look: Look, run: RunState, earlier: Runs[_Digests]) -> None:
+        self._look, self._runs, self.skipped = look, earlier, _skipped(look)
+        self.walker = Walker(self.skipped, _BUDGET)
+        self.entries, self.data = [*_structure(look, run), *_settings(look)], list[Entry]()
+        self.unchanged: dict[int, bytes] = defaultdict(bytes)  # by the entry that they precede
+        self._new: list[tuple[Run[_Digests], slice]] = []  # each with its entries
+        self._keys, self._values = list(look.values), list(look.values.values())
+        self._room = 2 * VALUES_MAX - len(self.entries)
+        earlier.begin()
+        start = 0
+        while start < len(self._keys) and self._room >= 0:
+            if found := earlier.find(self._keys, self._values, start, self._holds):
+                self.unchanged[len(self.entries)] += (rows := found[0].result.rows)
+                self._room -= len(rows) // _ENTRY.size
+                start += len(found[0].keys)
+            else:
+                start = self._add_from(start)
+        self.complete = self._room >= 0
+
+    def remember(self, rows: list[_Row]) -> None:
+        """Keep the digests of the new runs; ``rows`` begins with those of :attr:`entries`."""
+        for run, span in self._new:
+            if not any(now.sample or (first and first.sample) for _, now, first in rows[span]):
+                digests = replace(run.result, rows=b"".join(map(_packed, rows[span])))
+                self._runs.add(replace(run, result=digests))
+
+    def _holds(self, run: Run[_Digests]) -> bool:
+        then = run.result
+        fits = len(then.rows) <= self._room * _ENTRY.size
+        return fits and then.context == self._context(then.homes, run.watch)
+
+    def _context(self, homes: set[Any], watch: Watch) -> list[object]:
+        """What the entries depend on besides the values."""
+        look = self._look
+        labels = [look.owners[home].label for home in homes if type(home) is not str]
+        sets = look.data, look.saved, self.skipped
+        return [labels, homes & look.data, *(watch.objects & one for one in sets)]
+
+    def _add_from(self, start: int) -> int:
+        """Add one value, or several as a new run; returns where to go on."""
+        stop, first = self._runs.extent(self._keys, start, self._fits), len(self.entries)
+        watch = None
+        if stop > start:
+            with suppress(UnwatchableError):  # another thread has changed something
+                watch = Watch(self._values[start:stop], self._views_of)
+        for at in range(start, stop := max(stop, start + 1)):
+            for entry in _entries(self._look, self._keys[at], self._values[at]):
+                self._room -= 1
+                if self._room < 0:
+                    return at
+                (self.data if entry.role is Role.DATA else self.entries).append(entry)
+        if watch is not None:
+            homes = {home for home, _ in self._keys[start:stop]}
+            run = Run(self._keys[start:stop], watch, _Digests(homes, self._context(homes, watch)))
+            self._new.append((run, slice(first, len(self.entries))))
+        return stop
+
+    def _fits(self, at: int) -> bool:
+        value = self._values[at]
+        is_data = _is_data(self._look, self._keys[at], value)
+        return not is_data and is_watchable(value, self._views_of, _BUDGET.items)
+
+    def _views_of(self, value: Any) -> tuple[View, ...]:
+        views = self.walker.views_of(value)
+        if issubclass(type(value), dict) and not views:  # _split() looks into it all the same
+            raise UnwatchableError
+        return views
 
 
 class Inventory:
@@ -130,6 +226,10 @@ class Inventory:
         self._first: dict[str, Reading] = {}
         self._constants: list[tuple[Entry, Reading]] = []
         self._generators: list[Entry] = []
+        self._visits, self._digests = Runs[Visits](), Runs[_Digests]()
+        self._kept: list[object] = []
+        self._modules: dict[str, int] = {}  # the ids of those that are imported
+        self._modules_digest = 0
 
     def take(self, run: RunState) -> Taken:
         """Read everything now.
@@ -137,37 +237,57 @@ class Inventory:
         Only the variables of the first call count.  One that first appears in the loop is set there
         before it is read, or a restart would fail.
         """
+        return self._take(run, anew=self._variables is not None)[0]
+
+    def pending(self, run: RunState) -> Pending:
+        """Take an inventory for a snapshot.  It has the entries and digests of :meth:`take`, but
+        searches and reads only what may have changed since the last call."""
+        return self._take(run, anew=False)[1]
+
+    def _take(self, run: RunState, *, anew: bool) -> tuple[Taken, Pending]:
+        """The first lacks the entries that were not read again."""
         with torch._C.DisableTorchFunction():
             look = look_at(run, self._variables, _INSTANCES_MAX)
             first, on_stack = self._variables is None, {k for k in look.values if type(k[0]) is str}
-            reach = Reach(look)
+            self._forget_if_outdated(look)
+            reach = Reach(look, None if anew else self._visits)
             reach.search({**run.training.objects, **run.training.optimizers})
-            found = [*_structure(look, run), *_settings(look), *_values(look)]
-            entries, walker = found[: 2 * VALUES_MAX], Walker(skipped := _skipped(look), _BUDGET)
-            entries.sort(key=lambda one: one.role is Role.DATA)
-            data = [one.value for one in entries if one.role is Role.DATA]
-            readings = walker.of_each(one.value for one in entries if one.role is not Role.DATA)
-            readings += Walker(skipped, _DATA_BUDGET).of_each(data)
-            complete = reach.complete and len(found) == len(entries)
+            found = _Entries(look, run, Runs(once=True) if anew else self._digests)
+            readings = found.walker.of_each(one.value for one in found.entries)
+            readings += Walker(found.skipped, _DATA_BUDGET).of_each(one.value for one in found.data)
             if first:
                 self._variables = on_stack
                 self._read_program({**look.modules, **reach.modules})
-                self._find_generators(look, run, walker.generators)
+                self._find_generators(look, run, found.walker.generators)
             state = list(_split(Entry("session.state", Role.STATE, run.user), 0))
             states = (state_holder(one.value) for one in self._generators)
             readings += Walker((), _BUDGET).of_each([*(one.value for one in state), *states])
-        entries += [*state, *self._generators, *(entry for entry, _ in self._constants)]
+        entries = [*found.entries, *found.data, *state, *self._generators]
+        entries += [entry for entry, _ in self._constants]
         readings += [reading for _, reading in self._constants]
+        labelled = [(entry.label, now) for entry, now in zip(entries, readings, strict=True)]
         if first:
-            self._first = {e.label: one for e, one in zip(entries, readings, strict=True)}
-        return Taken(look, reach.modules, entries, readings, complete)
+            self._first = dict(labelled)
+        read = [(label, now, self._first.get(label)) for label, now in labelled]
+        found.remember(read)
+        rows: list[_Row | bytes] = list(read)
+        for position, packed in reversed(found.unchanged.items()):
+            rows.insert(position, packed)
+        complete = reach.complete and found.complete
+        return Taken(look, reach.modules, entries, readings, complete), Pending(rows, complete)
 
-    def pending(self, run: RunState) -> Pending:
-        """Take an inventory for a snapshot."""
-        taken = self.take(run)
-        pairs = zip(taken.entries, taken.readings, strict=True)
-        rows = [(entry.label, now, self._first.get(entry.label)) for entry, now in pairs]
-        return Pending(rows, taken.complete)
+    def _forget_if_outdated(self, look: Look) -> None:
+        """Any result may depend on what is kept, and on which modules are the script's."""
+        kept, before = [set(KEPT.names), look.covered], self._modules
+        outdated, self._kept = kept != self._kept, list(kept)
+        if (digest := addresses((*sys.modules, *sys.modules.values()))) != self._modules_digest:
+            self._modules = {name: id(one) for name, one in sys.modules.copy().items()}
+            self._modules_digest, changed = digest, before.items() ^ self._modules.items()
+            outdated = outdated or any(
+                name in before or is_scripts(str(name)) for name, _ in changed
+            )
+        if outdated:
+            self._visits, self._digests = Runs(), Runs()
 
     def _read_program(self, modules: Mapping[str, Mapping[str, Any]]) -> None:
         walker = Walker((), Budget(items=1 << 16, nbytes=1 << 24))
@@ -203,15 +323,17 @@ def _skipped(look: Look) -> set[int]:
     return {*look.saved, *split, id(look.loader)}
 
 
-def _values(look: Look) -> Iterator[Entry]:
-    for key, value in look.values.items():
-        if is_metric(value):
-            continue
-        home, name = key
-        label = f"{home}:{name}" if type(home) is str else f"{look.owners[home].label}.{name}"
-        is_data = home in look.data or id(value) in look.data
-        entry = Entry(label, Role.DATA if is_data else Role.VALUE, value, key)
-        yield from (entry,) if id(value) in look.saved else _split(entry, 0)
+def _entries(look: Look, key: Key, value: Any) -> Iterable[Entry]:
+    if is_metric(value):
+        return ()
+    home, name = key
+    label = f"{home}:{name}" if type(home) is str else f"{look.owners[home].label}.{name}"
+    entry = Entry(label, Role.DATA if _is_data(look, key, value) else Role.VALUE, value, key)
+    return (entry,) if id(value) in look.saved else _split(entry, 0)
+
+
+def _is_data(look: Look, key: Key, value: Any) -> bool:
+    return key[0] in look.data or id(value) in look.data
 
 
 def _split(entry: Entry, depth: int) -> Iterator[Entry]:

@@ -8,17 +8,20 @@ import logging
 import sys
 import threading
 from argparse import Namespace
-from collections import deque
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
 from enum import Enum, auto
-from types import FunctionType, ModuleType, SimpleNamespace
+from itertools import islice
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
 from torch.nn import Module
 
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.unsaved.values import Look, Owner, own_classes
+from ftrain.runtime.unsaved.values import Key, Look, Owner, own_classes
 from ftrain.runtime.values.objects import (
     CONTAINERS,
     GENERATORS,
@@ -40,6 +43,20 @@ from ftrain.runtime.values.walker import (
     holds_state,
     is_atom,
     parts_of_code,
+    view_method,
+)
+from ftrain.runtime.values.watch import (
+    DICT_VIEWS,
+    Run,
+    Runs,
+    UnwatchableError,
+    View,
+    Watch,
+    item_views,
+    view_attributes,
+    view_class,
+    view_function,
+    view_module,
 )
 
 VALUES_MAX = 8192
@@ -62,23 +79,54 @@ class _Way(Enum):
     GLOBALS = auto()
 
 
-class Reach:
-    """Adds values and owners to ``look``."""
+_Place = tuple[int, int, tuple[str, str] | None, str, tuple[int, str] | None, str]
+"""An object's id, its depth, and the fields of its :class:`Owner` from ``variable`` on."""
 
-    def __init__(self, look: Look) -> None:
+
+@dataclass(frozen=True, slots=True)
+class Visits:
+    """What some consecutive visits have added.  Objects are positions in a watch's parts."""
+
+    asked: set[object]  # whether it was seen already
+    known: set[object]  # those that were
+    added: set[object]
+    objects: int  # how many of those are the ids of objects
+    places: list[_Place]
+    queued: list[int]
+    keys: list[Key]
+    values: list[int]
+    owners: list[tuple[int, tuple[Any, ...]]]  # each with its fields from ``variable`` on
+
+
+class Reach:
+    """Adds values and owners to ``look``.
+
+    Args:
+        earlier: visits of earlier searches, which it repeats only if their objects have changed.
+            What it takes from there is missing from :attr:`modules`, and from the look's
+            ``modules`` and ``models``.
+    """
+
+    def __init__(self, look: Look, earlier: Runs[Visits] | None = None) -> None:
         self.modules: dict[str, Mapping[str, Any]] = {}  # the globals of those that it has added
         self.complete = True
         self._look, self._ways = look, dict[int, tuple[type, _Way]]()
-        self._seen = {*look.owners, *KEPT.held()}
-        self._scopes = {loop.scope.partition(":")[0] for loop in look.loops}
-        self._pending: deque[tuple[Owner, int]] = deque()
+        self._runs = earlier or Runs(once=True)
+        # Ids of objects, names of modules, and the functions on the stack, each in a tuple.
+        self._seen: set[object] = {*look.owners, *KEPT.held()}
+        self._objects = len(self._seen)
+        self._seen |= {*look.saved, *((loop.scope,) for loop in look.loops)}
+        self._seen |= {loop.scope.partition(":")[0] for loop in look.loops}
+        self._asked: dict[object, bool] = {}  # since the last run began, with the first answer
+        self._places: list[_Place] = []
+        self._queue: list[Any] = []
 
     def search(self, registered: Mapping[str, Any]) -> None:
         """Breadth first, so that a limit leaves out what is farthest from the loop."""
         look = self._look
         for (home, name), value in list(look.values.items()):
             if isinstance(home, str):
-                self._add(Owner(value, False, (home, name), name, None, f"{home}:{name}"), 0)
+                self._add(value, 0, (home, name), name, None, f"{home}:{name}")
             else:
                 self._add_part(look.owners[home], f".{name}", value, 0)
         for owner in list(look.owners.values()):
@@ -88,34 +136,138 @@ class Reach:
         for number, layer in enumerate(look.layers):
             if any(map(vars(layer).get, _HOOKS)):
                 self._add_hooks(layer, f"layer {number}")
-        while self._pending:
-            if len(look.values) > VALUES_MAX or len(self._seen) > 4 * VALUES_MAX:
-                self.complete = False
-                return
-            self._visit(*self._pending.popleft())
+        self._runs.begin()
+        start = 0
+        while start < len(self._queue) and self.complete:
+            if found := self._runs.find(self._places, self._queue, start, self._holds):
+                start += self._replay(*found)
+            else:
+                start = self._visit_from(start)
 
-    def _add(self, owner: Owner, depth: int) -> None:
-        value = owner.value
-        if self._way(value) is _Way.NOWHERE or id(value) in self._seen:
-            return
-        if id(value) not in self._look.saved and depth < _DEPTH_MAX:
+    def _has_room(self, values: int = 0, objects: int = 0) -> bool:
+        fits = len(self._look.values) + values <= VALUES_MAX
+        return fits and self._objects + objects <= 4 * VALUES_MAX
+
+    # ---- visits of earlier searches
+
+    def _holds(self, run: Run[Visits]) -> bool:
+        then = run.result
+        return (
+            self._has_room(len(then.keys), then.objects) and then.asked & self._seen == then.known
+        )
+
+    def _replay(self, run: Run[Visits], parts: list[Any]) -> int:
+        then, look = run.result, self._look
+        self._seen |= then.added
+        self._objects += then.objects
+        self._places += then.places
+        self._queue += map(parts.__getitem__, then.queued)
+        look.values.update(zip(then.keys, map(parts.__getitem__, then.values), strict=True))
+        for position, fields in then.owners:
+            look.owners[id(parts[position])] = Owner(parts[position], False, *fields)
+        return len(run.keys)
+
+    def _visit_from(self, start: int) -> int:
+        """Visit one object, or several as a new run; returns where to go on."""
+        look, queue, places = self._look, self._queue, self._places
+        stop = self._runs.extent(places, start, lambda at: self._way(queue[at]) is not _Way.LAYERS)
+        watch = self._watch(queue[start:stop]) if stop > start else None
+        queued, values, owners, self._asked = len(queue), len(look.values), len(look.owners), {}
+        for at in range(start, stop := max(stop, start + 1)):
+            if not self._has_room():
+                self.complete = False
+                return at
+            self._visit(Owner(queue[at], False, *places[at][2:]), places[at][1])
+        if watch is None or (parts := watch.parts(queue[start:stop])) is None:
+            return stop
+        known = {key for key, seen in self._asked.items() if seen}
+        keys, where = _since(look.values, values), {id(one): at for at, one in enumerate(parts)}
+        new = [look.owners[key] for key in _since(look.owners, owners)]
+        with suppress(KeyError):  # another thread has changed something, and changed it back
+            visits = Visits(
+                asked=set(self._asked),
+                known=known,
+                added=(self._asked.keys() & self._seen) - known,
+                objects=len(queue) - queued,
+                places=places[queued:],
+                queued=[where[id(one)] for one in queue[queued:]],
+                keys=keys,
+                values=[where[id(look.values[key])] for key in keys],
+                owners=[(where[id(o.value)], (o.variable, o.path, o.parent, o.label)) for o in new],
+            )
+            self._runs.add(Run(places[start:stop], watch, visits))
+        return stop
+
+    def _watch(self, objects: list[Any]) -> Watch | None:
+        """Of all that visits to them read."""
+        views: dict[int, set[View]] = defaultdict(set)
+        namespaces: set[int] = set()
+        for value in objects:
+            way, own, variables = self._way(value), views[id(value)], None
+            if way is _Way.ITEMS:
+                few = items(value, 0)[0] <= _CONTAINER_MAX
+                own.update(item_views(value) if few else [_view_many])
+            elif way is _Way.GLOBALS:
+                own.add(view_module)
+                variables = globals_of(value)
+            elif way is not _Way.CODE:
+                own.add(view_attributes)
+            elif type(value) is FunctionType:
+                own.add(view_function)
+                variables = value.__globals__
+            elif issubclass(type(value), type):
+                for base in classes(value):
+                    views[id(base)].update([view_class] * is_scripts(module_of(base)))
+            else:
+                own.add(_view_bound)
+            if variables is None or id(variables) in namespaces:
+                continue
+            namespaces.add(id(variables))
+            if (module := str(variables.get("__name__"))) not in self._seen and is_scripts(module):
+                views[id(variables)].update(DICT_VIEWS)
+                for one in list(variables.values()):
+                    if type(one) is MethodType:
+                        views[id(one)].add(view_method)
+        with suppress(UnwatchableError):
+            return Watch(objects, lambda one: views.get(id(one), ()))
+        return None
+
+    # ---- one visit
+
+    def _has_seen(self, key: object) -> bool:
+        self._asked.setdefault(key, seen := key in self._seen)
+        return seen
+
+    def _add(
+        self,
+        value: Any,
+        depth: int,
+        variable: tuple[str, str] | None = None,
+        path: str = "",
+        parent: tuple[int, str] | None = None,
+        label: str = "",
+    ) -> None:
+        followed = depth < _DEPTH_MAX and self._way(value) is not _Way.NOWHERE
+        if followed and not self._has_seen(id(value)):
             self._seen.add(id(value))
-            self._pending.append((owner, depth))
+            self._objects += 1
+            self._places.append((id(value), depth, variable, path, parent, label))
+            self._queue.append(value)
 
     def _add_part(self, owner: Owner, step: str, value: Any, depth: int) -> None:
         if self._way(value) is not _Way.NOWHERE:
             path, parent = owner.path and owner.path + step, (id(owner.value), step.lstrip("."))
-            self._add(Owner(value, False, owner.variable, path, parent, owner.label + step), depth)
+            self._add(value, depth, owner.variable, path, parent, owner.label + step)
 
     def _add_class(self, kind: type) -> None:
-        if id(kind) not in self._seen and is_scripts(module_of(kind)):
-            self._add(Owner(kind, saved=False), 0)
+        if not self._has_seen(id(kind)) and is_scripts(module_of(kind)):
+            self._add(kind, 0)
 
     def _add_hooks(self, layer: Module, label: str) -> None:
         held = vars(layer)
         for key in _HOOKS:
             for number, hook in enumerate(held[key].values()) if held.get(key) else ():
-                self._add(Owner(hook, saved=False, label=f"{label}.{key}[{number}]"), 0)
+                self._add(hook, 0, label=f"{label}.{key}[{number}]")
 
     def _way(self, value: Any) -> _Way:
         if id(kind := type(value)) not in self._ways:
@@ -169,23 +321,36 @@ class Reach:
                 self._globals(part.variables)
                 continue
             self._add_part(owner, f".{name}", part, depth)
-            on_stack = is_function and any(loop.scope == home for loop in look.loops)
+            on_stack = is_function and self._has_seen((home,))
             if (is_class or is_function) and not on_stack and not _is_code(part):
                 look.owners[id(value)], look.values[id(value), name] = owner, part
 
     def _globals(self, variables: Mapping[str, Any]) -> None:
         module = str(variables.get("__name__"))
-        if module in self._scopes or not is_scripts(module):
+        if self._has_seen(module) or not is_scripts(module):
             return
-        self._scopes.add(module)
+        self._seen.add(module)
         self.modules[module] = variables
         homes = module, id(sys.modules.get(module))
         kept = {name for home, name in KEPT.names if home in homes}
         for name, value in list(variables.items()):
             if not name.startswith("__") and name not in kept:
-                self._add(Owner(value, False, (module, name), name, None, f"{module}:{name}"), 1)
+                self._add(value, 1, (module, name), name, None, f"{module}:{name}")
                 if not (_is_code(value) and code_name(value) in (name, "")):
                     self._look.values[module, name] = value
+
+
+def _since(grown: dict[Any, Any], length: int) -> list[Any]:
+    """The keys that were added to a dict of that length."""
+    return list(islice(reversed(grown), len(grown) - length))[::-1]
+
+
+def _view_many(container: Any) -> Collection[Any]:
+    return (items(container, 0)[0] > _CONTAINER_MAX,)
+
+
+def _view_bound(value: Any) -> Collection[Any]:
+    return list(parts_of_code(value).values())
 
 
 def _is_code(value: Any) -> bool:

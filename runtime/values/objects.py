@@ -71,8 +71,10 @@ def _without_arrays(state: Any) -> Any:
 
 def items(value: Any, limit: int) -> tuple[int, list[Any]]:
     """The length and the first values of a built-in container; none for other objects."""
+    if (kind := type(value)) is list or kind is tuple:
+        return len(value), list(value[:limit])
     for base in CONTAINERS:
-        if issubclass(type(value), base):
+        if issubclass(kind, base):
             every = dict.values(value) if base is dict else vars(base)["__iter__"](value)
             return vars(base)["__len__"](value), list(islice(every, limit))
     return 0, []

@@ -47,6 +47,13 @@ from ftrain.runtime.values.objects import (
     source_of,
 )
 from ftrain.runtime.values.samples import ELEMENTS, Sample, has_memory
+from ftrain.runtime.values.watch import (
+    UnwatchableError,
+    View,
+    item_views,
+    view_attributes,
+    view_module,
+)
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 MODULE_ATTRIBUTES = frozenset(vars(Module()))
@@ -187,6 +194,19 @@ class Walker:
             reading.sample = sample if reading.span is not None else None
         return readings
 
+    def views_of(self, value: Any) -> tuple[View, ...]:
+        """For a watch of all that a digest depends on, unless this follows code."""
+        if id(value) in self._skipped:
+            return ()
+        reader = _known_reader(kind := type(value))
+        if reader is Walker._container:
+            return item_views(value) + (view_attributes,) * _has_own_attributes(kind)
+        if reader is Walker._code:
+            return (view_method,) if kind is MethodType else ()
+        if reader not in _VIEWS:
+            raise UnwatchableError
+        return _VIEWS[reader]
+
     def _read(self, value: Any) -> Reading:
         self._reading, self._parts, self._seen = (reading := Reading()), list[Any](), {}
         self._items, self._bytes = self._budget.items, self._budget.nbytes
@@ -212,11 +232,7 @@ class Walker:
         elif depth > _DEPTH_MAX:
             self._reading.holds |= Holds.UNREAD
         else:
-            if (known := _readers.get(id(kind))) is None:
-                if len(_readers) > _CLASSES_MAX:  # a script may create a class in each step
-                    _readers.clear()
-                known = _readers[id(kind)] = kind, _reader(kind)
-            known[1](self, value, depth + 1)
+            _known_reader(kind)(self, value, depth + 1)
 
     def _open(self, value: Any, parts: Any, depth: int) -> None:
         """Add the parts of ``value``, which may refer to it."""
@@ -224,7 +240,7 @@ class Walker:
         self._add(parts, depth)
 
     def _all(self, values: list[Any], depth: int) -> None:
-        kinds = set(map(id, map(type, values)))
+        kinds = set(map(id, map(type, values if values and is_atom(values[0]) else values[:1])))
         is_text = kinds == {id(str)} and sum(map(len, values)) <= self._bytes
         if is_text or kinds <= _NUMBER_IDS:
             self._items -= len(values) // _ATOMS_PER_ITEM
@@ -259,7 +275,7 @@ class Walker:
                 self._all(keys, depth)
             self._reading.holds = holds | (self._reading.holds & _OF_KEYS)
         self._all(shown, depth)
-        if is_scripts(module_of(type(value))) and (held := attributes(value)):
+        if _has_own_attributes(type(value)) and (held := attributes(value)):
             self._add(self._unkept(id(value), held), depth)
         del self._seen[id(value)]  # a restored copy may not share what the original did
 
@@ -399,9 +415,16 @@ class Walker:
 
 
 _NUMBER_IDS, _ATOM_IDS = set(map(id, _NUMBERS)), set(map(id, ATOMS))
+_CONTAINER_IDS = set(map(id, CONTAINERS))
 _HOLDS = {id(type(None)): Holds.NOTHING, id(float): Holds.FLOATS, id(str): Holds.TEXT}
 _HOLDS |= {id(int): Holds.INTEGERS, id(bool): Holds.INTEGERS}
 _OF_KEYS = ~(Holds.TEXT | Holds.INTEGERS)
+_VIEWS: dict[object, tuple[View, ...]] = {
+    Walker._object: (view_attributes,),
+    Walker._globals: (view_module,),
+    Walker._member: (),  # it lives as long as its class
+    Walker._handle: (),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,6 +432,14 @@ class Globals:
     """The variables of one of the script's Python modules."""
 
     variables: Mapping[str, Any]
+
+
+def _known_reader(kind: type) -> Callable[[Walker, Any, int], None]:
+    if (known := _readers.get(id(kind))) is None:
+        if len(_readers) > _CLASSES_MAX:  # a script may create a class in each step
+            _readers.clear()
+        known = _readers[id(kind)] = kind, _reader(kind)
+    return known[1]
 
 
 def _reader(kind: type) -> Callable[[Walker, Any, int], None]:
@@ -436,6 +467,10 @@ def _reader(kind: type) -> Callable[[Walker, Any, int], None]:
     return Walker._iterator if defines(kind, "__next__") else Walker._handle
 
 
+def _has_own_attributes(container: type) -> bool:
+    return id(container) not in _CONTAINER_IDS and is_scripts(module_of(container))
+
+
 def is_atom(value: object) -> bool:
     """Whether it is None, or a built-in number or string."""
     return id(type(value)) in _ATOM_IDS
@@ -461,6 +496,11 @@ def code_name(value: Any) -> str:
         return class_name(value)
     function = value.__func__ if type(value) is MethodType else value
     return function.__qualname__ if type(function) is FunctionType else ""
+
+
+def view_method(method: MethodType) -> Collection[Any]:
+    """For a watch of its name."""
+    return (method.__func__,) if type(method.__func__) is FunctionType else ()
 
 
 def closure_scope(function: FunctionType) -> str:

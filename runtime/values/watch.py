@@ -1,0 +1,242 @@
+"""Keeps results that were computed from live objects for as long as those are unchanged.
+
+Comparing the addresses of an object's parts is far cheaper than reading them again.  Nothing here
+refers to a mutable object, so the script's objects are freed as if it did not exist.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import weakref
+from collections.abc import Callable, Collection, Hashable, Iterable
+from dataclasses import dataclass
+from itertools import chain, compress
+from pathlib import PosixPath
+from types import CodeType, FunctionType
+from typing import Any, Generic, TypeVar
+
+import torch
+import xxhash
+
+from ftrain.runtime.values.objects import attributes, class_members, classes, globals_of, items
+
+View = Callable[[Any], Collection[Any]]
+"""Returns some parts of an object: the same objects in each call, until it changes."""
+
+DICT_VIEWS: tuple[View, ...] = (dict.keys, dict.values)
+_T = TypeVar("_T")
+_SCALAR_IDS = set(map(id, (complex, range, CodeType, PosixPath, torch.dtype)))
+_IMMUTABLE_IDS = {*map(id, (type(None), bool, int, float, str, bytes)), *_SCALAR_IDS}
+_TEXT_MAX = 1 << 16  # a longer string is not kept alive
+_ITEMS_MAX = 4096  # of one container
+_RUN_MIN, _RUN_MAX = 8, 512  # items
+
+
+class UnwatchableError(Exception):
+    """The addresses of a value's parts don't show whether it has changed."""
+
+
+class Watch:
+    """Of ``roots`` and the parts that ``views_of`` leads to.
+
+    Make it before reading them, so that it notices what another thread changes meanwhile.
+
+    An address may be reused.  So it holds on to immutable parts, notices when a function or a class
+    is freed, and compares the classes of the other parts, which need a view of all else that
+    matters.  It takes the names of functions and classes for constant.
+    """
+
+    def __init__(self, roots: list[Any], views_of: Callable[[Any], Iterable[View]]) -> None:
+        self.objects: set[int] = set()  # the ids of its parts, other than numbers and strings
+        self._steps: list[tuple[View, list[int], list[int], bytes, tuple[int, int]]] = []
+        parts: list[Any] = [roots]
+        pending: dict[View, list[int]] = {tuple: [0]}  # with the positions of the holders
+        code: dict[int, Any] = {}
+        while pending:
+            holders = pending.pop(view := next(iter(pending)))
+            seen = [view(parts[position]) for position in holders]
+            found = tuple(chain.from_iterable(seen))
+            mask = bytearray(id(type(one)) not in _IMMUTABLE_IDS for one in found)
+            for index, one in list(compress(enumerate(found), mask)):
+                if is_code := (kind := type(one)) is FunctionType or issubclass(kind, type):
+                    mask[index] = False
+                if id(one) not in self.objects:
+                    self.objects.add(id(one))
+                    code[id(one if is_code else kind)] = one if is_code else kind
+                    for other in views_of(one):
+                        pending.setdefault(other, []).append(len(parts) + index)
+            parts += found
+            lengths = list(map(len, seen))
+            self._steps.append((view, holders, lengths, bytes(mask), _signature(found, mask)))
+        self._held = list(
+            {id(one): one for one in parts[1:] if id(one) not in self.objects}.values()
+        )
+        self.objects.update(id(one) for one in self._held if id(type(one)) in _SCALAR_IDS)
+        if any(map(_is_long_text, self._held)):
+            raise UnwatchableError
+        self._freed: list[object] = []
+        self._code = [weakref.ref(one, self._freed.append) for one in code.values()]
+
+    def parts(self, roots: list[Any]) -> list[Any] | None:
+        """All that it watches, always in the same order; None if any has changed."""
+        parts: list[Any] = [roots]
+        for view, holders, lengths, mask, signature in self._steps:
+            seen = list(map(view, map(parts.__getitem__, holders)))
+            if list(map(len, seen)) != lengths:
+                return None
+            parts += (found := tuple(chain.from_iterable(seen)))
+            if self._freed or _signature(found, mask) != signature:
+                return None
+        return parts
+
+
+def addresses(objects: tuple[Any, ...]) -> int:
+    """A digest of their ids, read from the tuple's memory: ``id()`` would double a watch's cost."""
+    first = id(objects) + tuple.__basicsize__
+    return xxhash.xxh3_64_intdigest(ctypes.string_at(first, len(objects) * tuple.__itemsize__))
+
+
+def _signature(found: tuple[Any, ...], mask: Iterable[int]) -> tuple[int, int]:
+    return addresses(found), addresses(tuple(map(type, compress(found, mask))))
+
+
+def _is_long_text(value: Any) -> bool:
+    return (type(value) is str or type(value) is bytes) and len(value) > _TEXT_MAX
+
+
+def is_watchable(value: Any, views_of: Callable[[Any], Iterable[View]], objects: int) -> bool:
+    """Whether a watch of it would cover at most so many mutable objects."""
+    pending, seen = [value], set[int]()
+    try:
+        for one in pending:
+            if id(type(one)) in _IMMUTABLE_IDS:
+                if _is_long_text(one):
+                    return False
+            elif id(one) not in seen:
+                seen.add(id(one))
+                if len(seen) > objects:
+                    return False
+                for view in views_of(one):
+                    pending += view(one)
+    except UnwatchableError:
+        return False
+    return True
+
+
+# ---- views
+
+
+def item_views(value: Any) -> tuple[View, ...]:
+    """For a built-in container's items and keys."""
+    if items(value, 0)[0] > _ITEMS_MAX:
+        raise UnwatchableError
+    if issubclass(kind := type(value), dict):
+        return DICT_VIEWS
+    return (tuple,) if kind is list or kind is tuple else (_view_items,)
+
+
+def _view_items(value: Any) -> Collection[Any]:
+    return items(value, _ITEMS_MAX + 1)[1]
+
+
+def view_attributes(value: Any) -> Collection[Any]:
+    """With the object's class."""
+    held = attributes(value)
+    return (type(value), *held, *held.values())
+
+
+def view_module(module: Any) -> Collection[Any]:
+    """A Python module's globals as a whole, and its name."""
+    return (variables := globals_of(module), variables.get("__name__"))
+
+
+def view_class(kind: type) -> Collection[Any]:
+    """Its bases, and what it defines itself."""
+    members = class_members(kind)
+    return (*classes(kind), *members, *members.values())
+
+
+def view_function(function: FunctionType) -> Collection[Any]:
+    """What it holds.  Each kind of part follows its holder, so that none passes for another."""
+    variables, defaults = function.__globals__, function.__defaults__
+    parts = [function.__code__, variables, variables.get("__name__"), *(defaults or ())]
+    for held in (function.__dict__, function.__kwdefaults__):
+        parts += (held, *held, *held.values()) if held else (None,)
+    for cell in function.__closure__ or ():
+        parts += (cell, *gc.get_referents(cell))
+    return parts
+
+
+# ---- results
+
+
+@dataclass(frozen=True, slots=True)
+class Run(Generic[_T]):
+    """The result for some consecutive items."""
+
+    keys: list[Any]
+    watch: Watch
+    result: _T
+
+
+class Runs(Generic[_T]):
+    """Results for a sequence that is gone through again and again.  Its items have unique keys.
+
+    A run that has changed is replaced by shorter ones, and at last by none.  So a few items that
+    change all the time don't spoil the others.  The first runs are the shortest, since they are
+    nearest to the loop.  None of this affects a result, only its cost.
+
+    Args:
+        once: there is only one pass, so it makes no runs.
+    """
+
+    def __init__(self, *, once: bool = False) -> None:
+        self._runs: dict[Hashable, Run[_T]] = {}  # by their first key
+        self._earlier: dict[Hashable, Run[_T]] = {}
+        self._limits: dict[Hashable, int] = {}  # of the length of a new run with that item
+        self._next_limits: dict[Hashable, int] = {}
+        self._passes = int(once)
+
+    def begin(self) -> None:
+        """Begin a pass.  What the last one has not used is dropped."""
+        self._earlier, self._runs = self._runs, {}
+        self._limits, self._next_limits = self._next_limits, {}
+        self._passes += 1
+
+    def find(
+        self, keys: list[Any], values: list[Any], start: int, holds: Callable[[Run[_T]], bool]
+    ) -> tuple[Run[_T], list[Any]] | None:
+        """The unchanged run from ``start`` on, and its watch's parts.
+
+        ``holds``: whether all else that its result depends on is the same.
+        """
+        if (run := self._earlier.pop(keys[start], None)) is None:
+            return None
+        span = slice(start, start + len(run.keys))
+        if keys[span] == run.keys and holds(run) and (parts := run.watch.parts(values[span])):
+            self.add(run)
+            return run, parts
+        self._limits |= _shorter(run.keys)
+        return None
+
+    def extent(self, keys: list[Any], start: int, fits: Callable[[int], bool]) -> int:
+        """Where a new run from ``start`` should stop; ``start`` if there should be none."""
+        stop, limit = start, min(4 * _RUN_MIN + start // 4, _RUN_MAX)
+        unseen = _RUN_MAX if self._passes == 1 else 0  # a new item may not last
+        while stop < len(keys) and keys[stop] not in self._earlier:
+            limit = min(limit, self._limits.get(keys[stop], unseen))
+            if stop - start >= limit or not fits(stop):
+                break
+            stop += 1
+        self._next_limits[keys[start]] = 0 if keys[start] in self._limits else _RUN_MAX
+        self._next_limits |= _shorter(keys[start:stop])
+        return stop
+
+    def add(self, run: Run[_T]) -> None:
+        """For the next pass."""
+        self._runs[run.keys[0]] = run
+
+
+def _shorter(keys: list[Any]) -> dict[Hashable, int]:
+    return dict.fromkeys(keys, max(len(keys) // 4, _RUN_MIN) if len(keys) > _RUN_MIN else 0)
