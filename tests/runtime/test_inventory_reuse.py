@@ -111,7 +111,7 @@ SCRIPT = """
 import large_helpers
 def call(__method):
     return __method(session._lifecycle.run)
-session = make()
+session, near = make(), None
 """
 
 
@@ -119,7 +119,7 @@ class Program:
     """A script with a large module of its own, after its first inventory."""
 
     def __init__(self, script):
-        self._call, self.helpers = script["call"], script["large_helpers"]
+        self.script, self.helpers = script, script["large_helpers"]
         self.inventory = Inventory()
         self.take()
 
@@ -127,10 +127,10 @@ class Program:
         exec(statement, vars(self.helpers))
 
     def take(self):
-        return self._call(self.inventory.take)
+        return self.script["call"](self.inventory.take)
 
     def pending(self):
-        return self._call(self.inventory.pending)
+        return self.script["call"](self.inventory.pending)
 
     def checked_entries(self):
         """Those for a snapshot, which must be those of a new search."""
@@ -209,6 +209,7 @@ def test_values_that_change_in_every_step_do_not_spoil_the_others(start, work):
     program.checked_entries()
 
 
+@pytest.mark.slow
 def test_each_change_after_the_first_inventory_is_seen(start):
     program = start(10)
     for statement in CHANGES:
@@ -228,6 +229,17 @@ def test_the_entries_do_not_depend_on_earlier_inventories(start, monkeypatch, va
         program.change(f"DEFAULT{draw.randrange(15)}.width = [Config()] * {draw.randrange(3)}")
         program.checked_entries()
     assert program.pending().complete == (values_max > 200)
+
+
+def test_an_unchanged_object_gets_the_entries_of_a_new_path_to_it(start):
+    program = start(40)
+    program.change("DEFAULT30.inner = Config(); NAMES30['a'] = [Config(), *range(64)]")
+    for path in ("DEFAULT30", "DEFAULT30.inner", "NAMES30['a'][0]", "build30", "[DEFAULT31]"):
+        program.inventory, program.script["near"] = Inventory(), None
+        program.pending()
+        for near in (eval(path, vars(program.helpers)), None):
+            program.script["near"] = near
+            program.checked_entries()
 
 
 def test_nothing_of_the_script_is_kept_alive(start):
