@@ -92,7 +92,9 @@ class ScheduleRules:
 
     @property
     def _budget_text(self) -> str:
-        return f"snapshot.overhead_max={self.snapshot.budget:g}"
+        if self.snapshot.overhead_max is None:
+            return f"the budget of {100 * self.snapshot.budget:g} %"
+        return f"snapshot.overhead_max={self.snapshot.overhead_max:g}"
 
     def _over_budget(self, now: ScheduleData) -> bool:
         """By enough to show in the printed figure."""

@@ -15,7 +15,7 @@ from ftrain.runtime.features.catalog import BUDGET
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepControl
 from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
-from ftrain.snapshot.protocol.costs import CostMeter, Costs, Update
+from ftrain.snapshot.protocol.costs import RECENT_UPDATES, CostMeter, Costs, Update
 from ftrain.snapshot.protocol.schedule import Wish
 
 _REVIEW_EVERY_S = 0.2  # while snapshots are taken, or the schedule is not settled
@@ -59,7 +59,7 @@ class BudgetObserver(StepObserver):
         self._host_ns = 0
         self._wish: Wish | None = None
         self._changed_step = 0  # from which the newest wish may be in force
-        self._settled_step = math.inf  # likewise for the first wish that was no trial
+        self._trial_over_step = math.inf  # from which no trial interval can be in force
         self._windows: deque[tuple[float, float, int]] = deque(maxlen=_WINDOWS)
 
     def loop_started(self) -> None:
@@ -163,7 +163,7 @@ class BudgetObserver(StepObserver):
         else:
             self._ask(backend, costs, needs, now_s)
             settled = page[Word.OVERHEAD_PPM] or (
-                self._budget.settled and self._is_granted(backend)
+                self._budget.settled and self._is_granted(backend) and not self._replays(costs)
             )
             share = self._budget.share(costs, needs, pacer.every, parity_every) if settled else 0.0
         if share:
@@ -180,27 +180,28 @@ class BudgetObserver(StepObserver):
         changed = before is None or before.intervals != wish.intervals
         if changed:
             self._changed_step = wish.from_step
-        if budget.settled:
-            self._settled_step = min(self._settled_step, self._changed_step)
+        if not budget.settled:
+            self._trial_over_step = math.inf
+        elif self._trial_over_step == math.inf:
+            self._trial_over_step = wish.from_step + lead + (before.every if before else 0)
         if (changed or now_s >= self._wished_s + _REPEAT_WISH_S) and client.wish(wish):
             self._wish, self._wished_s = wish, now_s
 
     def _is_granted(self, backend: SnapshotBackend) -> bool:
-        """Whether the schedule in force is the newest, and follows this rank's newest wish.
+        """Whether the schedule in force follows this rank's newest wish, or at least is no trial.
 
-        A longer interval begins only at the next snapshot, and in a healthy job one is often
-        pending.  It then suffices that the schedule in force follows a wish that was no trial.
+        A change to a long interval begins only at its next snapshot, so one is often pending.
         """
-        step, schedule, newest = (
-            self._run.step,
-            backend.pacer.schedule,
-            backend.pacer.timetable.newest,
-        )
-        if schedule is None or newest is None:
-            return False
-        if schedule is not newest:
-            return self._settled_step <= schedule.from_step and schedule.every <= newest.every
-        return step >= self._changed_step and schedule.every >= self._budget.every
+        step, schedule = self._run.step, backend.pacer.schedule
+        if schedule is None or schedule is not backend.pacer.timetable.newest:
+            return schedule is not None and step >= self._trial_over_step
+        followed = step >= self._changed_step and schedule.every >= self._budget.every
+        return followed or step >= self._trial_over_step
+
+    def _replays(self, costs: Costs) -> bool:
+        """Whether the estimates still include a replay's steps, which scan the whole state."""
+        until = plan.replay_until if (plan := self._generation.plan) is not None else -1
+        return until >= 0 and self._run.step <= until + RECENT_UPDATES * costs.update_steps
 
     def _measured_share(self) -> float:
         """Of recent whole snapshot intervals, without the first ones; 0 if there are none yet."""

@@ -21,6 +21,7 @@ from collections import deque
 from dataclasses import dataclass
 from statistics import fmean, median, median_low
 
+RECENT_UPDATES = 32  # from which a step's time and bookkeeping are estimated
 _BASELINE_UPDATES = 32
 _BASELINE_UPDATES_MIN = 3
 _BASELINE_SNAPSHOTS = 8  # a baseline without a new entry for so many snapshots is outdated
@@ -155,7 +156,7 @@ class CostMeter:
         self.seconds = 0.0  # of all updates
         self.snapshots = 0  # whose cost is known
         self._quiet, self._capturing = _Baseline(), _Baseline()  # both without parity
-        self._recent: deque[Update] = deque(maxlen=_BASELINE_UPDATES)
+        self._recent: deque[Update] = deque(maxlen=RECENT_UPDATES)
         self._snapshot: _Episode | None = None
         self._round = _Episode()
         self._disturbed = False  # other processes slowed the newest quiet update

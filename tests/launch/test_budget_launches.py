@@ -84,7 +84,7 @@ def test_a_schedule_that_begins_within_an_update_is_reported_only_after_it(every
     client = Mock(schedules=schedules, schedule_status=ScheduleStatus(), lean=False)
     pacer = Pacer(FtrainConfig(), client, print)
     pacer.wait_for_parity = Mock()
-    observer = Mock(_changed_step=31, _settled_step=31, _budget=Mock(every=every))
+    observer = Mock(_changed_step=31, _trial_over_step=60, _budget=Mock(every=every))
     reported = {}
     for step in range(30, 34):
         if step % 3 == 0:
@@ -95,10 +95,12 @@ def test_a_schedule_that_begins_within_an_update_is_reported_only_after_it(every
     assert reported == {33: every}
 
 
-def test_a_longer_interval_that_is_pending_does_not_delay_the_report():
-    schedules = deque([Schedule(1, 1, 20, 600, 1), Schedule(1, 2, 620, 700, 1)])
+@pytest.mark.parametrize("every", [450, 700])
+def test_a_change_that_is_hundreds_of_steps_away_does_not_delay_the_report(every):
+    schedules = deque([Schedule(1, 1, 20, 600, 1), Schedule(1, 2, 20 + min(600, every), every, 1)])
     client = Mock(schedules=schedules, schedule_status=ScheduleStatus(), lean=False)
     pacer = Pacer(FtrainConfig(), client, print)
     pacer.at_boundary(30, last=False, copied_step_s=0.0)
-    observer = Mock(_changed_step=35, _settled_step=18, _budget=Mock(every=700))
+    observer = Mock(_changed_step=35, _trial_over_step=30, _budget=Mock(every=every))
+    observer._run.step = 30
     assert BudgetObserver._is_granted(observer, Mock(pacer=pacer))

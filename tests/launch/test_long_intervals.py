@@ -107,3 +107,4 @@ def test_a_bad_batch_is_found_by_a_replay_of_hundreds_of_steps(tmp_path):
         stop(launch)
         assert launch.events("incident")[0]["steps_recomputed"] >= long_interval_job.GAP
         require_plain_weights(launch, skipped=bad)
+        assert "assuming a failure every 1.0 d" in launch.shown

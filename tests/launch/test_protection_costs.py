@@ -42,7 +42,7 @@ SHORT_STEPS = schedule_of(400, 0, 0.002, 0.051, 0.04)
         (
             SHORT_STEPS,
             "snapshots every 400 steps (about 0.8 s); cost 5.1 %, more than "
-            "snapshot.overhead_max=0.03 because steps are so short that the bookkeeping in each "
+            "the budget of 3 % because steps are so short that the bookkeeping in each "
             "takes 4.0 %",
         ),
     ],
@@ -92,7 +92,7 @@ def test_a_fixed_schedule_gets_one_warning_if_it_exceeds_the_budget():
     assert not rules.announcement(replace(CHOSEN, overhead=0.0304), None, 0)
     costly = replace(CHOSEN, overhead=0.12)
     assert rules.announcement(costly, None, 0) == (
-        "snapshots and parity cost 12.0 % of the time, more than snapshot.overhead_max=0.03: "
+        "snapshots and parity cost 12.0 % of the time, more than the budget of 3 %: "
         "remove snapshot.every_steps=12 to let ftrain choose the schedule, or raise "
         "snapshot.overhead_max to accept the cost"
     )
