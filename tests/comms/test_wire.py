@@ -128,7 +128,8 @@ def test_a_message_may_have_no_fields() -> None:
 
 
 def test_every_message_of_the_contract_is_registered() -> None:
-    names = {name for name, cls in vars(messages).items() if dataclasses.is_dataclass(cls)}
+    classes = {name: cls for name, cls in vars(messages).items() if isinstance(cls, type)}
+    names = {name for name, cls in classes.items() if dataclasses.is_dataclass(cls)}
     assert "NodeReport" in names
     assert names <= set(wire._types)
 
