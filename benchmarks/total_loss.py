@@ -1,0 +1,279 @@
+"""The time lost to protection and failures together, against the time between failures.
+
+::
+
+    python benchmarks/total_loss.py [--parts costs healthy points]
+    python benchmarks/total_loss.py --parts        # only print and draw the stored results
+
+costs    Short launches measure what a step, a save and a restart cost, for the curve.
+healthy  The slowdown with default settings after ten minutes without a failure, and after an hour.
+points   Runs with real kills check two points of the curve.
+
+Each part replaces its figures in the result file.  docs/benchmarks.md has the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import importlib.util
+import itertools
+import math
+import os
+import random
+import signal
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import fmean
+
+import msgspec
+from common import (
+    FTRAIN,
+    RESULTS,
+    TORCHRUN,
+    Launch,
+    Record,
+    launched,
+    print_table,
+    stored_results,
+    write_results,
+)
+from loss_model import Failure, Job, adaptive_loss_s, best_fixed_loss_s, random_failures
+
+from ftrain.configs.schema import CheckpointConfig
+from ftrain.launch.common.formatting import age_text
+from ftrain.launch.coordinator.failure_rate import HISTORY_FILE
+from ftrain.launch.reporting.schedule import schedule_text
+from ftrain.launch.reporting.status import read_status
+from ftrain.recovery.protocol.failure_history import FailureHistory
+
+NAME = "total_loss"
+JOB = Path(__file__).with_name("total_loss_job.py")
+NODES, STATE_BYTES, STEP_S = 2, 200_000_000, 0.5
+MINUTE, HOUR, DAY = 60.0, 3600.0, 86400.0
+POINTS = {MINUTE: 5, 4 * MINUTE: 3}  # the time between failures, and their number
+TABLE = MINUTE, 10 * MINUTE, HOUR, 8 * HOUR, DAY, 7 * DAY, 50 * DAY
+EVERY = 4  # steps between the saves whose cost is measured
+SETTLING_STEPS, MEASURED_STEPS = 32, 80
+RUN_S, FAILURES = 30 * DAY, 400  # a calculated run's length; for each point, in all runs
+KILLS_APART_S = 15.0
+
+
+@contextlib.contextmanager
+def running(
+    *overrides: str, dcp_every: int | None = None, history: FailureHistory | None = None
+) -> Iterator[Launch]:
+    """The job after its first step: under ftrain, or with ``dcp_every`` under torchrun."""
+    command = [*FTRAIN, "launch", f"--local-nodes={NODES}", "--spares=1", "--run-dir=run"]
+    script = [JOB, f"--state-bytes={STATE_BYTES}", f"--step-s={STEP_S}"]
+    if dcp_every is not None:
+        command = [*TORCHRUN, "--standalone", f"--nproc-per-node={NODES}", "--max-restarts=100"]
+        script.append(f"--dcp-every={dcp_every}")
+    environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "OMP_NUM_THREADS": "1"}
+    with tempfile.TemporaryDirectory(prefix="ftrain-total-loss-") as folder:
+        if history is not None:
+            (state := Path(folder, "run", "state")).mkdir(parents=True)
+            (state / HISTORY_FILE).write_bytes(msgspec.json.encode(history))
+        with launched([*command, *overrides, *script], Path(folder), environment) as launch:
+            launch.wait_for(bool, 300)
+            yield launch
+
+
+def next_steps(launch: Launch, count: int) -> list[Record]:
+    """The newest record, and those of ``count`` more steps.  Sleeps, to leave the cores alone."""
+    first = len(launch.records()) - 1
+    time.sleep((count - 1) * STEP_S)
+    return launch.wait_for(lambda found: len(found) > first + count, 300)[first:][: count + 1]
+
+
+def mean_step_s(launch: Launch, after_steps: int, count: int) -> float:
+    """Of ``count`` steps."""
+    next_steps(launch, after_steps)
+    first, *_, last = next_steps(launch, count)
+    return (last["t_ns"] - first["t_ns"]) / 1e9 / count
+
+
+def kill(launch: Launch, node_lost: bool) -> float:
+    """Kill the last rank, or its node's agent and all below it.  Returns the pause."""
+    victim, killed_ns = launch.records()[-1], time.monotonic_ns()
+    os.kill(victim["parent" if node_lost else "pid"], signal.SIGKILL)
+    time.sleep(STEP_S)
+    while (newest := launch.records()[-1])["pid"] == victim["pid"]:
+        assert time.monotonic_ns() < killed_ns + 300e9, launch.tail()
+        time.sleep(0.1)
+    resumed = next(one for one in launch.records() if one["pid"] == newest["pid"])
+    return (resumed["t_ns"] - killed_ns) / 1e9 - STEP_S
+
+
+def mean_pause_s(launch: Launch, node_lost: bool) -> float:
+    """Of three kills."""
+    return fmean(next_steps(launch, 16) and kill(launch, node_lost) for _ in range(3))
+
+
+def measure_costs() -> Record:
+    """Each cost is the difference between the mean steps of two launches."""
+
+    def step_s(*overrides: str, dcp_every: int | None = None) -> float:
+        with running(*overrides, dcp_every=dcp_every) as launch:
+            return mean_step_s(launch, SETTLING_STEPS, MEASURED_STEPS)
+
+    plain_s, often = step_s(dcp_every=0), f"snapshot.every_steps={EVERY}"
+    with running(dcp_every=2 * EVERY) as launch:
+        dcp_s = 2 * EVERY * (mean_step_s(launch, SETTLING_STEPS, MEASURED_STEPS) - plain_s)
+        pause_s = mean_pause_s(launch, False)
+    dcp = {"snapshot_s": dcp_s, "rank_pause_s": pause_s, "node_pause_s": pause_s}
+    quiet_s, snapshots_s = (
+        step_s("snapshot.every_steps=1000000"),
+        step_s(often, "snapshot.parity=0"),
+    )
+    checkpoints_s = step_s(often, f"checkpoint.every_steps={2 * EVERY}")
+    with running(often) as launch:
+        parity_s = mean_step_s(launch, SETTLING_STEPS, MEASURED_STEPS)
+        pauses_s = [mean_pause_s(launch, node_lost) for node_lost in (False, True)]
+    ours = {
+        "bookkeeping_s": quiet_s - plain_s,
+        "snapshot_s": EVERY * (snapshots_s - quiet_s),
+        "parity_s": max(1e-4, EVERY * (parity_s - snapshots_s)),  # 0 would mean no parity
+        "checkpoint_s": max(0.0, 2 * EVERY * (checkpoints_s - parity_s)),
+        "checkpoint_every_s": CheckpointConfig().every_s,
+        "rank_pause_s": pauses_s[0],
+        "node_pause_s": pauses_s[1],
+    }
+    return {"ftrain": {"step_s": plain_s, **ours}, "dcp": {"step_s": plain_s, **dcp}}
+
+
+def measure_healthy(ours: Job) -> Record:
+    """The hour is not waited for: the run begins with the history of one."""
+    found = {}
+    for name, history, after_s in (
+        ("ten minutes", None, 10 * MINUTE),
+        ("an hour", FailureHistory().after_training(HOUR, NODES), MINUTE),
+    ):
+        with running(history=history) as launch:
+            step_s = mean_step_s(launch, round(after_s / STEP_S), round(2 * MINUTE / STEP_S))
+            schedule = read_status(launch.run_dir / "run").protection.schedule
+            assert schedule is not None, launch.tail()
+            found[name] = {"lost": 1 - ours.step_s / step_s, "schedule": schedule_text(schedule)}
+    return found
+
+
+def planned_failures(mtbf_s: float, count: int) -> list[Failure]:
+    """At random times that leave room for each recovery; every second one is a node loss."""
+    chance, free_s = random.Random(0), count * mtbf_s - (count + 1) * KILLS_APART_S
+    times = sorted(chance.uniform(0, free_s) for _ in range(count))
+    return [(at_s + (n + 1) * KILLS_APART_S, n % 2 == 1) for n, at_s in enumerate(times)]
+
+
+def measured_loss(failures: Sequence[Failure], end_s: float, step_s: float, dcp: int) -> float:
+    """The share of ``end_s`` that did not advance training.  torchrun loses only ranks."""
+    with running(dcp_every=dcp or None) as launch:
+        first = launch.records()[0]
+        for at_s, node_lost in (*failures, (end_s, None)):
+            time.sleep(max(0.0, at_s - (time.monotonic_ns() - first["t_ns"]) / 1e9))
+            if node_lost is not None:
+                kill(launch, node_lost and not dcp)
+        last = launch.records()[-1]
+    return 1 - (last["step"] - first["step"]) * step_s * 1e9 / (last["t_ns"] - first["t_ns"])
+
+
+def pauses_s(job: Job, failures: Sequence[Failure]) -> float:
+    """The model's clock stands still for so long."""
+    return sum(job.node_pause_s if node_lost else job.rank_pause_s for _, node_lost in failures)
+
+
+def measure_point(ours: Job, dcp: Job, mtbf_s: float, count: int) -> Record:
+    """Both systems with the same failures, and what the model says of those."""
+    failures, end_s = planned_failures(mtbf_s, count), count * mtbf_s
+    every = round(math.sqrt(2 * dcp.snapshot_s * mtbf_s) / dcp.step_s)
+    return {
+        "mtbf_s": mtbf_s,
+        "failures": count,
+        "dcp_every": every,
+        "ftrain": measured_loss(failures, end_s, ours.step_s, 0),
+        "ftrain_model": adaptive_loss_s(ours, failures, end_s) / end_s,
+        "dcp": measured_loss(failures, end_s, dcp.step_s, every),
+        "dcp_model": best_fixed_loss_s(dcp, failures, end_s - pauses_s(dcp, failures)) / end_s,
+    }
+
+
+def calculated(ours: Job, dcp: Job, mtbf_s: float) -> tuple[float, float]:
+    """Each system's lost share of the wall time, in runs that begin with no history."""
+    run_s = min(RUN_S, FAILURES * mtbf_s)
+    runs = round(FAILURES * mtbf_s / run_s)
+    for seed in itertools.count(step=runs):  # until a draw has the stated rate within 1 %
+        each = [random_failures(mtbf_s, run_s, 0.5, seed + n) for n in range(runs)]
+        if abs(sum(map(len, each)) * mtbf_s / (runs * run_s) - 1) < 0.01:
+            break
+    failures, seconds = list(itertools.chain(*each)), runs * run_s
+    ours_s = sum(adaptive_loss_s(ours, one, run_s) for one in each)
+    # A failure's time is on the wall clock, which the pauses are part of.
+    dcp_s = best_fixed_loss_s(dcp, failures, seconds - pauses_s(dcp, failures))
+    return ours_s / seconds, dcp_s / seconds
+
+
+def plot(curve: dict[float, tuple[float, float]], points: Sequence[Record], path: Path) -> None:
+    """Both curves, with the range in which ftrain loses more."""
+    from matplotlib.figure import Figure
+
+    axes = (figure := Figure(figsize=(7.5, 4.4), layout="constrained")).subplots()
+    times = sorted(curve)
+    for n, (key, label) in enumerate(
+        (("ftrain", "ftrain, default settings"), ("dcp", "torchrun + async DCP, best interval"))
+    ):
+        axes.plot(times, [100 * curve[at][n] for at in times], c=f"C{n}", label=label)
+        real = [point["mtbf_s"] for point in points], [100 * point[key] for point in points]
+        axes.plot(*real, "o", c=f"C{n}", label=None if n == 0 else "measured in real runs")
+    even_s = max((at for at in times if curve[at][0] <= curve[at][1]), default=times[0])
+    if even_s < times[-1]:
+        axes.axvspan(even_s, times[-1], color="0.92", label="ftrain loses more")
+    axes.set(xscale="log", yscale="log", xlim=(0.8 * times[0], times[-1]))
+    axes.set_xticks(TABLE, [age_text(at).replace(".0", "") for at in TABLE])
+    axes.minorticks_off()
+    axes.set_yticks(ticks := [0.03, 0.1, 0.3, 1, 3, 10, 30], [f"{tick:g}" for tick in ticks])
+    axes.set(xlabel="time between failures", ylabel="time lost in all, %")
+    axes.set_title(f"{STATE_BYTES / 1e6:.0f} MB of state on {NODES} nodes, steps of {STEP_S} s")
+    axes.legend(fontsize="small")
+    figure.savefig(path, dpi=110)
+
+
+def report(stored: Record) -> None:
+    """Print all figures, and draw the curve."""
+    ours, dcp = (Job(**stored["costs"][arm]) for arm in ("ftrain", "dcp"))
+    print(f"ftrain: {ours}\nDCP: {dcp}")
+    for name, one in stored.get("healthy", {}).items():
+        print(f"after {name}: {one['lost']:.2%} lost; {one['schedule']}")
+    times = {*TABLE, *POINTS, *(MINUTE * (TABLE[-1] / MINUTE) ** (n / 30) for n in range(30))}
+    curve = {at: calculated(ours, dcp, at) for at in sorted(times)}
+    rows = [(age_text(at), *(100 * one for one in curve[at])) for at in curve]
+    print_table("Calculated loss, %", ("between failures", "ftrain", "DCP"), rows)
+    keys, points = ("ftrain", "ftrain_model", "dcp", "dcp_model"), stored.get("points", [])
+    rows = [(age_text(one["mtbf_s"]), *(100 * one[key] for key in keys)) for one in points]
+    print_table("Real runs, %", ("between failures", *keys), rows)
+    if importlib.util.find_spec("matplotlib"):
+        plot(curve, points, RESULTS / f"{NAME}.png")
+
+
+def main() -> None:
+    """Measure the chosen parts, and report."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parts = "costs", "healthy", "points"
+    parser.add_argument("--parts", nargs="*", default=parts, help=" ".join(parts))
+    chosen, stored = {*parser.parse_args().parts}, stored_results(NAME)
+    if not chosen.issubset(parts) or not (stored or "costs" in chosen):
+        parser.error(f"--parts takes {', '.join(parts)}, and a first run needs costs")
+    for part in (one for one in parts if one in chosen):
+        if part == "costs":
+            stored[part] = measure_costs()
+        ours, dcp = (Job(**stored["costs"][arm]) for arm in ("ftrain", "dcp"))
+        if part == "healthy":
+            stored[part] = measure_healthy(ours)
+        elif part == "points":
+            stored[part] = [measure_point(ours, dcp, *point) for point in POINTS.items()]
+        write_results(NAME, stored)
+    report(stored)
+
+
+if __name__ == "__main__":
+    main()
