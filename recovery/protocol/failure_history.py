@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from ftrain.comms.protocol.messages import Mtbf
 
 MTBF_S_MIN, MTBF_S_MAX = 1.0, 7 * 86400.0  # the upper bound is only for what was observed
+_STATED_S_MAX = 1e9  # 30 years: as good as never, and intervals and telemetry stay in range
 _SINCE_TROUBLE = 2.0
 
 
@@ -57,7 +58,7 @@ class FailureHistory:
 
     def mtbf(self, nodes: int, stated_s: float = 0.0) -> Mtbf:
         """What to assume for a job of ``nodes``.  ``stated_s`` replaces the long-run average."""
-        any_s = stated_s or self._average_s(self.failures, nodes)
+        any_s = min(stated_s, _STATED_S_MAX) or self._average_s(self.failures, nodes)
         node_s = max(any_s, self._average_s(self.node_losses, nodes))
         return Mtbf(
             max(MTBF_S_MIN, min(any_s, self._recent_s(self.failures, nodes))),

@@ -193,9 +193,10 @@ class BudgetObserver(StepObserver):
         A change to a long interval begins only at its next snapshot, so one is often pending.
         """
         step, schedule = self._run.step, backend.pacer.schedule
-        if schedule is None or schedule is not backend.pacer.timetable.newest:
-            return schedule is not None and step >= self._trial_over_step
-        followed = step >= self._changed_step and schedule.every >= self._budget.every
+        if schedule is None:
+            return False
+        newest = schedule is backend.pacer.timetable.newest
+        followed = newest and step >= self._changed_step and schedule.every >= self._budget.every
         return followed or step >= self._trial_over_step
 
     def _replays(self, costs: Costs) -> bool:

@@ -273,7 +273,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
         "always, sampled or off",
     ),
     "checkpoint.data_stage": _at_least(0),
-    "checkpoint.mtbf_s": (lambda v: 0 <= v <= 1e12, "0 to 1e12"),
+    "checkpoint.mtbf_s": _at_least(0),
     "checkpoint.remote_every_s": (lambda v: v > 0, "more than 0"),
     "checkpoint.remote_every_steps": _at_least(0),
     "checkpoint.remote_keep_last": _at_least(1),

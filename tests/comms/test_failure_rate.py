@@ -163,10 +163,14 @@ def test_a_stated_time_applies_from_the_start_and_gives_way_to_a_failure(tmp_pat
     assert run.wait(24 * HOUR)[0] == 8 * HOUR
 
 
-@pytest.mark.parametrize("value", ["-1", ".inf", ".nan", "1e99", "weekly"])
+@pytest.mark.parametrize("value", ["-1", ".inf", ".nan", "weekly"])
 def test_a_stated_time_that_is_none_is_refused(value):
     with pytest.raises(ConfigError, match=r"checkpoint\.mtbf_s"):
         resolve([f"checkpoint.mtbf_s={value}"])
+
+
+def test_a_stated_time_of_any_size_is_accepted_and_fits_the_telemetry_page(tmp_path):
+    assert Run(tmp_path, "checkpoint.mtbf_s=1e99").wait(0) == (1e9, 1e9)
 
 
 @pytest.mark.parametrize(
