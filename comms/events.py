@@ -114,6 +114,8 @@ class EventLog:
     def _drop_oldest(self) -> bool:
         """Whether there is room again; a crash within leaves the old file or the new one."""
         try:
+            if not os.path.samestat(os.fstat(self._fd), self._path.stat()):
+                return False  # the name is another log's now
             content = self._path.read_bytes()
             cut = content.find(b"\n", len(content) // 2) + 1 or len(content)
             dropped = content.count(b"\n", 0, cut) + _dropped_before(content)

@@ -103,6 +103,19 @@ def write_job(job: JobSpec, name: str = "job.json") -> Path:
     return path
 
 
+def launch_id(path: Path) -> str:
+    """What identifies a launch without an election, given its job file; raises OSError."""
+    return str(path.stat().st_mtime_ns)
+
+
+def is_current(job: JobSpec, path: Path) -> bool:
+    """Whether ``job``'s file is still at ``path``, and not another launch's."""
+    try:
+        return read_job(path) == job
+    except RunDirectoryError:
+        return False
+
+
 def read_job(path: str | os.PathLike[str]) -> JobSpec:
     """Read a job file; raises :class:`RunDirectoryError` in one sentence when it is not one."""
     try:

@@ -15,6 +15,7 @@ from functools import cache, partial
 
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.formats.manifest import file_name
+from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.striping import StripeCutter, Writers
@@ -143,7 +144,7 @@ class Flusher:
     ) -> None:
         self._store = store
         self._pace = Pace(bytes_per_s_max)
-        self._durable = DurableStore(directory, self._pace) if directory else None
+        self._directory = directory
         self._answer = answer
         self._trouble = on_trouble
         self._on_written = on_written
@@ -254,10 +255,10 @@ class Flusher:
         return not any(custody.complete(v) for v in custody.sealed_versions() if v >= asked)
 
     def _write(self, flush: Flush, version: VersionId) -> None:
-        durable = self._durable
-        if durable is None:
+        if not self._directory:
             self._refuse(flush, "checkpoints are disabled (checkpoint.enabled=false)")
             return
+        durable = DurableStore(self._directory, self._pace, claim_of(self._directory, flush.launch))
         images = self._store.images(version, self._store.custody.local_ranks)
         self._store.custody.pin(places_of(images))
         self._writing = flush

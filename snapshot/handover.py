@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from ftrain.checkpoint.formats.image import ImageReader, small_image
+from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.files import page_buffer
 from ftrain.checkpoint.storage.rate_limit import Pace
@@ -103,7 +104,8 @@ class HandoverWriter:
         self, flush: Flush, task: WriteTask, images: list[Image], sizes: list[int]
     ) -> tuple[FlushedFile, ...]:
         """``sizes`` gets the bytes to rebuild and to write, as soon as they are known."""
-        durable, version = DurableStore(self._directory, self._pace), flush.version
+        claim = claim_of(self._directory, flush.launch)
+        durable, version = DurableStore(self._directory, self._pace, claim), flush.version
         striped = flush.striped and task.local_world
         writers = Writers(task.local_world, task.absent) if striped else None
         writing = FileWriters(durable, flush.fence, version, writers, paused_lanes(self._store))

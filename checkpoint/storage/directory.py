@@ -17,6 +17,7 @@ from ftrain.checkpoint.storage.files import NewFile, sync_folder
 from ftrain.checkpoint.storage.read_errors import retrying
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 
+CLAIM_SUFFIX = ".claim"
 _KEPT = frozenset({errno.ENOENT, errno.ENOTEMPTY, errno.EEXIST})  # not empty, or gone
 _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _UNSUPPORTED = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EMLINK})
@@ -147,9 +148,11 @@ def try_operations(parent: Path) -> None:
 
 
 def make_folders(folder: Path) -> None:
-    """Create a folder and its parents so that they survive a power cut."""
+    """Create a folder and its parents so that they survive a power cut; never a lost claim."""
     if folder.is_dir():
         return
+    if folder.name == ".." and folder.parent.suffix == CLAIM_SUFFIX:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder.parent))
     make_folders(folder.parent)
     folder.mkdir(exist_ok=True)
     sync_folder(folder.parent)

@@ -46,6 +46,7 @@ from ftrain.checkpoint.formats.segment_writer import (
 from ftrain.checkpoint.formats.summary import require_complete
 from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settling
 from ftrain.checkpoint.protocol.marks import Marks
+from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.directory import (
     explained,
     fresh_name,
@@ -68,9 +69,10 @@ from ftrain.checkpoint.storage.listing import (
     survey_directory,
 )
 from ftrain.checkpoint.storage.rate_limit import Pace
+from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
 from ftrain.checkpoint.storage.striping import StripeCutter, Writers
-from ftrain.checkpoint.storage.sweep import remove_checkpoints, sweep_directory
+from ftrain.checkpoint.storage.sweep import remove_checkpoints, remove_unpublished, sweep_directory
 from ftrain.checkpoint.storage.versions import Files, Survey, find_version
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import LostStage, VersionId
@@ -86,21 +88,41 @@ _HEAD_READERS_MAX = 16
 class DurableStore:
     """Durable versions under ``directory``, which is created when first written to.
 
-    ``pace`` limits how fast images are written.
+    ``pace`` limits how fast images are written.  With a ``claim`` on the directory, every change
+    goes through that claim, or to the job's rescue directory once there is one.
     """
 
     level = "L3"
 
-    def __init__(self, directory: str | os.PathLike[str], pace: Pace | None = None) -> None:
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        pace: Pace | None = None,
+        claim: Claim | None = None,
+    ) -> None:
         self.directory = Path(directory)
         self._pace = pace or Pace()
+        self._claim = claim
 
     @property
     def name(self) -> str:
         """The directory, for people."""
         return str(self.directory)
 
+    @property
+    def rescued(self) -> bool:
+        """Whether :attr:`directory` has become the rescue directory, which no launch looks in."""
+        return self._claim is not None and self.directory != self._claim.directory
+
     # ---- writing
+
+    def follow_claim(self) -> Path:
+        """Move to where the claim is; returns the path for changes.  ``RunDirectoryError``."""
+        if self._claim is None:
+            return self.directory
+        found = self._claim.await_found()
+        self.directory = found.directory
+        return found.path
 
     def begin_fence(
         self, fence: int, run_id: str, parent: VersionId | None, seed: int | None = None
@@ -113,7 +135,7 @@ class DurableStore:
         Raises:
             RunDirectoryError: the directory can't be written to, or another run begins there too.
         """
-        folder = self.directory / str(fence)
+        root, name = self.follow_claim(), Path(str(fence), FENCE_NAME)
         fences = read_fences(self.directory)[0]
         earlier = [record for record in fences.values() if record.fence < fence]
         record = next_fence(
@@ -128,10 +150,10 @@ class DurableStore:
             began_s=time.time(),
             seed=msgspec.UNSET if seed is None else seed,
         ).encode()
-        with explained(folder, len(content)):
-            make_folders(folder)
-            if not put_once(folder / FENCE_NAME, content):
-                _require_of_run(folder / FENCE_NAME, run_id)
+        with explained(self.directory / name.parent, len(content)):
+            make_folders(root / name.parent)
+            if not put_once(root / name, content):
+                _require_of_run(self.directory / name, run_id)
             sync_folder(self.directory)  # who made the folder may have died before doing so
         return record
 
@@ -147,6 +169,7 @@ class DurableStore:
         ``latest``: what :meth:`begin_fence` was called with last; it is again if the record is
         gone, or could not be made then, with ``seed``.
         """
+        self.follow_claim()
         if latest is not None and not self._has_begun(latest[0]):
             self.begin_fence(*latest, seed)
         elif latest is not None:
@@ -155,6 +178,20 @@ class DurableStore:
             raise RunDirectoryError(
                 f"{self.directory / str(fence) / FENCE_NAME} is missing, so no checkpoint there "
                 "is valid. Check that the directory has room and that nothing deletes from it"
+            )
+
+    def require_resumable(self, fence: int, version: VersionId) -> None:
+        """Raise ``RunDirectoryError`` unless a published version is still there, and counts."""
+        root = self.follow_claim()
+        if not exists(manifest_path(root / str(fence) / str(version.step))):
+            raise RunDirectoryError(
+                f"step {version.step} has vanished from {self.directory}: check that nothing "
+                "deletes from it"
+            )
+        if not self.counts(fence, version):
+            raise RunDirectoryError(
+                f"step {version.step} of generation {fence} would not be resumed, because a newer "
+                f"generation has begun in {self.directory}: if another job uses it, stop this one"
             )
 
     def write_image(
@@ -248,14 +285,15 @@ class DurableStore:
                 not hold all of the state.
             RunDirectoryError: the manifest can't be written.
         """
+        root = self.follow_claim()
         manifest = _new_manifest(fence, version, run_id, topology, world_size, files, extra)
         path = manifest_path(self._folder(fence, version.step))
         DurableVersion(path, manifest).check()
         if path.exists():
             _require_the_same(path, manifest)
-        return self._publish(manifest, self._heads(fence, version, world_size))
+        return self._publish(root, manifest, self._heads(fence, version, world_size))
 
-    def _publish(self, manifest: Manifest, heads: Sequence[FileHead]) -> Path:
+    def _publish(self, root: Path, manifest: Manifest, heads: Sequence[FileHead]) -> Path:
         folder = self._folder(manifest.fence, manifest.step)
         path = manifest_path(folder)
         lost = [stage.share for stage in manifest.lost_stages or ()]
@@ -269,7 +307,7 @@ class DurableStore:
                 sync_folder(place)
             with suppress(PermissionError):  # somebody else's, and then he made the directory
                 sync_folder(self.directory.parent)
-            if not put_once(path, content):
+            if not put_once(root / str(manifest.fence) / path.name, content):
                 _require_the_same(path, manifest)
         return path
 
@@ -289,6 +327,7 @@ class DurableStore:
         """
         if world_size < 1:
             raise StateError("a checkpoint of no ranks can't be published")
+        root = self.follow_claim()
         heads = self._heads(fence, version, world_size)
         expected = (run_id, world_size)  # the topology may differ between ranks
         for head in heads:
@@ -298,7 +337,7 @@ class DurableStore:
         manifest = _new_manifest(fence, version, run_id, topology, world_size, files)
         if lost_stages:
             manifest = replace(manifest, lost_stages=lost_stages)
-        return self._publish(manifest, heads)
+        return self._publish(root, manifest, heads)
 
     # ---- reading
 
@@ -389,7 +428,7 @@ class DurableStore:
         Raises:
             RunDirectoryError: something can't be removed.
         """
-        return sweep_directory(self.directory, self.survey, policy, run_id, active, withdrawn)
+        return sweep_directory(self.follow_claim(), self.survey, policy, run_id, active, withdrawn)
 
     def remove(self, versions: Iterable[PublishedVersion]) -> None:
         """Delete published versions: the manifest first, so that nobody can find them.
@@ -397,7 +436,13 @@ class DurableStore:
         Raises:
             RunDirectoryError: something can't be removed.
         """
-        remove_checkpoints(self.directory, map(self._manifest, versions))
+        root = self.follow_claim()
+        folders = (root / str(version.fence) / str(version.step) for version in versions)
+        remove_checkpoints(root, map(manifest_path, folders))
+
+    def discard(self, through: VersionKey) -> None:
+        """Delete the files without a manifest, as :func:`remove_unpublished` does."""
+        remove_unpublished(self.follow_claim(), through)
 
     def pin(self, key: VersionKey, *, pinned: bool = True) -> None:
         """Never delete this version, or do again as the policy says; ``RunDirectoryError``."""
@@ -422,12 +467,12 @@ class DurableStore:
 
         Only the process that holds the directory may call it, in one thread at a time.
         """
-        stored = self.marks()
+        root, stored = self.follow_claim(), self.marks()
         if (merged := stored.merged(marks)) != stored:
             content = encode_record(MarksFile(content=merged))
             with explained(self.directory, len(content)):
-                make_folders(self.directory)
-                replace_file(self.directory / MARKS_NAME, content)
+                make_folders(root)
+                replace_file(root / MARKS_NAME, content)
 
     def fences(self) -> dict[int, Fence]:
         """The generations that were begun, by number; ``RunDirectoryError``."""
@@ -438,11 +483,11 @@ class DurableStore:
     @contextmanager
     def _fresh_segment(self, fence: int, step: int, rank: int, nbytes: int) -> Iterator[NewFile]:
         """A file that gets its name, synced, when all went well; otherwise nothing stays."""
-        folder = self._folder(fence, step)
+        root, folder = self.follow_claim(), self._folder(fence, step)
         with explained(folder, nbytes):
             _refuse_published(folder)
-            make_folders(folder)
-            path = folder / file_name(rank)
+            path = root / str(fence) / str(step) / file_name(rank)
+            make_folders(path.parent)
             fresh = fresh_name(path)
             try:
                 with NewFile(fresh, nbytes) as file:

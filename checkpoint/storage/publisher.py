@@ -97,7 +97,7 @@ class Publisher:
         """Publish a checkpoint whose files are on disk; returns the path of its manifest.
 
         Without ``contents`` the files themselves say what they are.  Raises as
-        ``DurableStore.publish``, and then nothing is deleted.
+        ``DurableStore.publish``, or if it would not be resumed, and then nothing is deleted.
         """
         store, run_id = self._store, self._run_id
         self._record_before(fence)
@@ -113,6 +113,7 @@ class Publisher:
         else:
             topology, files, extra = contents.topology, contents.files, contents.extra
             path = store.publish(fence, version, run_id, topology, world_size, files, extra)
+        store.require_resumable(fence, version)
         if self._on_published is not None:
             self._on_published(fence, version, path)
         if sweep:

@@ -593,6 +593,7 @@ class Directive:
     every_update: bool = False  # RUN, FLUSH: a node is about to leave, so snapshot every update
     standby: Formation | None = None  # STOP: a spare runs the set-up of its ranks in it
     keep_warm: bool = False  # STOP: a spare keeps the processes of its warm-up
+    launch: str = ""  # FLUSH: whose claim on the checkpoint directory the files are written through
 
 
 @dataclass(frozen=True, slots=True)

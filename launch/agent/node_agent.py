@@ -13,12 +13,13 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from ftrain.comms.background import FileQueue
 from ftrain.comms.driver import Driver
 from ftrain.comms.errors import FtrainError, UsageError
-from ftrain.comms.job import JobSpec, read_job
+from ftrain.comms.job import JobSpec, is_current, job_file_name, read_job
 from ftrain.comms.membership.protocol.effects import (
     AbortRanks,
     CheckHealth,
@@ -258,8 +259,11 @@ class Agent:
         )
 
         def write() -> None:
+            job = self._job
+            name = job_file_name(job.config.launch.node_rank, elected=job.election is not None)
             with suppress(OSError):  # a full disk hides the node from `ftrain status`, no more
-                write_node_file(self._job.run_dir, file)
+                if is_current(job, Path(job.run_dir, name)):
+                    write_node_file(job.run_dir, file)
 
         self._files.submit(write)
         self._files.wait_briefly()

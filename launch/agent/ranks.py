@@ -9,6 +9,7 @@ import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
+from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fingerprints import read_result
@@ -480,8 +481,10 @@ def lacking_file(job: JobSpec, group: RankGroup | None, order: FlushVersion) -> 
     config = job.config.checkpoint
     if not config.enabled or group is None:
         return "no checkpoints are written (snapshot=off checkpoint=off)"
-    store = DurableStore(config.dir or f"{job.run_dir}/checkpoints")
+    folder = config.dir or f"{job.run_dir}/checkpoints"
+    store = DurableStore(folder, claim=claim_of(folder, order.launch))
     try:
+        store.follow_claim()
         for rank in group.ranks:
             store.file_record(order.fence, order.version, rank.rank)
     except (FtrainError, OSError) as error:

@@ -17,7 +17,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.ownership import Ownership
 from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.comms.background import off_loop
 from ftrain.comms.channel import Channel, Identity, connect
@@ -57,7 +59,8 @@ class Rescue:
 
     def __init__(self, job: JobSpec, report: NodeReport, formation: Formation) -> None:
         self._job, self._report, self._formation = job, report, formation
-        self._store = DurableStore(job.config.checkpoint.dir)
+        self._claim = claim_of(job.config.checkpoint.dir, formation.launch)
+        self._store = DurableStore(job.config.checkpoint.dir, claim=self._claim)
         self._connections = AsyncExitStack()
         self._loop = asyncio.get_running_loop()
         self._timeout = asyncio.timeout(RESCUE_S_MAX)
@@ -145,9 +148,12 @@ class Rescue:
         channels = {one.place.node: one.channel for one in survivors}
         failed: set[VersionId] = set()
         why = "the nodes that can be reached hold no complete snapshot"
+        claims = await off_loop(partial(Ownership, None, self._claim, begun=True))
         for _ in range(_TRIES if survivors else 0):
             try:
-                plan = await off_loop(self._plan, survivors, failed)
+                plan = await off_loop(self._plan, claims, survivors, failed)
+                if plan.version is None and claims.lost:
+                    return RescueResult(False, claims.end_text(None))
                 if plan.version is None:
                     why += f" ({plan.missing})" if plan.missing else ""
                     why += f"; {next_launch(plan.checkpoint)}"
@@ -161,6 +167,8 @@ class Rescue:
             except FtrainError as error:
                 why = str(error)
             else:
+                if claims.lost:
+                    return RescueResult(False, claims.end_text(plan.version.step))
                 text = f"the surviving nodes saved {plan.reason}; the same command resumes there"
                 return RescueResult(True, text)
         return self._without_writing(None, why)
@@ -173,8 +181,14 @@ class Rescue:
             return RescueResult(False, "there is no snapshot to save")
         return RescueResult(False, f"the steps since the last checkpoint are lost: {why}")
 
-    def _plan(self, survivors: list[_Survivor], failed: set[VersionId]) -> Handover:
+    def _plan(
+        self, claims: Ownership, survivors: list[_Survivor], failed: set[VersionId]
+    ) -> Handover:
         formation, bad = self._formation, BadVersions()
+        claims.settle()
+        if claims.rescue is not None:
+            run_id, parent = self._job.run_id, formation.restore.parent
+            self._store.begin_fence(formation.epoch, run_id, parent, formation.seed)
         holdings = [(s.place, s.answer) for s in survivors if isinstance(s.answer, RescueInventory)]
         bad.withdraw({version for _, answer in holdings for version in answer.withdrawn})
         versions = {one.version for _, answer in holdings for one in answer.held}
@@ -208,13 +222,13 @@ class Rescue:
         *,
         striped: bool,
     ) -> None:
-        fence, tasks = self._formation.epoch, dict(plan.tasks)
+        fence, launch, tasks = self._formation.epoch, self._formation.launch, dict(plan.tasks)
 
         async def write(node: int) -> str:
             meter = TransferMeter(TransferKind.WRITE)
             self._writing[node] = meter, FlushProgress()
             try:
-                await channels[node].send(Flush(version, fence, task=tasks[node], striped=striped))
+                await channels[node].send(Flush(version, fence, tasks[node], striped, launch))
                 while isinstance(answer := await channels[node].receive(), FlushProgress):
                     self._writing[node] = meter, answer
                     self._extend_timeout()

@@ -251,7 +251,9 @@ class NodeSnapshots:
             self._timeouts.begin("flush", 0, partial(self._poll_ranks, group, effect.version))
         else:
             striped = not effect.full_copies
-            self._flush = smp.Flush(effect.version, effect.fence, effect.task, striped)
+            self._flush = smp.Flush(
+                effect.version, effect.fence, effect.task, striped, effect.launch
+            )
             self.manager.post(self._flush)  # lost while there is none: see _manager_started
             self._watch_flush(group)
 

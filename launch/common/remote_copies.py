@@ -316,9 +316,11 @@ async def copy_last(
     *,
     hosts: int = 1,
     node: int = 0,
+    source: Path | None = None,
 ) -> None:
     """Copy the newest version once the run is over, within ``checkpoint.remote_end_s``; a stop
-    signal ends it as well.  The job's other ``hosts`` may help this one, which is ``node``."""
+    signal ends it as well.  The job's other ``hosts`` may help this one, which is ``node``.
+    ``source``: the path to ``folder`` through the job's claim."""
     loop = asyncio.get_running_loop()
 
     def copied(fields: dict[str, object]) -> None:
@@ -336,7 +338,7 @@ async def copy_last(
 
     copies = RemoteCopies(
         replace(config, remote_bytes_per_s_max=config.remote_bytes_per_s_max / min(2, hosts)),
-        DurableStore(folder),
+        DurableStore(source or folder),
         run_id,
         on_copied=copied,
         on_failed=failed,

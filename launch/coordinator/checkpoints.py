@@ -15,8 +15,8 @@ from ftrain.checkpoint.storage.directory import names_in
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.listing import SEGMENT_NAMES, list_manifests
 from ftrain.checkpoint.storage.publisher import Publisher
+from ftrain.checkpoint.storage.read_errors import exists
 from ftrain.checkpoint.storage.retention import Retention, VersionKey
-from ftrain.checkpoint.storage.sweep import remove_unpublished
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.events import EventLog
@@ -110,9 +110,12 @@ class CheckpointAccess:
         with self._discovering:
             known = max(self._discovered, (first_fence, 0))
             try:
-                if all(key <= known for key, _ in list_manifests(self._store.directory)):
+                root = self._store.follow_claim()
+                if all(key <= known for key, _ in list_manifests(root)):
                     return False
                 new = [found for found in self._store.versions() if found.key > known]
+                if not exists(root):  # they may be another job's
+                    return False
             except FtrainError:
                 return False  # the ranks report a directory that can't be used
             for found in reversed(new):
@@ -146,7 +149,7 @@ class CheckpointAccess:
         with suppress(FtrainError):  # the failed attempt has reported the directory
             newest = self._store.fence_files()[-1:]
             if all(record.run_id == self._job.run_id for record in newest):  # else another writes
-                remove_unpublished(self._store.directory, through)
+                self._store.discard(through)
 
     def written_s(self) -> float:
         """The Unix time of the newest checkpoint; 0 if there is none."""

@@ -25,15 +25,16 @@ from typing import Any
 import msgspec
 
 from ftrain.checkpoint.interval import stored_interval
+from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import VersionKey
 from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
-from ftrain.comms.background import FileQueue, off_loop
+from ftrain.comms.background import FileQueue, briefly, off_loop
 from ftrain.comms.channel import Channel, Identity, serve
 from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.driver import BackgroundDriver
 from ftrain.comms.errors import FtrainError, IncompleteError, RemoteProtocolError
-from ftrain.comms.job import JobSpec, read_job
+from ftrain.comms.job import JobSpec, launch_id, read_job
 from ftrain.comms.membership.protocol.effects import (
     Announce,
     Discard,
@@ -47,7 +48,7 @@ from ftrain.comms.membership.protocol.effects import (
 from ftrain.comms.membership.protocol.elastic import ElasticMembership
 from ftrain.comms.membership.protocol.leadership import LeaderGuard
 from ftrain.comms.membership.protocol.membership import Membership
-from ftrain.comms.membership.protocol.records import EXIT_FORCED, MembershipHard
+from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_FORCED, MembershipHard
 from ftrain.comms.membership.protocol.roster import Disconnected
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.process import allow_many_descriptors, die_with_parent, ignore_stop_signals
@@ -107,6 +108,7 @@ from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.lapses import JobLapses
 from ftrain.launch.coordinator.notifier import Notifier
+from ftrain.launch.coordinator.ownership import JobOwnership
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.progress import LastStep, Progress
 from ftrain.launch.coordinator.protection_costs import ProtectionCosts
@@ -159,12 +161,12 @@ class Coordinator:
         self._as_leader = term.in_thread if term else asyncio.to_thread
         number, may_act = (term.number, term.may_act) if term else (0, lambda: True)
         self._guard = LeaderGuard(number, may_act, self._send, self._perform)
-        self._state = Path(job.run_dir, "state")
+        self._launch = term.stored.launch if term else launch_id(job_path)
+        self._owner = JobOwnership(job, job_path, self._launch)
+        self._state, self._checkpoint_store = self._owner.run_dir / "state", self._owner.store
         self._store = HardStore(self._state)
-        self._launch = term.stored.launch if term else str(job_path.stat().st_mtime_ns)
-        config = job.config
-        self._checkpoint_store = DurableStore(config.checkpoint.dir or f"{job.run_dir}/checkpoints")
-        self._loop = asyncio.get_running_loop()
+        config, self._loop = job.config, asyncio.get_running_loop()
+        self._told_lost = False
         self._rendezvous_task: asyncio.Task[None] | None = None
         self._fence_recorded = asyncio.Event()  # also set if recording the newest fence failed
         self._fence_recorded.set()
@@ -173,7 +175,7 @@ class Coordinator:
         self._mark = leave_mark(job, self._launch)
         self._hosts = HostRegistry(job, takeover=term is not None and term.stored.has_begun)
         self._files = FileQueue("ftrain-events")
-        events_path = Path(job.run_dir, EVENTS_FILE)
+        events_path = self._owner.run_dir / EVENTS_FILE
         self._events = SummarizingLog(events_path, config.events.bytes_max, self._files)
         self._recovery = RecoveryStore(self._state)
         self._recovery.import_log(self._events.summary)  # before a write can drop old events
@@ -241,6 +243,7 @@ class Coordinator:
         if self._term is not None:
             hard = self._term.take_over(hard, self._recovery)
         self._policy.bad_versions.withdraw(withdrawn := self._recovery.state.withdrawn)
+        self._owner.begin(begun=hard is not None and hard.launch == self._launch)
         return begin_with(hard, self._launch, self._checkpoint_store, withdrawn)
 
     def _make_machine(self, hard: MembershipHard) -> Membership:
@@ -308,7 +311,7 @@ class Coordinator:
 
     def _make_diagnosis(self) -> tuple[JobDiagnosis, ReplicaRepair, JobHardware]:
         send, show = self._guard.send, self._notifier.show
-        job, swap = self._job, self._request_swap
+        job, swap = replace(self._job, run_dir=str(self._owner.run_dir)), self._request_swap
         hardware = JobHardware(self._account.diagnosis.hardware, self._log, show)
         repair = ReplicaRepair(job, self._launch, self._checkpoints, self._policy.bad_versions)
         diagnosis = JobDiagnosis(
@@ -340,6 +343,7 @@ class Coordinator:
         for coroutine in (self._tick(), self._show_progress(), self._request_checkpoints()):
             self._spawn(coroutine)
         self._spawn(self._retry_persist())
+        self._spawn(self._owner.watch(self._follow_claims))
         self._spawn(self._waits.run())
         self._spawn(self._lapses.run())
         self._spawn(self._failure_rate.run())
@@ -384,6 +388,22 @@ class Coordinator:
             await asyncio.sleep(TICK_S)
             if self._guard.resume():
                 self._input(self._driver.tick)
+
+    def _follow_claims(self) -> None:
+        """Replace checkpoints that are gone, and stop a job that has lost a directory."""
+        owner, claims = self._owner, self._owner.claims
+        if claims.lost and not self._told_lost:
+            self._told_lost = True
+            if owner.lost_run_dir:
+                self._events.close()  # without a deletion, the other job appends to the same file
+            if claims.rescue is None:
+                self._warn(f"{claims.lost}: stopping")
+            elif self._uploads is not None:
+                self._uploads.stop()
+            self._input(self._machine.receive, StopRequest("its directory is lost"))
+        while owner.emptied:
+            self._warn(owner.emptied.popleft())
+            self._input(self._machine.checkpoints_lost)
 
     def _fail(self, error: Exception) -> None:
         if not self._failed.done():
@@ -489,14 +509,17 @@ class Coordinator:
         """Say once that the disk takes nothing, and once that it does again."""
         if bool(problem) == self._disk_failing:
             return
+        folder = Path(self._job.run_dir, "state")
         self._disk_failing = bool(problem)
+        if problem and briefly(self._owner.claims.vanished, None):
+            return  # the user is told what has happened to the directory
         if problem:
             text = (
-                f"the coordinator's state can't be written to {self._state} ({problem}): training"
+                f"the coordinator's state can't be written to {folder} ({problem}): training"
                 " continues, but make room there before this launch ends"
             )
         else:
-            text = f"the coordinator's state is written to {self._state} again"
+            text = f"the coordinator's state is written to {folder} again"
         self._notifier.announce(Notice("warning" if problem else "info", text, {}))
 
     def _send(self, address: object, message: object) -> None:
@@ -512,10 +535,21 @@ class Coordinator:
         self._fence_recorded = asyncio.Event()
         self._rendezvous_task = self._spawn(self._rendezvous(effect, self._fence_recorded))
 
+    async def _versions(self) -> tuple[list[DurableVersion], tuple[str, ...]]:
+        """The checkpoints to plan with, which are never another job's."""
+        try:
+            await asyncio.to_thread(self._owner.before_planning)
+        finally:
+            self._follow_claims()
+        return await asyncio.to_thread(self._checkpoints.versions)
+
     async def _rendezvous(self, effect: Form, recorded: asyncio.Event) -> None:
         await self._repair.stored()
         try:
-            durable, problems = await asyncio.to_thread(self._checkpoints.versions)
+            durable, problems = await self._versions()
+            if self._told_lost:  # the stop has overtaken this generation
+                recorded.set()
+                return
             decision = self._decide(effect, durable, problems)
         except FtrainError as error:
             recorded.set()
@@ -591,7 +625,7 @@ class Coordinator:
             return
         await self._fence_recorded.wait()  # of a formation that was overtaken
         try:
-            durable, _ = await asyncio.to_thread(self._checkpoints.versions)
+            durable, _ = await self._versions()
         except FtrainError as error:
             self._input(machine.planned, effect.epoch, Obstacle(str(error)))
             return
@@ -614,7 +648,7 @@ class Coordinator:
                 Notice("warning", f"generation {epoch} can't be recorded yet: {error}", {})
             )
             return
-        if self._uploads is not None:
+        if self._uploads is not None and not self._checkpoint_store.rescued:
             self._spawn(self._uploads.begin_fences())
 
     async def _publish(self, effect: Publish) -> None:
@@ -632,7 +666,9 @@ class Coordinator:
             return
         if self._machine.phase is Phase.RUNNING:
             self._interval.published(effect.version, self._machine.member_reports())
-        self._input(self._machine.published, effect.fence, effect.version)
+        self._follow_claims()  # first: it makes the machine forget the checkpoints so far
+        rescued = self._checkpoint_store.rescued
+        self._input(self._machine.published, effect.fence, effect.version, rescued)
         if every := self._job.config.checkpoint.durable_every_steps:
             self._input(self._machine.request_flush, every)  # at once: it may be due already
 
@@ -660,6 +696,7 @@ class Coordinator:
             await asyncio.sleep(_DISCOVER_EVERY_S)
             discover = partial(self._checkpoints.discover, self._first_fence)
             if self._ranks_publish and await self._as_leader(discover):
+                self._follow_claims()
                 if self._checkpoints.newest is not None:
                     self._input(self._machine.discovered, self._checkpoints.newest)
                 await self._as_leader(self._checkpoints.sweep)
@@ -682,7 +719,7 @@ class Coordinator:
 
         return RemoteCopies(
             self._job.config.checkpoint,
-            self._checkpoint_store,
+            DurableStore(Claim(self._checkpoint_store.directory, self._launch).path),
             self._job.run_id,
             on_copied=lambda fields: self._log(msgspec.convert(fields, CopiedEvent)),
             on_failed=failed,
@@ -884,9 +921,9 @@ class Coordinator:
             notice = self._progress.notice(reports, time.monotonic())
             notice.data["lapsed"] = ", ".join(self._lapses.tiers)
             self._notifier.show(notice)
-            bytes_max = self._job.config.events.bytes_max
+            folder, bytes_max = str(self._owner.run_dir), self._job.config.events.bytes_max
             if not self._files.delay_s:
-                self._files.submit(partial(write_sample, self._job.run_dir, notice.data, bytes_max))
+                self._files.submit(partial(write_sample, folder, notice.data, bytes_max))
 
     async def _request_checkpoints(self) -> None:
         config, every = self._job.config, self._job.config.checkpoint.every_steps
@@ -943,7 +980,7 @@ class Coordinator:
         self._lapses.finish()
         self._failure_rate.look(time.monotonic())  # an end that loses updates is a sign of trouble
         rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
-        failed = effect.exit_code not in (0, 75)
+        code = effect.exit_code
         saved = effect.exit_code == 75 and hard.durable is not None
         told = "the next launch" in effect.reason
         again = "; the same command resumes from there" if saved and not told else ""
@@ -954,13 +991,13 @@ class Coordinator:
         if complete:
             text = f"ftrain: already complete at step {complete} (total_steps); nothing to do"
             text += f"; {new_run_advice(self._job)}"
-        self._notifier.announce(Notice("error" if failed else "info", text, {}))
+        if code != EXIT_FORCED and (lost := await self._owner.end_text(hard.durable)):
+            code, text = EXIT_FAILED, f"ftrain: {lost}"  # after 75, a scheduler would run it again
+        self._notifier.announce(Notice("info" if code in (0, 75) else "error", text, {}))
         helped = self._job.asks_for_help and not (effect.exit_code or self._account.step)
         if not (complete or helped):
             self._notifier.announce(Notice("summary", "summary", {"rows": rows}))
-        await self._notifier.announce_last(
-            Notice("end", "", {"exit_code": effect.exit_code}), self._files
-        )
+        await self._notifier.announce_last(Notice("end", "", {"exit_code": code}), self._files)
 
 
 def main() -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 
 from ftrain.comms import wire
 from ftrain.comms.background import FileQueue, off_loop
@@ -52,7 +53,7 @@ class Notifier:
         """Announce what ends this process, once the log's ``queue`` is written."""
         write_notice(self._events, notice, self._launch)
         await off_loop(queue.flush, _FLUSH_S)
-        self.show(notice)
+        self.show(replace(notice, data={**notice.data, "launch": self._launch}))
 
     def show(self, notice: Notice, node: int | None = None) -> None:
         """Only to those who watch: the event log has it in another form, or not at all."""

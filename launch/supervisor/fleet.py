@@ -18,8 +18,11 @@ from functools import partial
 from pathlib import Path
 from textwrap import indent
 
+from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.lock import hold
+from ftrain.checkpoint.storage.ownership import CHECK_EVERY_S, Ownership
 from ftrain.comms.addresses import bound_address, check_bind, format_address, listen_tcp
+from ftrain.comms.background import off_loop
 from ftrain.comms.environment import (
     SECRET_VARIABLE,
     default_run_dir,
@@ -169,12 +172,16 @@ class FleetSupervisor:
         self._groups = {n: self._group_service(n) for n in self._config.fleet.numbers}
         coordinator = self._coordinator_service()
         job_path = self._job.write()
+        self._claims = Ownership(Claim(Path(self._job.directory), str(time.time_ns())), None)
+        if self._config.launch.nnodes == 1:  # else the others may be this group's other hosts
+            self._claims.take_over()
         async with self._processes.running(self._stop):
             self._print_start()
             name = job_file_name(self._config.launch.node_rank)
             jobs = [self._directory(number) / name for number in self._groups]
             exporter = start_exporter(self._processes, metrics, jobs, self._job.directory)
             coordinating = self._processes.spawn(self._run_coordinator(coordinator, job_path))
+            self._processes.spawn(self._watch_claim(coordinator))
             for number in self._groups:
                 self._processes.spawn(self._run_group(number))
             error_code = await self._processes.exit_code
@@ -182,15 +189,30 @@ class FleetSupervisor:
             coordinator.stop(END_SIGNAL)
             await asyncio.wait((coordinating,), timeout=_END_S)
             self._console.close()
-            code = error_code or self._summarize()
-            unsaved = ""
+            lost, unsaved = self._claims.lost, ""  # then the logs there are not this launch's
+            code = error_code or (EXIT_FAILED if lost else self._summarize())
             with suppress(FtrainError, OSError):
-                unsaved = fleet_unsaved_text(self._run_dir, [*map(self._directory, self._codes)])
+                folders = [*map(self._directory, self._codes)]
+                unsaved = "" if lost else fleet_unsaved_text(self._run_dir, folders)
             report_fleet_end(self._subject(), code, self._codes, unsaved)
             await exporter.serve_exit_code(code)
             if unsaved:
                 self._console.line(f"ftrain: {unsaved}", "lapse")
             return code
+
+    async def _watch_claim(self, coordinator: Service) -> None:
+        """Keep the coordinator out of a lost directory.  Each group watches its own."""
+        while not self._claims.lost:
+            await asyncio.sleep(CHECK_EVERY_S)
+            await off_loop(lambda: self._claims.check(time.monotonic()))
+        self._console.line(f"ftrain: fleet: {self._claims.lost}: stopping", "warning")
+        coordinator.stop(signal.SIGKILL)
+        self._stop(signal.SIGTERM)
+
+    async def _may_restart(self) -> bool:
+        """Not in a lost directory, where the new process would read another launch's files."""
+        await off_loop(self._claims.settle)
+        return not self._claims.lost
 
     def _subject(self, group: int | None = None) -> Run:
         return Run(self._job.run_id, str(self._run_dir), group)
@@ -305,7 +327,7 @@ class FleetSupervisor:
             if child.popen.returncode >= 0:
                 code = child.popen.returncode
                 break
-            if self._stopping:
+            if not await self._may_restart() or self._stopping:
                 break
             if crash_loop := service.schedule_restart():
                 self._console.line(f"ftrain: {crash_loop}", "error")
@@ -336,7 +358,7 @@ class FleetSupervisor:
         """Restart the coordinator after anything but a usage error, also during a stop."""
         fd = self._listener.fileno()
         arguments = ["--job", str(job_path), "--address", self._address, "--listen-fd", str(fd)]
-        while child := await service.run(arguments):
+        while (child := await service.run(arguments)) and await self._may_restart():
             if child.popen.returncode == UsageError.exit_code:
                 self._processes.finish(UsageError.exit_code)
                 return

@@ -29,7 +29,7 @@ from ftrain.comms.environment import (
     etcd_password_from_environment,
 )
 from ftrain.comms.errors import AuthenticationError, FtrainError
-from ftrain.comms.job import JobSpec
+from ftrain.comms.job import JobSpec, launch_id
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
 from ftrain.comms.protocol.messages import JoinAnswer, NodeGone, Notice, StopRequest
 from ftrain.comms.protocol.waits import Wait, stall_limit
@@ -124,6 +124,7 @@ class JobSupervisor:
         self._admitted = self._giving_up = False
         self._coordinator: Service | None = None
         self.saw_end = False
+        self.launch = "" if self._joins else launch_id(job_path)  # else the end notice names it
         checkpoint = job.config.checkpoint
         self._download = DownloadWatch(checkpoint, Path(checkpoint.dir), console.line)
         self.led_last = not self._joins  # this host's coordinator ended the job
@@ -443,7 +444,7 @@ class JobSupervisor:
             elif message.kind == "end":
                 if message.text:
                     self._console.line(message.text, "info")
-                code = message.data.get("exit_code")
+                code, self.launch = message.data.get("exit_code"), str(message.data.get("launch"))
                 self.led_last, self.saw_end = coordinates_here(self._job), True
                 self._processes.finish(code if isinstance(code, int) else EXIT_FAILED)
             else:

@@ -12,12 +12,13 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from ftrain.checkpoint.remote.filesystems import place_name
+from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.addresses import (
     bound_address,
@@ -410,7 +411,7 @@ async def _run(
     durable = job.config.checkpoint
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host
     if durable.remote and durable.remote_end_s > 0 and ended and code not in (USAGE, EXIT_FORCED):
-        await _upload_last(job, leads=supervisor.led_last)
+        await _upload_last(job, supervisor.launch, leads=supervisor.led_last)
     if code == 0 and supervisor.led_last:  # no rank will start again
         launch_handoff(job.config).clear()
         run_handoff(job.config).clear()
@@ -419,8 +420,12 @@ async def _run(
     return code
 
 
-async def _upload_last(job: JobSpec, *, leads: bool) -> None:
+async def _upload_last(job: JobSpec, claimed_by: str, *, leads: bool) -> None:
     config, launch = job.config.checkpoint, job.config.launch
+    claim = Claim(Path(config.dir), claimed_by)
+    with suppress(OSError):  # the upload reports it
+        if not claim.exists():  # what is there now is another job's to upload
+            return
     what = f"the upload of the last checkpoint to {place_name(config.remote)}"
     wait, run_dir = (
         Wait("upload", what, config.remote_end_s, "checkpoint.remote_end_s"),
@@ -431,12 +436,12 @@ async def _upload_last(job: JobSpec, *, leads: bool) -> None:
             async with waiting(HostWaits(run_dir, say), wait):
                 await assist_last_upload(config, launch.node_rank, say)
             return
-        with _event_log(job) as log:
-            folder, hosts = Path(config.dir), _hosts(launch)
+        with _event_log(job, Claim(run_dir, claimed_by).path) as log:
+            folder, hosts, node = Path(config.dir), _hosts(launch), launch.node_rank
             waits = HostWaits(run_dir, lambda text: None, partial(write_event, log))
             async with waiting(waits, wait):  # copy_last prints its own line
                 await copy_last(
-                    config, folder, job.run_id, log, say, hosts=hosts, node=launch.node_rank
+                    config, folder, job.run_id, log, say, hosts=hosts, node=node, source=claim.path
                 )
 
 
@@ -478,11 +483,11 @@ def _printer(events: EventsConfig) -> Iterator[Callable[[str], None]]:
 
 
 @contextmanager
-def _event_log(job: JobSpec) -> Iterator[EventLog]:
+def _event_log(job: JobSpec, run_dir: Path) -> Iterator[EventLog]:
     """The run's, whose writer, the coordinator, is gone."""
     bytes_max = job.config.events.bytes_max
     try:
-        log = EventLog(Path(job.run_dir, "events.jsonl"), bytes_max)
+        log = EventLog(run_dir / "events.jsonl", bytes_max)
     except OSError:  # to copy is more than to tell of it
         log = EventLog(os.devnull, bytes_max)
     try:

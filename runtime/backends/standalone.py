@@ -29,14 +29,17 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.interval import Interval, store_interval, stored_interval
 from ftrain.checkpoint.pinning import PinnedPieces
+from ftrain.checkpoint.storage.claim import Claim, claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.lock import hold_versions
+from ftrain.checkpoint.storage.ownership import MISSING_S, Ownership
 from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_text
 from ftrain.checkpoint.tensors import StateTensor, plan_image
+from ftrain.comms.background import briefly
 from ftrain.comms.environment import RankContext, RankEnvironment
 from ftrain.comms.errors import (
     CorruptionError,
@@ -209,11 +212,11 @@ class StandaloneBackend:
         self.events_bytes_max = config.events.bytes_max
         self.resumed = False
         self.stop_asked = False
-        # The limit is per node, and all of a node's ranks write at the same time.
-        pace = Pace(self._config.bytes_per_s_max / max(1, environment.local_world_size))
-        self._store = DurableStore(self._config.dir or f"{self.run_dir}/checkpoints", pace)
-        retention = Retention(self._config.keep_last, self._config.keep_every)
-        self._publisher = Publisher(self._store, self._run_id, retention, on_warning=note)
+        self._open_store(context.formation.launch if context is not None else "")
+        self._claims: Ownership | None = None  # rank 0's, without a launcher
+        self._claims_checked_s = time.monotonic()
+        self._emptied = False  # the checkpoints so far are gone, and no other was attempted
+        self._lost = False  # a directory was deleted or taken over, so the script must end
         self._agreement = Agreement()
         self._looks = Looks(self._config.every_s / 4)
         self._interval = Interval(self._config.every_s)  # rank 0's counts
@@ -247,6 +250,17 @@ class StandaloneBackend:
         if context is None and not environment.run_id:
             self._catch_signals()
 
+    def _open_store(self, launch: str) -> None:
+        config, folder = self._config, self._config.dir or f"{self.run_dir}/checkpoints"
+        # The limit is per node, and all of a node's ranks write at the same time.
+        pace = Pace(config.bytes_per_s_max / max(1, self._environment.local_world_size))
+        self._claim = claim_of(folder, launch)
+        self._store = DurableStore(folder, pace, self._claim)
+        retention = Retention(config.keep_last, config.keep_every)
+        self._publisher = Publisher(self._store, self._run_id, retention, on_warning=self._note)
+        if context := self._environment.context:
+            self._publisher.seed = context.formation.seed
+
     # ---- Backend
 
     def restore(
@@ -264,14 +278,16 @@ class StandaloneBackend:
         survey = self._store.survey()
         # A launcher's epoch is a fence that was granted, and above every one in the directory.
         fence = self._granted or survey.fence + 1
-        count, self._fence, damaged, refused = self._agreement.share(
-            [len(survey.versions), fence, len(survey.problems), int(bool(in_use))]
+        count, self._fence, damaged, refused, launch = self._agreement.share(
+            [len(survey.versions), fence, len(survey.problems), int(bool(in_use)), time.time_ns()]
         )
         if refused:
             raise RunDirectoryError(
                 in_use or f"{self._store.directory} is in use (reported by rank 0)"
             )
         self.epoch = self._fence
+        if self._environment.context is None and self._config.enabled:
+            self._add_claims(str(launch))
         for marked in survey.passed_over:
             self._tell(str(marked))
         problems, progress = list(survey.problems), progress or RestoreProgress()
@@ -350,6 +366,51 @@ class StandaloneBackend:
             self._held = path
         return ""
 
+    def _add_claims(self, launch: str) -> None:
+        """Other jobs' claims stay until the first checkpoint: this script may only read."""
+        self._open_store(launch)
+        if self._environment.rank == 0:
+            # Scripts with a checkpoint.dir of their own may share the default run directory.
+            run = None if self._config.dir else Claim(Path(self.run_dir), launch)
+            self._claims = Ownership(run, self._claim, on_emptied=self._on_emptied)
+
+    def _on_emptied(self, text: str) -> None:
+        self._note(text)
+        self._emptied = True
+
+    def _claim_is_missing(self, now_s: float) -> bool:
+        """Looks now and then, and never waits long for the file system."""
+        claims = self._claims
+        if claims is None or now_s < self._claims_checked_s + MISSING_S:
+            return False
+        self._claims_checked_s, was_missing = now_s, claims.missing
+
+        def check() -> bool:
+            claims.check(now_s)
+            return bool(claims.lost or self._emptied or (claims.missing and not was_missing))
+
+        return briefly(check, False)
+
+    def _may_write(self, step: int, *, retry: bool) -> bool:
+        """Have rank 0 decide where this checkpoint goes.  A coordinator does that itself.
+
+        A ``retry`` is only for an attempt whose directory was lost meanwhile.
+        """
+        if self._environment.context is not None:
+            return not retry
+        claims, wanted = self._claims, True
+        if claims is not None:
+            claims.settle()
+            claims.take_over()
+            wanted, self._emptied = self._emptied or not retry, False
+            if wanted and (problem := claims.problem()):
+                wanted, self._refusal = False, problem
+                self._note(f"step {step} was not saved: {problem}")
+        lost, may = self._agreement.share([int(bool(claims and claims.lost)), int(wanted)])
+        if lost:
+            self._lost, self._stopped_step = True, step
+        return bool(may)
+
     def _put_back(
         self, state: TrainingState, version: DurableVersion | None, progress: RestoreProgress
     ) -> tuple[dict[str, Any] | None, str]:
@@ -405,6 +466,8 @@ class StandaloneBackend:
             self.unsaved = ""
             if last and self._refusal:
                 self.unsaved = f"step {step}, the end of the run, is not saved: {self._refusal}"
+            if self._lost and self._claims is not None:
+                self._note(self._claims.end_text(step if self._saved_step == step else None))
         return self._saved_step == step
 
     def expect(self, tensors: tuple[StateTensor, ...]) -> None:
@@ -454,6 +517,8 @@ class StandaloneBackend:
 
     def stop(self, step: int) -> int:
         """Report whether this step was saved; returns the script's exit code."""
+        if self._lost:
+            return 1  # rank 0 has said why
         if self._saved_step == step:
             sys.stderr.write(f"ftrain: saved step {step} in {self.run_dir}; run again to resume\n")
             return EXIT_SAVED
@@ -495,7 +560,7 @@ class StandaloneBackend:
         return self._agreement.start_most(
             [
                 int(self.stop_asked),
-                int(self._save_asked or late),
+                int(self._save_asked or late or self._claim_is_missing(now_s)),
                 self._looks.proposal(step, now_s) if first else 0,
             ]
         )
@@ -511,6 +576,19 @@ class StandaloneBackend:
             return
         self._verify()
         version, small = VersionId(self.epoch, step), packed(small)
+        for retry in (False, True):
+            if self._saved_step != step and self._may_write(step, retry=retry):
+                self._attempt(version, tensors, small, collectives)
+        self._saved_at = time.monotonic()
+
+    def _attempt(
+        self,
+        version: VersionId,
+        tensors: tuple[StateTensor, ...],
+        small: SmallState,
+        collectives: int,
+    ) -> None:
+        step, self._refusal = version.step, ""
         try:
             well = self._write_file(version, tensors, small, collectives)
         except (FtrainError, OSError, RuntimeError) as error:  # the others wait for this rank
@@ -521,7 +599,6 @@ class StandaloneBackend:
             first = self._environment.rank == 0
             if self._agreement.everyone(self._publish(version) if first else True):
                 self._saved_step = step
-        self._saved_at = time.monotonic()
 
     def _follow_write(self, write_s: float) -> None:
         """A coordinator must know the interval, or it would take a longer one for a lapse."""

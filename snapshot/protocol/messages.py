@@ -140,6 +140,7 @@ class Flush:
     fence: int
     task: WriteTask | None = None  # exactly these files of `version`; no rank is alive
     striped: bool = False  # all nodes write, so each writes only its stripe of replicated state
+    launch: str = ""  # whose claim on the checkpoint directory the files are written through
 
 
 # ---------------------------------------------------------------- manager -> agent

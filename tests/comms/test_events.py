@@ -135,6 +135,17 @@ def test_the_oldest_half_goes_when_the_budget_is_reached(tmp_path: Path) -> None
     assert list(read_events(path))[-1]["number"] == written
 
 
+def test_a_log_that_was_deleted_leaves_its_successor_alone(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    log = EventLog(path, 3000)
+    path.unlink()
+    path.write_text(other := '{"kind": "other"}\n' * 10)
+    for number in range(100):
+        log.write("old", number=number)
+    log.close()
+    assert path.read_text() == other
+
+
 def test_an_event_over_the_whole_budget_is_lost_and_counted(tmp_path: Path) -> None:
     log = EventLog(tmp_path / "events.jsonl", 3000)
     log.write("n", number=1)

@@ -334,3 +334,37 @@ def test_one_process_at_a_time_saves_into_a_directory(tmp_path: Path) -> None:
     assert second.returncode != 0
     assert f"{versions} is in use by another process (pid {os.getpid()})" in second.stderr
     assert "end 20" in run(tmp_path, loop()).stdout
+
+
+@pytest.mark.parametrize("when", ["before_the_write", "during_the_write"])
+def test_a_script_whose_directory_is_another_runs_now_saves_beside_it_and_ends(
+    tmp_path: Path, undisturbed: dict[int, float], when: str
+) -> None:
+    head = f"""{HEAD}
+import shutil
+from ftrain.checkpoint.storage import claim, durable
+claim.DECISION_S_MAX = 0
+def replace_run():
+    shutil.rmtree("ftrain-runs/job")
+    os.makedirs("ftrain-runs/job/checkpoints/new.claim")
+    os.makedirs("ftrain-runs/job/new.claim")
+before_the_write, write_file = replace_run, durable.write_file
+def during_the_write():
+    def write_once(*arguments):
+        durable.write_file = write_file
+        replace_run()
+        write_file(*arguments)
+    durable.write_file = write_once
+"""
+    old = run(
+        tmp_path, loop(extra=f"if step == 6: {when}(); session.save()"), head=head, check=False
+    )
+    folder = tmp_path / "ftrain-runs/job"
+    (rescue,) = folder.parent.glob("job.rescued-*")
+    assert (old.returncode, old.stdout) == (1, "")
+    assert f"{folder} was taken over by another job. Step 7 is in {rescue}: " in old.stderr
+    assert "run again to resume" not in old.stderr
+    assert {path.name for path in folder.rglob("*")} == {"checkpoints", "new.claim"}
+    body = loop().replace("total_steps=", f"config=['checkpoint.dir={rescue}'], total_steps=")
+    assert "end 20" in run(tmp_path, body).stdout
+    assert losses(tmp_path) == {step: loss for step, loss in undisturbed.items() if step >= 7}

@@ -98,6 +98,7 @@ def directive_of(
             flush_attempt=flush.attempt,
             fence=flush.fence,
             full_copies=flush.full_copies,
+            launch=hard.launch,
         )
     if phase in (Phase.STARTING, Phase.RUNNING) and hard.formation is not None:
         return Directive(hard.epoch, Order.RUN, addresses.apply(hard.formation, reports))

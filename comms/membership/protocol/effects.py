@@ -303,6 +303,7 @@ class FlushVersion:
     fence: int
     task: WriteTask | None = None
     full_copies: bool = False  # of replicated state; else only this node's stripe
+    launch: str = ""  # as in the directive
 
 
 @dataclass(frozen=True, slots=True)

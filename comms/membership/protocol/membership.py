@@ -322,8 +322,11 @@ class Membership:
             self._aim_at(handover.version)
         self._advance()
 
-    def published(self, fence: int, version: VersionId) -> None:
-        """Answer to :class:`Publish`: the manifest is there, for good."""
+    def published(self, fence: int, version: VersionId, rescued: bool = False) -> None:
+        """Answer to :class:`Publish`: the manifest is there, for good.
+
+        ``rescued``: but not where the same command would look for it.
+        """
         asked = self._checkpoint.publishing
         if asked is None or (fence, version) != (asked.fence, asked.version):
             return
@@ -333,10 +336,15 @@ class Membership:
         self._checkpoint.published(version)
         self._final.published()
         self._hard = replace(self._hard, durable=version)
-        self._say(
-            "info", f"step {version.step} is checkpointed", {"step": version.step, "fence": fence}
-        )
+        if not rescued:
+            data: dict[str, object] = {"step": version.step, "fence": fence}
+            self._say("info", f"step {version.step} is checkpointed", data)
         self._advance()
+
+    def checkpoints_lost(self) -> None:
+        """All checkpoints so far are gone, so another is needed at once."""
+        self._hard = replace(self._hard, durable=None)
+        self.request_flush(kept=True)
 
     def publish_failed(self, why: str, incomplete: bool = False) -> None:
         """Answer to :class:`Publish`: it could not be done, and nothing appeared."""

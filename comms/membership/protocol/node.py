@@ -59,7 +59,6 @@ from ftrain.comms.protocol.messages import (
     Updates,
     VersionId,
     WarmState,
-    WriteTask,
 )
 from ftrain.comms.protocol.ready import Address, Ready
 
@@ -234,8 +233,7 @@ class NodeMember:
         # Target, fence and attempt: asked of the engine and not answered yet; to be asked then.
         self._flushing: tuple[VersionId, int, int] | None = None
         self._flush_next: tuple[VersionId, int, int] | None = None
-        self._task: WriteTask | None = None  # of the latter
-        self._full_copies = False  # of the order that is asked next
+        self._flush_effect: FlushVersion | None = None  # of the latter
         self._checking = False  # CheckHealth is not answered yet
         self._urgent = True
         self._changed = True
@@ -692,15 +690,16 @@ class NodeMember:
         report = self._report
         if order in ((report.flush, report.fence, report.flush_attempt), self._flushing):
             return  # answered, or being done
-        self._flush_next, self._task = order, directive.task
-        self._full_copies = directive.full_copies
+        self._flush_next = order
+        self._flush_effect = FlushVersion(
+            *order[:2], directive.task, directive.full_copies, directive.launch
+        )
         self._next_flush()
 
     def _next_flush(self) -> None:
         if self._flushing is None and self._flush_next is not None:
             self._flushing, self._flush_next = self._flush_next, None
-            target, fence, _ = self._flushing
-            self._effects.append(FlushVersion(target, fence, self._task, self._full_copies))
+            self._effects.append(self._flush_effect)
 
     @property
     def flush_superseded(self) -> bool:
