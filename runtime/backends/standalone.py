@@ -278,8 +278,9 @@ class StandaloneBackend:
         survey = self._store.survey()
         # A launcher's epoch is a fence that was granted, and above every one in the directory.
         fence = self._granted or survey.fence + 1
+        nonce = secrets.randbits(62)
         count, self._fence, damaged, refused, launch = self._agreement.share(
-            [len(survey.versions), fence, len(survey.problems), int(bool(in_use)), time.time_ns()]
+            [len(survey.versions), fence, len(survey.problems), int(bool(in_use)), nonce]
         )
         if refused:
             raise RunDirectoryError(
