@@ -218,7 +218,7 @@ class Comparison:
         if difference is not BATCH and self._lost:
             remedy = f"{STAGES_ADVICE}, because {self._lost}"
         elif difference is not BATCH and (names := self._unsaved()):
-            remedy = f"use ftrain.keep() for {shown(', '.join(names))}, which no snapshot holds"
+            remedy = f"follow the warning about {shown(', '.join(names))}, which no snapshot holds"
         reason = f"{shown(difference.subject)} of step {step} on rank {self._rank}"
         return RestartCheck(
             self._epoch, CheckOutcome.DIFFERS, reason, remedy, self._same_data, of_state
@@ -232,7 +232,7 @@ def _shows_update(sampler: SnapshotSampler, before: StateSample | None, after: S
     return any(segment.nbytes > WORD_BYTES for segment in sampler.changed(before, after))
 
 
-def shown(text: str) -> str:
+def shown(text: str, limit: int = _TEXT_MAX) -> str:
     """A name from the script, short and printable."""
-    text = "".join(one if one.isprintable() else "?" for one in text[:_TEXT_MAX])
-    return text.encode()[:_TEXT_MAX].decode(errors="ignore")
+    text = "".join(one if one.isprintable() else "?" for one in text[:limit])
+    return text.encode()[:limit].decode(errors="ignore")

@@ -15,17 +15,19 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import islice
-from types import FunctionType
+from types import FunctionType, GeneratorType
 from typing import Any
 
 import torch
 import xxhash
 
 from ftrain.runtime.check.generators import find_generators, state_holder
+from ftrain.runtime.check.positions import position_of
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.unsaved.library_objects import LibraryObjects
 from ftrain.runtime.unsaved.reach import VALUES_MAX, Reach, Visits
-from ftrain.runtime.unsaved.values import Key, Look, is_metric, look_at
+from ftrain.runtime.unsaved.values import INSTANCES_MAX, Key, Look, is_metric, look_at
 from ftrain.runtime.values.objects import class_name, is_scripts, items
 from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, Budget, Reading, Walker, is_atom
 from ftrain.runtime.values.watch import (
@@ -41,7 +43,6 @@ from ftrain.runtime.values.watch import (
 VERSION = 1  # of the labels and digests; an inventory of another version is not compared
 _BUDGET = Budget(items=256, nbytes=1 << 18, elements=64)
 _DATA_BUDGET = Budget(items=32, nbytes=1 << 16, elements=64)  # most of it is samples
-_INSTANCES_MAX = 256  # of one class
 _SPLIT_KEYS_MAX, _SPLIT_DEPTH_MAX = 64, 4  # such a dict has an entry for each key
 _ENTRY = struct.Struct("<QII")  # digests of the label, the value, and its first value
 _ABSENT = 0
@@ -52,6 +53,8 @@ class Role(Enum):
 
     VALUE = auto()  # a variable or an attribute
     DATA = auto()  # one that belongs to the loader, which may run ahead
+    HELD = auto()  # an attribute of a library's object that a registered model holds
+    POSITION = auto()  # the loop counters of a generator function's call
     STATE = auto()  # an item of session.state
     SETTING = auto()  # an attribute of all registered modules of a library's class
     STRUCTURE = auto()  # requires_grad, and the classes of the registered objects
@@ -97,6 +100,11 @@ def label_digest(label: str) -> int:
 def short_digest(reading: Reading) -> int:
     """Too short to confirm a guess of a secret with certainty.  It may wait for a GPU."""
     return reading.digest & 0xFFFFFFFF or 1
+
+
+def digest_of(value: Any) -> int:
+    """As an entry would have it."""
+    return short_digest(Walker((), _BUDGET).of(value))
 
 
 def stored_entries(entries: bytes) -> dict[int, Stored]:
@@ -155,7 +163,8 @@ class _Entries:
         self.entries, self.data = [*_structure(look, run), *_settings(look)], list[Entry]()
         self.unchanged: dict[int, bytes] = defaultdict(bytes)  # by the entry that they precede
         self._new: list[tuple[Run[_Digests], slice]] = []  # each with its entries
-        self._keys, self._values = list(look.values), list(look.values.values())
+        self._keys = [*look.values, *look.held]
+        self._values = [*look.values.values(), *look.held.values()]
         self._room = 2 * VALUES_MAX - len(self.entries)
         earlier.begin()
         start = 0
@@ -227,6 +236,7 @@ class Inventory:
         self._constants: list[tuple[Entry, Reading]] = []
         self._generators: list[Entry] = []
         self._visits, self._digests = Runs[Visits](), Runs[_Digests]()
+        self._libraries: LibraryObjects | None = None
         self._kept: list[object] = []
         self._modules: dict[str, int] = {}  # the ids of those that are imported
         self._modules_digest = 0
@@ -247,11 +257,13 @@ class Inventory:
     def _take(self, run: RunState, *, anew: bool) -> tuple[Taken, Pending]:
         """The first lacks the entries that were not read again."""
         with torch._C.DisableTorchFunction():
-            look = look_at(run, self._variables, _INSTANCES_MAX)
+            look = look_at(run, self._variables, INSTANCES_MAX)
             first, on_stack = self._variables is None, {k for k in look.values if type(k[0]) is str}
             self._forget_if_outdated(look)
             reach = Reach(look, None if anew else self._visits)
             reach.search({**run.training.objects, **run.training.optimizers})
+            self._libraries = self._libraries or LibraryObjects(look, VALUES_MAX)
+            has_all = self._libraries.add_to(look)
             found = _Entries(look, run, Runs(once=True) if anew else self._digests)
             readings = found.walker.of_each(one.value for one in found.entries)
             readings += Walker(found.skipped, _DATA_BUDGET).of_each(one.value for one in found.data)
@@ -273,7 +285,7 @@ class Inventory:
         rows: list[_Row | bytes] = list(read)
         for position, packed in reversed(found.unchanged.items()):
             rows.insert(position, packed)
-        complete = reach.complete and found.complete
+        complete = reach.complete and has_all and found.complete
         return Taken(look, reach.modules, entries, readings, complete), Pending(rows, complete)
 
     def _forget_if_outdated(self, look: Look) -> None:
@@ -327,8 +339,12 @@ def _entries(look: Look, key: Key, value: Any) -> Iterable[Entry]:
     if is_metric(value):
         return ()
     home, name = key
+    if key in look.held:
+        return (Entry(f"{home}.{name} of a library", Role.HELD, value, key),)
     label = f"{home}:{name}" if type(home) is str else f"{look.owners[home].label}.{name}"
     entry = Entry(label, Role.DATA if _is_data(look, key, value) else Role.VALUE, value, key)
+    if type(value) is GeneratorType and entry.role is Role.VALUE:
+        return entry, Entry(f"the position of {label}", Role.POSITION, position_of(value), key)
     return (entry,) if id(value) in look.saved else _split(entry, 0)
 
 

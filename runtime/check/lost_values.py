@@ -6,11 +6,12 @@ that a step sets before it reads them.
 
 from __future__ import annotations
 
-import ast
 import re
+import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 from types import FunctionType
 from typing import Any
 
@@ -21,27 +22,33 @@ from ftrain.runtime.check.inventory import (
     Role,
     Stored,
     Taken,
+    digest_of,
     label_digest,
     short_digest,
 )
+from ftrain.runtime.check.results import UnsavedNote
+from ftrain.runtime.state.kept_objects import is_kept_in_parts, kept_parts
 from ftrain.runtime.state.resume_notes import Note, Severity
-from ftrain.runtime.unsaved.advice import advice_for, name_of
-from ftrain.runtime.unsaved.analysis import ScriptAnalysis
+from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.unsaved.advice import Remedy, name_of, remedy_for
+from ftrain.runtime.unsaved.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.unsaved.findings import Finding
-from ftrain.runtime.unsaved.program import Name, words
-from ftrain.runtime.unsaved.values import Key, Owner, is_plain, own_classes
-from ftrain.runtime.values.objects import class_name, is_scripts, module_of
-from ftrain.runtime.values.walker import Holds, Reading, closure_scope
+from ftrain.runtime.unsaved.influence import names_time
+from ftrain.runtime.unsaved.library_objects import modules_to_read, reads_own_writes
+from ftrain.runtime.unsaved.program import Name
+from ftrain.runtime.unsaved.values import Key, is_plain, own_classes
+from ftrain.runtime.values.objects import attributes, items, module_of, source_of
+from ftrain.runtime.values.walker import Holds, Reading, closure_scope, is_atom
 
-_TIMES = {"time", "times", "timer", "clock", "elapsed", "duration", "seconds", "secs", "sec", "ms"}
-_TIMES |= {"ns", "dt", "latency", "speed", "throughput", "deadline", "timestamp"}
 _ADAPTED = {"torchtitan"}  # its adapter saves its state; the other trainers are not looked into
 _CLOCK_DISTANCE_S = 30 * 24 * 3600
 _SCALARS = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT
 _PARTLY_READ = Holds.SAMPLED | Holds.UNREAD
+_OBJECTS_MAX, _ITEMS_MAX = 256, 64  # in which restored numbers are searched
 _GENERATOR_REMEDY = (
     "register an object whose state_dict() and load_state_dict() save and set that generator"
 )
+_SET_UP_REMEDY = "create it in the same way in every process, before the Session restores"
 _STATE_REMEDY = "don't overwrite it after the Session is made: use session.state.setdefault()"
 _STRUCTURE_REMEDY = "set it up in the same way in every process, or from session.step"
 
@@ -58,21 +65,31 @@ class Suspect:
     if_written: Severity | None = Severity.LOST  # at most, if the step changes it otherwise
     if_unused: Severity = Severity.LOST  # at most, if the step leaves it as it is
 
-    def after_step(self, digest: int | None) -> Note | None:
+    declared: Severity | None = Severity.LOST  # at most, unless the step puts an array into it
+
+    def before_step(self) -> Note:
+        """What is certain, whatever the step does."""
+        limits = self.if_rebuilt, self.if_written, self.if_unused, self.declared
+        least = min(one or Severity.POSSIBLE for one in limits) if self.label else self.declared
+        return replace(self.note, severity=min(least or Severity.POSSIBLE, self.note.severity))
+
+    def after_step(self, reading: Reading | None) -> Note | None:
         """None: it is harmless."""
-        limit = self.if_written
+        limit, digest = self.if_written, reading and short_digest(reading)
         if digest is None or digest == self.now:
             limit = self.if_unused
         elif digest == self.then:
             limit = self.if_rebuilt
-        note = self.note
-        return Note(min(limit, note.severity), note.subject, note.remedy) if limit else None
+        if limit and not (reading and reading.holds & Holds.ARRAYS):
+            limit = self.declared and min(limit, self.declared)
+        return replace(self.note, severity=min(limit, self.note.severity)) if limit else None
 
 
 class Suspects:
     """Iterates over the differences between ``taken`` and ``stored``.
 
     Args:
+        numbers: of :func:`restored_numbers`.
         later_launch: the user may have changed the program or its inputs.
         same_process: it has rolled back in place.
         resized: the number of ranks has changed, and with it what the set-up gives each rank.
@@ -82,6 +99,7 @@ class Suspects:
         self,
         taken: Taken,
         stored: Mapping[int, Stored],
+        numbers: Collection[tuple[str, int]],
         *,
         later_launch: bool,
         same_process: bool,
@@ -89,10 +107,14 @@ class Suspects:
     ) -> None:
         self._taken, self._stored, self._look = taken, stored, taken.look
         self._later_launch, self._same_process = later_launch or resized, same_process
+        self.logged: list[str] = []  # lost values that reach only logs, once it has iterated
+        self._numbers = set(numbers)
         self._differing: list[tuple[Entry, Reading, Stored]] = []
         self._digests = set(map(short_digest, taken.readings))
         for entry, now in zip(taken.entries, taken.readings, strict=True):
             then = stored.get(label_digest(entry.label))
+            if entry.role is Role.STATE:
+                self._numbers.add((_last_name(entry), short_digest(now)))
             unread = now.holds & (_PARTLY_READ | Holds.ITERATORS)
             if then is not None and (then.digest != short_digest(now) or unread):
                 self._differing.append((entry, now, then))
@@ -102,21 +124,28 @@ class Suspects:
         self._edited = resized or Role.PROGRAM in roles
         homes = {self._module_of(entry.key) for entry, _, _ in self._differing}
         modules = {name: one for name, one in taken.modules.items() if name in homes}
-        self._script = ScriptAnalysis(
-            taken.look, {**taken.look.modules, **modules}, has_trainer=taken.look.has_trainer
+        changed = (
+            one.key for one, now, then in self._differing if then.digest != short_digest(now)
         )
+        modules |= modules_to_read(taken.look, changed)
+        self._script = ScriptAnalysis(taken.look, {**taken.look.modules, **modules})
 
     def __iter__(self) -> Iterator[Suspect]:
         for scope, name in () if self._same_process else self._script.loop_counters():
             counter = Finding(name, None, scope, counts_loop=True)
-            yield Suspect(Note(Severity.LOST, name, advice_for(counter, has_trainer=False)))
+            yield Suspect(self._note(Severity.LOST, counter))
         for entry, now, then in (*self._differing, *self._missing_attributes()):
             if (suspect := self._judge(entry, now, then)) is None:
                 continue
-            if not self._is_declared_harmless(entry.key):
-                yield suspect
-            elif not self._same_process:
-                yield replace(suspect, note=replace(suspect.note, severity=Severity.POSSIBLE))
+            if self._is_declared_harmless(entry.key) and not now.holds & Holds.ARRAYS:
+                suspect = replace(
+                    suspect, declared=None if self._same_process else Severity.POSSIBLE
+                )
+            yield suspect
+
+    def _note(self, severity: Severity, finding: Finding, item: str = "", other: str = "") -> Note:
+        saving = remedy_for(finding, self._script)
+        return UnsavedNote(severity, saving.subject + item, other, saving=saving)
 
     def _is_declared_harmless(self, key: Key) -> bool:
         """By a leading underscore in one of the loop's variables, as for a rollback in place."""
@@ -134,7 +163,10 @@ class Suspects:
         for home, name in self._script.program.bindings:
             assigned.setdefault(home, []).append(name)
         for key, owner in self._look.owners.items():
-            for name in {*assigned.get(".", ()), *assigned.get(f".{self._family(owner)}", ())}:
+            for name in {
+                *assigned.get(".", ()),
+                *assigned.get(f".{self._script.family(owner)}", ()),
+            }:
                 then = self._stored.get(label_digest(label := f"{owner.label}.{name}"))
                 known = (key, name) in self._look.values or (key, name) in self._look.covered
                 if then is not None and not known and not then.first:
@@ -148,7 +180,11 @@ class Suspects:
         note, limits = None, dict[str, Any]()
         if not differs:
             return None
-        if entry.role is Role.PROGRAM:
+        if entry.role is Role.HELD:
+            return self._held(entry, now, then)
+        if entry.role is Role.POSITION:
+            note = self._position(entry) if short_digest(now) == then.first else None
+        elif entry.role is Role.PROGRAM:
             note = Note(Severity.CHANGED if self._later_launch else Severity.POSSIBLE, entry.label)
         elif entry.role is Role.STRUCTURE:
             deliberate = self._later_launch and not trained
@@ -160,7 +196,7 @@ class Suspects:
         elif entry.role is Role.SETTING:
             note = self._setting(entry, trained)
         elif entry.role is Role.GENERATOR and trained and then.digest not in self._digests:
-            note = Note(Severity.LOST, f"the random generator in {entry.key[1]}", _GENERATOR_REMEDY)
+            note = self._generator(entry)
             limits = {"if_unused": Severity.UNKNOWN}  # it may serve only a library's retries
         return (
             Suspect(note, entry.label, then.digest, short_digest(now), **limits) if note else None
@@ -171,31 +207,75 @@ class Suspects:
         if not trained:
             changed = self._later_launch and self._edited
             return Note(Severity.CHANGED, entry.label) if changed else None
-        remedy = (
-            f'set it from session.step, or add for each such module: ftrain.keep(one, "{name}")'
-        )
         if name == "training":  # train() and eval() set it, and the next step may call them
             return Note(Severity.POSSIBLE, entry.label, "call train() or eval() in every step")
         levels = self._script.levels
         if (".", name) not in self._script.program.bindings:  # the library's own bookkeeping
             return None
         always_set = levels and (".", name) in levels[0].always_set
-        return Note(Severity.POSSIBLE if always_set else Severity.LOST, entry.label, remedy)
+        saving = Remedy(entry.label, entry=".".join(entry.label.split(".")[-2:]))
+        severity = Severity.POSSIBLE if always_set else Severity.LOST
+        return UnsavedNote(severity, entry.label, "set it from the step number", saving=saving)
+
+    def _generator(self, entry: Entry) -> Note:
+        """The search has named it after a value, a library's global, or a layer's attribute."""
+        look, root = self._look, entry.key[1]
+        subject, (home, _, name) = f"the random generator in {root}", root.rpartition(".")
+        for key, value in look.values.items():
+            if key[1] == root and _is_kept_with(entry.value, value):
+                saving = remedy_for(self._finding(key), self._script)
+                return UnsavedNote(Severity.LOST, subject, saving=saving)
+        holders = [(f"{home}:{name}", sys.modules.get(home))]
+        holders += ((f"{type(one).__name__}.{name}", one) for one in look.layers)
+        for setting, holder in holders:
+            if _is_kept_with(entry.value, attributes(holder).get(name)):
+                return UnsavedNote(Severity.LOST, subject, saving=Remedy(subject, entry=setting))
+        return Note(Severity.LOST, subject, _GENERATOR_REMEDY)
+
+    def _position(self, entry: Entry) -> Note | None:
+        """Of a generator that is where it was before the saved process's first step."""
+        name = self._script.name(entry.key)
+        if not entry.value or name is None or name in self._script.derived:
+            return None  # one that has not started may yet go to the restored position
+        if self._is_private(entry.key) or self._is_only_logged(entry.key, name):
+            return None
+        return self._note(Severity.LOST, self._finding(entry.key)) if self._is_read(name) else None
+
+    def _held(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
+        """An attribute of a library's object."""
+        script, (label, name), digest = self._script, entry.key, short_digest(now)
+        held = self._look.held_objects[label]
+        key = id(held.value), name
+        by_script = key in self._look.values and script.name(key) in script.program.bindings
+        if by_script or (now.holds and _is_timer(entry, now)) or not script.may_use(held):
+            return None
+        finding = Finding(name, entry.value, held=held)
+        if then.digest == then.first:  # paths and ids differ between processes
+            lost = now.holds & Holds.ARRAYS and not self._edited
+            return Suspect(self._note(Severity.LOST, finding, "", _SET_UP_REMEDY)) if lost else None
+        reseeded = now.holds & Holds.GENERATORS and digest != then.first
+        note = self._note(Severity.UNKNOWN if reseeded else Severity.LOST, finding)
+        is_scratch = reads_own_writes(type(held.value), name) is False
+        if_written = Severity.POSSIBLE if is_scratch else Severity.LOST
+        if_rebuilt = _if_rebuilt(entry, if_written)
+        return Suspect(note, entry.label, then.digest, digest, if_rebuilt, if_written)
 
     # ---- variables and attributes
 
     def _value(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
-        script, name = self._script, self._name(entry.key)
-        finding, digest = self._finding(entry), short_digest(now)
+        script, name = self._script, self._script.name(entry.key)
+        finding, digest = self._finding(entry.key), short_digest(now)
         subject = name_of(finding) + entry.item
-        if _is_timer(entry, now) or self._is_private(entry.key):
+        if self._is_private(entry.key) or self._is_timer(entry, now, name):
+            return None
+        if self._is_only_logged(entry.key, name):
+            self._note_logged(entry, digest, then, name)
             return None
         if name is None:  # there is no source
             return Suspect(Note(Severity.POSSIBLE, subject)) if then.digest != then.first else None
-        if self._is_excused(entry, now, name):
+        if self._is_librarys(entry.key, name) or self._has_gone_on(entry, digest, then, name):
             return None
         severity, limits = None, dict[str, Any]()
-        written = any(name in one.touched for one in (*script.levels, *script.callbacks))
         if entry.role is Role.DATA:  # the loader changes the rest, and brings it back itself
             by_loop = any(name in one.touched for one in script.levels)
             differs = then.first != then.digest != digest
@@ -209,8 +289,9 @@ class Suspects:
                 parts = (*script.levels[:1], *script.callbacks)
                 rarely = any(name in one.advanced - one.always_advanced for one in parts)
                 severity = Severity.UNKNOWN if rarely else Severity.POSSIBLE
-            elif then.digest == then.first and written and self._is_carried(name)[0]:
-                severity = Severity.UNKNOWN  # the change may be in the part that was not read
+            elif then.digest == then.first and name in script.changed_in_training:
+                # The change may be in the part that was not read.
+                severity = Severity.UNKNOWN if self._is_carried(name)[0] else None
         elif then.digest == then.first:
             return self._set_up(entry, now, then, name, finding)
         elif self._has_moved(entry.key, now, then):
@@ -219,10 +300,10 @@ class Suspects:
             carried, limits["if_written"] = self._is_carried(name)
             reseeded = now.holds & Holds.GENERATORS and digest != then.first
             severity = (Severity.UNKNOWN if reseeded else Severity.LOST) if carried else None
-            limits["if_rebuilt"] = _if_rebuilt(entry.value, limits["if_written"])
+            limits["if_rebuilt"] = _if_rebuilt(entry, limits["if_written"])
         if severity is None:
             return None
-        note = Note(severity, subject, advice_for(finding, has_trainer=self._look.has_trainer))
+        note = self._note(severity, finding, entry.item)
         return Suspect(note, entry.label, then.digest, digest, **limits)
 
     def _set_up(
@@ -241,24 +322,52 @@ class Suspects:
         else:  # integers and strings usually describe the process, as a port does
             computed = now.holds & Holds.FLOATS and not now.holds & Holds.TEXT
             severity = Severity.LOST if computed else Severity.POSSIBLE
-        advice = advice_for(finding, has_trainer=self._look.has_trainer)
-        remedy = (
-            f"create it in the same way in every process, before the Session restores; or {advice}"
-        )
-        note = Note(severity, name_of(finding) + entry.item, remedy)
+        note = self._note(severity, finding, entry.item, _SET_UP_REMEDY)
         return Suspect(note, entry.label, then.digest, short_digest(now))
 
-    def _is_excused(self, entry: Entry, now: Reading, name: Name) -> bool:
-        influence, owner = self._script.influence, self._look.owners.get(entry.key[0])
-        if name not in influence.relevant or "cache" in (name[1] + entry.item).lower():
-            return True
+    def _is_timer(self, entry: Entry, now: Reading, name: Name | None) -> bool:
+        influence = self._script.influence
+        if name is None or name not in self._script.program.bindings:
+            return _is_timer(entry, now)
         if name in influence.timers and not entry.item and not now.holds & ~_SCALARS:
             return True
+        return _is_time_of_day(entry.value) or (
+            _is_timer(entry, now) and influence.may_be_timed(name)
+        )
+
+    def _is_only_logged(self, key: Key, name: Name | None) -> bool:
+        owner, script = self._look.owners.get(key[0]), self._script
+        if name is not None and name not in script.influence.relevant:
+            return True
+        return owner is not None and script.is_only_logged(owner)
+
+    def _note_logged(self, entry: Entry, digest: int, then: Stored, name: Name | None) -> None:
+        script, owner = self._script, self._look.owners.get(entry.key[0])
+        if entry.role is not Role.VALUE or then.digest in (digest, then.first) or name is None:
+            return
+        if name in script.derived or self._has_gone_on(entry, digest, then, name):
+            return
+        if self._is_read(name) and all(self._is_carried(name)):
+            is_meter = owner is not None and owner.path and script.is_only_logged(owner)
+            self.logged.append(
+                owner.path if owner and is_meter else name_of(self._finding(entry.key))
+            )
+
+    def _is_librarys(self, key: Key, name: Name) -> bool:
+        """Whether it is an attribute that a library's class has, and the source never assigns."""
+        owner = self._look.owners.get(key[0])
         of_library = owner is not None and name[0].startswith(".") and not is_plain(owner.value)
         return of_library and name not in self._script.program.bindings
 
+    def _has_gone_on(self, entry: Entry, digest: int, then: Stored, name: Name) -> bool:
+        """Whether it is a restored counter that the loop advances before ``begin_step()``."""
+        script = self._script
+        if (_last_name(entry), then.digest) not in self._numbers or digest == then.first:
+            return False
+        return script.ends_steps_itself and any(name in one.updated for one in script.levels)
+
     def _is_private(self, key: Key) -> bool:
-        """Whether it is a trainer's own, or in a variable that does not last or does not matter."""
+        """Whether it is a trainer's own, or in a variable that does not last."""
         owner, script = self._look.owners.get(key[0]), self._script
         if self._module_of(key).partition(".")[0] in _ADAPTED:
             return True
@@ -267,18 +376,18 @@ class Suspects:
             return False
         if variable[0] in script.inside_step:
             return True
-        name = self._name(variable)
-        if owner is None or name is None or variable[1] == "self" or _is_code(owner):
+        name = script.name(variable)
+        if owner is None or name is None or variable[1] == "self" or is_code(owner):
             return False
         replaced = any(name in level.may_set for level in script.levels[:1])
-        return name not in script.influence.relevant or (replaced and not self._is_read(name))
+        return replaced and not self._is_read(name)
 
     def _has_moved(self, key: Key, now: Reading, then: Stored) -> bool:
         """Whether the script now has the value under another name, and no longer uses this one.
         That is so for the default in ``session.state.setdefault(key, default)``."""
         owner = self._look.owners.get(key[0])
         variable = key if owner is None else owner.variable
-        name = self._name(variable) if variable is not None else None
+        name = self._script.name(variable) if variable is not None else None
         found = bool(now.holds & (Holds.ARRAYS | Holds.GENERATORS)) and then.digest in self._digests
         return found and name is not None and not self._is_read(name)
 
@@ -302,38 +411,15 @@ class Suspects:
             return True, Severity.LOST if reads_first else None
         return name not in levels[0].always_set and self._is_read(name), None
 
-    def _name(self, key: Key) -> Name | None:
-        """What the source calls it; None if there is no source."""
-        (home, name), script = key, self._script
-        if (owner := self._look.owners.get(home)) is not None:
-            if type(function := owner.value) is not FunctionType or name in vars(function):
-                kinds = [function] if _is_code(owner) else own_classes(type(function))
-                readable = all(
-                    script.program.family(kind.__name__)
-                    for kind in kinds[:1]
-                    if kind is not function
-                )
-                known = readable or not is_scripts(module_of(type(function)))
-                return script.program.attribute(self._family(owner), name) if known else None
-            own = f"{function.__globals__.get('__name__')}:{function.__code__.co_qualname}"
-            home = own if own in script.scopes else closure_scope(function).rstrip(":")
-        scope = script.scopes.get(home)
-        return script.program.names(ast.Name(name), scope)[0] if scope and scope.body else None
-
-    def _family(self, owner: Owner) -> str:
-        kind = owner.value if issubclass(type(owner.value), type) else type(owner.value)
-        own = next(iter(own_classes(kind)), kind)
-        return self._script.program.family(class_name(own).rpartition(".")[2])
-
     def _module_of(self, key: Key) -> str:
         if (owner := self._look.owners.get(key[0])) is None:
             return str(key[0])
         if type(owner.value) is FunctionType:
             return str(owner.value.__globals__.get("__name__"))
-        return module_of(owner.value if _is_code(owner) else type(owner.value))
+        return module_of(owner.value if is_code(owner) else type(owner.value))
 
-    def _finding(self, entry: Entry) -> Finding:
-        (home, name), value = entry.key, self._look.values.get(entry.key)
+    def _finding(self, key: Key) -> Finding:
+        (home, name), value = key, self._look.values.get(key)
         if (owner := self._look.owners.get(home)) is None:
             return Finding(name, value, home, elsewhere=home in self._taken.modules)
         if type(function := owner.value) is FunctionType and name in function.__code__.co_freevars:
@@ -341,22 +427,47 @@ class Suspects:
         return Finding(name, value, "", owner)
 
 
-def _if_rebuilt(initial: object, if_written: Severity | None) -> Severity | None:
+def restored_numbers(run: RunState) -> set[tuple[str, int]]:
+    """The names and digests of the numbers in the registered objects and in those they hold."""
+    found, pending = set[tuple[str, int]](), list(run.training.objects.values())
+    seen = set(map(id, pending))
+    for one in islice(pending, _OBJECTS_MAX):
+        held = attributes(one) if own_classes(type(one)) or is_plain(one) else {}
+        found |= {(k, digest_of(v)) for k, v in held.items() if type(v) is int or type(v) is float}
+        for part in (*held.values(), *items(one, _ITEMS_MAX)[1]):
+            if not (is_atom(part) or id(part) in seen or issubclass(type(part), torch.nn.Module)):
+                seen.add(id(part))
+                pending.append(part)
+    return found
+
+
+def _is_kept_with(generator: Any, value: Any) -> bool:
+    """Whether keeping ``value`` saves the generator, or a tracker of generators' states."""
+    parts = kept_parts(value) if is_kept_in_parts(value) else ()
+    return any(source_of(one) is generator for one in (value, *(part for *_, part in parts)))
+
+
+def _if_rebuilt(entry: Entry, if_written: Severity | None) -> Severity | None:
     """What it means if the first step brings the stored value back.  A counter may, by chance."""
+    initial = entry.value
     if initial is None or if_written is None:  # it is built on first use
+        return None
+    if is_atom(initial) and "cache" in _last_name(entry).lower():  # such as a table's length
         return None
     fills_itself = issubclass(type(initial), bool | dict | torch.nn.Module)
     return Severity.POSSIBLE if fills_itself else if_written
 
 
-def _is_code(owner: Owner) -> bool:
-    return issubclass(type(owner.value), type | FunctionType)
+def _last_name(entry: Entry) -> str:
+    """Of the variable, the attribute or the item."""
+    return re.split(r"\['", entry.item)[-1].removesuffix("']") or entry.key[1]
+
+
+def _is_time_of_day(value: object) -> bool:
+    return type(value) is float and abs(value - time.time()) < _CLOCK_DISTANCE_S
 
 
 def _is_timer(entry: Entry, now: Reading) -> bool:
     """By its name, or because it is the time of day."""
-    value = entry.value
-    if type(value) is float and abs(value - time.time()) < _CLOCK_DISTANCE_S:
-        return True
-    last = re.split(r"[.:\[]", entry.label)[-1]
-    return not now.holds & ~_SCALARS and not _TIMES.isdisjoint(words(last))
+    by_name = not now.holds & ~_SCALARS and names_time(_last_name(entry))
+    return by_name or _is_time_of_day(entry.value)

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.runtime.check.comparison import shown
 from ftrain.runtime.state.resume_notes import Note, Severity
+from ftrain.runtime.unsaved.advice import Remedy, remedy_lines
 
 _NAMES_MAX = 5
+_REMEDY_BYTES_MAX = 2500  # a result has 4096
+
+
+@dataclass(frozen=True, slots=True)
+class UnsavedNote(Note):
+    """Of a value that is in no snapshot.  ``remedy`` is an alternative to ``saving``."""
+
+    saving: Remedy = field(kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,21 +29,33 @@ class ValuesResult:
     notes: Sequence[Note] = ()
     count: int = 0  # of the values that it has compared
     incomplete: str = ""  # why that was not all
+    logged: Sequence[str] = ()  # lost values that reach only logs
+    entries: Sequence[str] = ()  # of recovery.keep
+
+    @property
+    def about_logs(self) -> str:
+        """A sentence, or ""."""
+        return _listed(self.logged) and f"Only logged, and started anew: {_listed(self.logged)}"
 
     def with_steps(self, steps: RestartCheck, *, compared: bool) -> RestartCheck:
         """``compared``: ``steps`` rests on a repeated step, even if it is unchecked."""
+        check = self._combined(steps, compared=compared)
+        is_alarm = check.outcome is CheckOutcome.DIFFERS
+        return check if is_alarm or check.remedy else replace(check, remedy=self.about_logs)
+
+    def _combined(self, steps: RestartCheck, *, compared: bool) -> RestartCheck:
         lost, changed, unknown, possible = (
             [one for one in self.notes if one.severity is severity]
             for severity in sorted(Severity, reverse=True)
         )
+        doubts = [*unknown, *possible]
         if lost:
             reason = f"{_names(lost)} on rank {self.rank}"
             reason += f", and {steps.reason}" if steps.outcome is CheckOutcome.DIFFERS else ""
-            remedies = list(dict.fromkeys(one.remedy for one in lost))[:_NAMES_MAX]
-            return _conclusive(steps, CheckOutcome.DIFFERS, reason, "; ".join(map(shown, remedies)))
-        doubts = [*unknown, *possible]
+            return _conclusive(steps, CheckOutcome.DIFFERS, reason, self._remedy([*lost, *doubts]))
         if steps.outcome is CheckOutcome.DIFFERS:
             also = f"; not as before either: {_names(doubts)}" if doubts else ""
+            also += f"; {remedy}" if (remedy := self._remedy(doubts)) else ""
             return replace(steps, remedy=steps.remedy + also)
         if steps.outcome is CheckOutcome.CLOSE:
             caveat = f"Later steps may differ, because of {_names(unknown)}"
@@ -46,7 +67,10 @@ class ValuesResult:
         if doubts:
             seen = f"{steps.reason}; " * (compared and steps.outcome is CheckOutcome.UNCHECKED)
             reason = f"{seen}{_names(doubts)} on rank {self.rank} may not be as before"
-            check = _conclusive(steps, CheckOutcome.UNCHECKED, reason)
+            remedy = self._remedy(doubts)
+            check = _conclusive(
+                steps, CheckOutcome.UNCHECKED, reason, remedy and f"Remedy: {remedy}"
+            )
             return replace(check, conclusive=steps.conclusive or bool(unknown))
         if compared:
             return steps
@@ -54,6 +78,15 @@ class ValuesResult:
             return replace(steps, reason=f"{steps.reason}, and {self.incomplete}")
         reason = f"the restored state and {self.count} other values are the same"
         return replace(steps, outcome=CheckOutcome.EXACT, reason=reason)
+
+    def _remedy(self, notes: Sequence[Note]) -> str:
+        """For all of them, with one ``recovery.keep``: a second would replace the first."""
+        unsaved = [one for one in notes if isinstance(one, UnsavedNote)]
+        lines = remedy_lines((one.saving for one in unsaved), self.entries)
+        saving = "; ".join(lines).replace(", add: ", ", add ")
+        saving = f"or {saving}" if saving and all(one.remedy for one in unsaved) else saving
+        others = list(dict.fromkeys(one.remedy for one in notes if one.remedy))[:_NAMES_MAX]
+        return shown("; ".join(filter(None, [*others, saving])), _REMEDY_BYTES_MAX)
 
 
 def _conclusive(
@@ -63,6 +96,10 @@ def _conclusive(
 
 
 def _names(notes: Sequence[Note]) -> str:
-    names = list(dict.fromkeys(one.subject for one in notes))
+    return _listed([one.subject for one in notes])
+
+
+def _listed(subjects: Sequence[str]) -> str:
+    names = list(dict.fromkeys(subjects))
     more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
     return shown(", ".join(names[:_NAMES_MAX])) + more

@@ -17,10 +17,9 @@ from ftrain.runtime.check.inventory import (
     VERSION,
     Inventory,
     label_digest,
-    short_digest,
     stored_entries,
 )
-from ftrain.runtime.check.lost_values import Suspect, Suspects
+from ftrain.runtime.check.lost_values import Suspect, Suspects, restored_numbers
 from ftrain.runtime.check.results import ValuesResult
 from ftrain.runtime.features.catalog import RESTART_CHECK
 from ftrain.runtime.features.switches import guarded
@@ -53,6 +52,7 @@ class ResumeObserver(StepObserver):
         self._first = ValuesResult(self._run.training.rank, incomplete=_NO_INVENTORY)
         self._same_job = False  # the snapshot is of this launch, and of as many ranks
         self._restored: dict[tuple[Severity, str], Reading] = {}
+        self._numbers: set[tuple[str, int]] = set()
         self._suspects: list[Suspect] | None = None  # None: before the first batch
         self._boundary: tuple[int, int] | None = None  # step and epoch, until the script goes on
 
@@ -61,6 +61,7 @@ class ResumeObserver(StepObserver):
         replaced_later = self._lifecycle.strategy.connected or self._generation.rebuilds
         if self._run.random is not None and not replaced_later:
             self._restored = _registered_state(self._run)
+            self._numbers = restored_numbers(self._run)
 
     def loop_started(self) -> None:
         """From here on, snapshots have an inventory."""
@@ -120,11 +121,20 @@ class ResumeObserver(StepObserver):
                 stored.pop(label_digest(entry.label), None)
         later = is_later_launch(self._generation.environment, saved["launch"]) and not same_process
         resized = saved["world_size"] != run.training.world_size
-        self._suspects += Suspects(
-            taken, stored, later_launch=later, same_process=same_process, resized=resized
+        found = Suspects(
+            taken,
+            stored,
+            self._numbers,
+            later_launch=later,
+            same_process=same_process,
+            resized=resized,
         )
+        self._suspects += found
         incomplete = "" if taken.complete and saved["complete"] else _TOO_MANY
-        self._first = ValuesResult(run.training.rank, (), len(stored), incomplete)
+        entries = self._generation.environment.config.recovery.keep
+        self._first = ValuesResult(
+            run.training.rank, (), len(stored), incomplete, found.logged, entries
+        )
         self._same_job = not (later or resized)
 
     def _overwritten(self) -> Iterable[Suspect]:
@@ -139,18 +149,19 @@ class ResumeObserver(StepObserver):
     def _look_again(self) -> None:
         if self.values is not None or self._suspects is None:
             return
-        digests = {}
+        readings = {}
         if labels := {one.label for one in self._suspects if one.label}:
             taken = _inventories[self._run].take(self._run)
             pairs = zip(taken.entries, taken.readings, strict=True)
-            digests = {one.label: short_digest(now) for one, now in pairs if one.label in labels}
-        found = (one.after_step(digests.get(one.label)) for one in self._suspects)
+            readings = {one.label: now for one, now in pairs if one.label in labels}
+        found = (one.after_step(readings.get(one.label)) for one in self._suspects)
         self.values = self._result([one for one in found if one is not None])
         self._values_compared(self.values)
 
     def provisional(self) -> ValuesResult | None:
-        """What is known before the first update, unless that update has to decide."""
-        return self._result([]) if self._suspects == [] else None
+        """What is known before the first update, which a lost value may make fail."""
+        suspects = self._suspects
+        return None if suspects is None else self._result([one.before_step() for one in suspects])
 
     def _result(self, notes: list[Note]) -> ValuesResult:
         for one in NOTES:  # nobody changes a job between two of its restarts on purpose
@@ -163,7 +174,10 @@ class ResumeObserver(StepObserver):
         if check.outcome is CheckOutcome.DIFFERS:
             note(f"warning: {alarm(check)}")
         elif check.outcome is CheckOutcome.UNCHECKED and values.notes:
-            self._lifecycle.warn(f"the resumed run may differ: {check.reason}")
+            remedy = check.remedy and f". {check.remedy}"
+            self._lifecycle.warn(f"the resumed run may differ: {check.reason}{remedy}")
+        elif values.logged:
+            self._lifecycle.warn(f"the training state is restored. {values.about_logs}")
 
 
 def _registered_state(run: RunState) -> dict[tuple[Severity, str], Reading]:

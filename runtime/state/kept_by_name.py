@@ -1,11 +1,12 @@
-"""``recovery.keep``: :func:`ftrain.keep` for a program that can't be edited."""
+"""Tells :func:`ftrain.keep` where the loop is, and applies ``recovery.keep``, its form for a
+program that can't be edited."""
 
 from __future__ import annotations
 
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any
@@ -17,8 +18,13 @@ from ftrain.comms.errors import ConfigError
 from ftrain.runtime.config.keys import nearest
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepView
-from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.held_values import HeldValue
+from ftrain.runtime.state.kept import KEPT, Place
+from ftrain.runtime.state.kept_objects import is_set_by_class
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.unsaved.reach import Reach
+from ftrain.runtime.unsaved.values import INSTANCES_MAX, Look, look_at
+from ftrain.runtime.values.walker import is_atom
 
 _DEPTH_MAX = 4  # attributes between a registered object and an owner
 _ITEMS_MAX = 1024  # a longer container holds samples
@@ -26,10 +32,6 @@ _NOT_SEARCHED = (type, ModuleType, FunctionType, str, bytes, int, float)
 
 
 @observer(Order.STATE + 9)
-def _create(lifecycle: StepView) -> KeptByName | None:
-    return KeptByName(lifecycle) if lifecycle.generation.environment.config.recovery.keep else None
-
-
 class KeptByName(StepObserver):
     """Looks twice: start-up hooks must see restored values, and may create further attributes."""
 
@@ -39,46 +41,88 @@ class KeptByName(StepObserver):
 
     def restored(self) -> None:
         """Keep what exists already."""
-        keep_by_name(self._entries, _roots(self._run))
-        KEPT.before_start = self._require_all
+        run = self._run
+        KEPT.reenters = run.epoch_random is not None or run.data.index > 0 or not run.data.epoch
+        KEPT.in_step = False
+        if self._entries:
+            self._keep(_reachable(_roots(run)), Look())
+            KEPT.before_start = self._require_all
+
+    def before_batch(self) -> None:
+        """The code before the step has run."""
+        KEPT.before_batch()
+
+    def step_began(self, now_ns: int) -> None:
+        """The loop's body follows."""
+        KEPT.in_step = True
+
+    def body_ended(self) -> None:
+        """The loop's body has run."""
+        KEPT.in_step = False
 
     def close(self) -> None:
-        """Stop looking."""
-        KEPT.before_start = lambda: None
+        """Stop looking, unless a later Session has begun to."""
+        if KEPT.before_start == self._require_all:
+            KEPT.before_start = lambda: None
 
     def _require_all(self) -> None:
-        if problems := keep_by_name(self._entries, _roots(self._run)):
+        """This time, also among all else that the restart check can name."""
+        run = self._run
+        reach = Reach(look := look_at(run, instances=INSTANCES_MAX))
+        reach.search({**run.training.objects, **run.training.optimizers})
+        found = [*_reachable(_roots(run)), *(o.value for o in look.owners.values()), *reach.objects]
+        if problems := self._keep(list({id(one): one for one in found}.values()), look):
             rank = self._generation.environment.rank
             raise ConfigError(f"recovery.keep, on rank {rank}: {'; '.join(problems)}")
 
+    def _keep(self, objects: list[Any], look: Look) -> list[str]:
+        """Returns a message for each entry that matches nothing."""
+        problems = []
+        for entry in self._entries:
+            if ":" in entry:
+                module, variable = entry.split(":")
+                problem = _keep_variable(module, variable, objects, look)
+            else:
+                kind, attribute = entry.split(".")
+                problem = _keep_attribute(kind, attribute, objects)
+            problems += [f"'{entry}' {problem}"] if problem else []
+        return problems
 
-def keep_by_name(entries: Sequence[str], roots: Iterable[Any]) -> list[str]:
-    """Keep what the entries name; returns a message for each entry that matches nothing."""
-    objects, problems = _reachable(roots), []
-    for entry in entries:
-        if ":" in entry:
-            problem = _keep_global(*entry.split(":"))
-        else:
-            kind, attribute = entry.split(".")
-            problem = _keep_attribute(kind, attribute, objects)
-        problems += [f"'{entry}' {problem}"] if problem else []
-    return problems
 
-
-def _keep_global(name: str, variable: str) -> str:
+def _keep_variable(name: str, variable: str, objects: list[Any], look: Look) -> str:
     if (module := sys.modules.get(name)) is None:
         return (
             f"names no imported module{nearest(name, tuple(sys.modules))}: give the name that the "
             "program imports, or __main__ for the script"
         )
-    if variable not in vars(module):
+    if variable in vars(module):
+        KEPT.add_global(name, vars(module), variable)
+    elif not _keep_local(name, variable, objects, look):
         return (
-            f"names no global variable of {name}{nearest(variable, tuple(vars(module)))}: give "
-            "one that is assigned before the first step. A function's local variable needs "
-            "ftrain.keep()"
+            f"names no global variable of {name}{nearest(variable, tuple(vars(module)))}, and none "
+            "in a closure: give one that is assigned before the first step. A variable of the "
+            "function with the loop needs ftrain.keep()"
         )
-    KEPT.add_global(name, vars(module), variable)
     return ""
+
+
+def _keep_local(module: str, name: str, objects: list[Any], look: Look) -> bool:
+    """Returns whether there is one."""
+    functions = [one for one in objects if type(one) is FunctionType and one.__module__ == module]
+    if closures := [one for one in functions if name in one.__code__.co_freevars]:
+        for function in closures:
+            KEPT.add_closure(function, name)
+        return True
+    # A function that waits for its trainer assigns nothing, but its objects may change.
+    scopes = [one.scope for one in look.loops if one.scope.startswith(f"{module}:")]
+    found = [s for s in scopes if look.has_trainer and not is_atom(look.values.get((s, name)))]
+    for scope in found:
+        KEPT.add_variable(f"{scope}.{name}", _in_place((scope, name), look.values[scope, name]))
+    return bool(found) or any((scope, name) in KEPT.names for scope in scopes)
+
+
+def _in_place(name: tuple[str, str], value: Any) -> Place:
+    return Place(name, lambda: value, lambda saved: HeldValue(value).refill(value, saved))
 
 
 def _keep_attribute(kind: str, name: str, objects: list[Any]) -> str:
@@ -90,19 +134,21 @@ def _keep_attribute(kind: str, name: str, objects: list[Any]) -> str:
             "callback, a module, a dataset, a collator, an object passed to ftrain, or an object "
             "that one of these holds"
         )
-    for owner in owners:
-        if not hasattr(owner, name) and KEPT.has_restored(owner, name):
-            setattr(owner, name, None)  # the hook that creates it has not run in this process
-    if not (having := [one for one in owners if hasattr(one, name)]):
+    having = [
+        one
+        for one in owners  # a hook may create it, which has not run in this process
+        if hasattr(one, name) or KEPT.has_restored(one, name) or is_set_by_class(type(one), name)
+    ]
+    if not having:
         return (
             f"names no attribute of {kind}{nearest(name, dir(owners[0]))}: give one that is "
-            "assigned before the first step"
+            "assigned before the first step, or in a method"
         )
     for owner in having:
         found = inspect.getattr_static(owner, name, None)
         if isinstance(found, FunctionType) or (isinstance(found, property) and not found.fset):
             return "is a function or a read-only property: give the attribute that holds the value"
-        KEPT.add_attributes(owner, (name,))
+        KEPT.add_attributes(owner, (name,), exist=False)
     return ""
 
 

@@ -1,25 +1,44 @@
-"""The warning about unsaved values, with the lines that save them."""
+"""How to save unsaved values: lines for the script, and entries of ``recovery.keep``."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from enum import Enum
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from types import FunctionType
-from typing import Any
 
-import numpy as np
 import torch
 
-from ftrain.checkpoint.formats.value_types import take_apart
+from ftrain.runtime.state.kept_objects import (
+    can_store,
+    has_state,
+    is_kept_in_parts,
+    is_set_by_class,
+    kept_parts,
+)
+from ftrain.runtime.unsaved.analysis import ScriptAnalysis
 from ftrain.runtime.unsaved.findings import Finding
-from ftrain.runtime.values.objects import attributes, defines, is_scripts, items, module_of
+from ftrain.runtime.unsaved.values import HeldObject, Look, Owner
+from ftrain.runtime.values.objects import attributes, defines, is_scripts, module_of
 
-_SIMPLE = (int, float, complex, str, bytes, np.generic, np.ndarray, torch.Tensor, Enum)
+
+@dataclass(frozen=True, slots=True)
+class Remedy:
+    """For one value, to which it does not refer."""
+
+    subject: str
+    where: str = ""  # the call of ftrain.keep() belongs; "": there is none
+    owner: str = ""  # its first argument; "": a lambda
+    name: str = ""
+    entry: str = ""  # of recovery.keep
+    other: str = ""  # an edit other than that call
 
 
 def name_of(finding: Finding) -> str:
     """A variable's name, or a class and its attribute."""
     owner = finding.owner
+    if finding.held is not None:
+        return f"{finding.held.path}.{finding.name}"
     if owner is None:
         module, _, function = finding.scope.partition(":")
         home = f"{function.rpartition('<locals>.')[2]}()" if function else module
@@ -28,39 +47,45 @@ def name_of(finding: Finding) -> str:
     return f"{owner.path if named else type(owner.value).__name__}.{finding.name}"
 
 
-def advice_for(finding: Finding, *, has_trainer: bool) -> str:
+def remedy_for(finding: Finding, script: ScriptAnalysis) -> Remedy:
     """How to save one value."""
-    if advice := _other_advice(finding, has_trainer):
-        return advice
-    where, owner = _place(finding, has_trainer)
-    advice, kind = (
-        f"{where}, add {_call(owner, [finding.name])}",
-        type(finding.owner and finding.owner.value),
-    )
-    if has_trainer and finding.owner is not None and not issubclass(kind, type | FunctionType):
-        return f"{advice}, or launch with recovery.keep=[{kind.__name__}.{finding.name}]"
-    if has_trainer and finding.owner is None and ":" not in finding.scope:
-        return f"{advice}, or launch with recovery.keep=[{finding.scope}:{finding.name}]"
-    return advice
+    look, subject = script.look, name_of(finding)
+    if finding.held is not None:
+        entry = _entry_for_held(finding.held, finding.name)
+        return Remedy(subject, entry=entry, other="" if entry else _obstacle(finding, look))
+    if other := _obstacle(finding, look):
+        return Remedy(subject, other=other)
+    finding = _holder_to_keep(finding, script) or finding
+    remedy = Remedy(subject, entry=_entry(finding) if look.has_trainer else "")
+    if other := _registration(finding, look):
+        return replace(remedy, other=other)
+    where, owner = _place(finding, script)
+    return replace(remedy, where=where, owner=owner, name=finding.name)
 
 
-def warning(findings: Sequence[Finding], *, has_trainer: bool) -> str:
-    """One sentence, and a line of advice for each function or object."""
-    names = dict.fromkeys(map(name_of, findings))
+def remedy_lines(remedies: Iterable[Remedy], entries: Sequence[str]) -> list[str]:
+    """One for each function or object.  ``entries``: those that ``recovery.keep`` has already."""
     kept: dict[tuple[str, str], dict[str, None]] = {}  # by where the line goes, and its owner
-    others: dict[str, None] = {}
-    for one in findings:
-        if advice := _other_advice(one, has_trainer):
-            others[f"{name_of(one)}: {advice}"] = None
-        else:
-            kept.setdefault(_place(one, has_trainer), {})[one.name] = None
+    distinct = list(dict.fromkeys(remedies))
+    for one in (one for one in distinct if one.where):
+        kept.setdefault((one.where, one.owner), {})[one.name] = None
     lines = [f"{where}, add: {_call(owner, list(names))}" for (where, owner), names in kept.items()]
+    lines += (f"{one.subject}: {one.other}" for one in distinct if one.other)
+    if added := [one.entry for one in distinct if one.entry]:
+        either = all(one.entry and (one.where or one.other) for one in distinct)
+        setting = f"'recovery.keep=[{','.join(dict.fromkeys([*entries, *added]))}]'"
+        lines.append(f"{'or ' * either}launch with {setting}")
+    return lines
+
+
+def warning(remedies: Sequence[Remedy], entries: Sequence[str]) -> str:
+    """One sentence, and the lines of advice."""
+    names = dict.fromkeys(one.subject for one in remedies)
     return "\n  ".join(
         [
             "warning: these values carry over between steps but are in no snapshot, so a restart "
             f"resets them and may change the results: {', '.join(names)}",
-            *lines,
-            *others,
+            *remedy_lines(remedies, entries),
         ]
     )
 
@@ -72,8 +97,9 @@ def _call(owner: str, names: list[str]) -> str:
     return f"ftrain.keep(lambda: {names[0] if len(names) == 1 else '(' + ', '.join(names) + ')'})"
 
 
-def _place(finding: Finding, has_trainer: bool) -> tuple[str, str]:
+def _place(finding: Finding, script: ScriptAnalysis) -> tuple[str, str]:
     owner, scope = finding.owner, finding.scope
+    when = "before training starts" if script.look.has_trainer else "before the training loop"
     if owner is not None:
         kind = type(owner.value)
         if issubclass(kind, type):
@@ -83,53 +109,93 @@ def _place(finding: Finding, has_trainer: bool) -> tuple[str, str]:
                 return f"at the end of {kind.__name__}.__init__()", "self"
             return f"before training starts, for each {kind.__name__} `one`", "one"
         scope = owner.variable[0]
+        if any(owner.variable in level.may_set for level in script.levels[1:]):
+            when = f"after the assignment to {owner.variable[1]}"  # in each epoch
     module, _, function = scope.partition(":")
     where = f" in {function.rpartition('<locals>.')[2]}()" if function else ""
     where += f" in {module}" if module != "__main__" else ""
     if finding.elsewhere:
         return where.strip() or "after its first assignment", ""
-    when = "training starts" if has_trainer else "the training loop"
-    return f"before {when}{where}", owner.path if owner is not None else ""
+    return when + where, owner.path if owner is not None else ""
 
 
-def _other_advice(finding: Finding, has_trainer: bool) -> str:
-    """For a value that ``ftrain.keep`` can't save, or not as well."""
+def _holder_to_keep(finding: Finding, script: ScriptAnalysis) -> Finding | None:
+    """The variable or attribute with the finding's object, if keeping the finding would not do:
+    training replaces the object, or adds the attribute."""
+    owner, look = finding.owner, script.look
+    if owner is None or owner.saved or (key := owner.parent or owner.variable) is None:
+        return None
+    value = owner.value
+    if look.values.get(key) is not value or not (is_kept_in_parts(value) or can_store(value)):
+        return None
+    in_epochs = look.has_trainer or owner.parent is not None  # else each epoch can keep its own
+    levels = script.levels if in_epochs else script.levels[:1]
+    replaced = any(script.name(key) in level.may_set for level in levels)
+    exists = (id(value), finding.name) in look.values or is_set_by_class(type(value), finding.name)
+    if exists and not replaced:
+        return None
+    if owner.parent is None:
+        on_stack = any(key[0] in (one.scope, one.scope.partition(":")[0]) for one in look.loops)
+        return Finding(key[1], value, str(key[0]), elsewhere=not on_stack)
+    return Finding(key[1], value, "", look.owners[key[0]])
+
+
+def _entry(finding: Finding) -> str:
+    if (owner := finding.owner) is None:
+        module, _, function = finding.scope.partition(":")
+        is_hidden = function and finding.name in getattr(sys.modules.get(module), "__dict__", ())
+        return "" if is_hidden else f"{module}:{finding.name}"
+    if not issubclass(type(owner.value), type | FunctionType):
+        return f"{type(owner.value).__name__}.{finding.name}"
+    has_it = any(path == finding.name for path, *_ in kept_parts(owner.value))
+    return f"{owner.value.__module__}:{owner.value.__name__}" if has_it else ""
+
+
+def _entry_for_held(held: HeldObject, name: str) -> str:
+    """All of the layer's object if possible: its other attributes may only change later."""
+    whole, kind = vars(held.layer).get(held.attribute), type(held.value)
+    parts = kept_parts(whole) if is_kept_in_parts(whole) else ()
+    if has_state(type(whole)) or any(of is held.value and k == name for _, of, k, _ in parts):
+        return f"{type(held.layer).__name__}.{held.attribute}"
+    return f"{kind.__name__}.{name}" if can_store(attributes(held.value).get(name)) else ""
+
+
+def _registration(finding: Finding, look: Look) -> str:
+    """For a module or an optimizer, which ``ftrain.keep`` would copy in every step."""
     kind, name = type(finding.value), finding.name
-    call = "ftrain.attach(trainer, {})" if has_trainer else "ftrain.Session(…, {})"
-    if finding.counts_loop:
-        return "it counts from the start again; use session.step, or session.batch_index"
-    if _has_state(kind):
-        if finding.owner is None and issubclass(kind, torch.nn.Module | torch.optim.Optimizer):
-            is_model = issubclass(kind, torch.nn.Module)
-            argument = f"{name}={name}" if is_model else f"optimizer=[…, {name}]"
-            if is_model or not has_trainer:
-                return f"register it: {call.format(argument)}"
-        return ""
-    if defines(kind, "__next__"):
-        return (
-            "an iterator's position can't be saved; give its source to ftrain.Session(data=…), or "
-            "choose its item by the step number"
-        )
-    if not _can_store(finding.value):
-        return (
-            "ftrain can't store all of it; move the part that changes into an object with "
-            f"state_dict() and load_state_dict(), and register that: {call.format('name=that')}"
-        )
+    if finding.owner is None and issubclass(kind, torch.nn.Module):
+        return f"register it: {_register(f'{name}={name}', look)}"
+    if finding.owner is None and issubclass(kind, torch.optim.Optimizer) and not look.has_trainer:
+        return f"register it: {_register(f'optimizer=[…, {name}]', look)}"
     return ""
 
 
-def _has_state(kind: type) -> bool:
-    return defines(kind, "state_dict") and defines(kind, "load_state_dict")
+def _register(argument: str, look: Look) -> str:
+    call = "ftrain.attach(trainer, {})" if look.has_trainer else "ftrain.Session(…, {})"
+    return call.format(argument)
 
 
-def _can_store(value: Any, depth: int = 0) -> bool:
-    kind = type(value)
-    if value is None or issubclass(kind, _SIMPLE):
-        return not (issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf)
-    if issubclass(kind, dict | list | tuple | set) or module_of(kind) == "collections":
-        inside = items(value, 16)[1]
-    elif defines(kind, "__dataclass_fields__") or module_of(kind) in ("types", "argparse"):
-        inside = list(attributes(value).values())
-    else:
-        return not is_scripts(module_of(kind)) and take_apart(value) is not None
-    return depth > 3 or all(_can_store(one, depth + 1) for one in inside)
+def _obstacle(finding: Finding, look: Look) -> str:
+    """What to do about a value that ``ftrain.keep`` can't save."""
+    value, name = finding.value, name_of(finding)
+    if finding.counts_loop:
+        return "it counts from the start again; use session.step, or session.batch_index"
+    if _is_default_argument(finding.owner, finding.name):
+        return "it is a default argument; move it into a variable, and keep that"
+    if has_state(type(value)) or can_store(value):
+        return ""
+    if defines(type(value), "__next__"):
+        if look.loader is None and not look.has_trainer:
+            how = f"pass it as ftrain.Session(…, data={name}), and replace next({name}) in the loop"
+            return f"an iterator's position can't be saved; {how} by the step's batch"
+        return f"an iterator's position can't be saved; compute next({name}) from the step number"
+    if is_kept_in_parts(value) and any(kept_parts(value)):
+        return ""
+    return (
+        "ftrain can't store all of it; move the part that changes into an object with "
+        f"state_dict() and load_state_dict(), and register that: {_register('name=that', look)}"
+    )
+
+
+def _is_default_argument(owner: Owner | None, name: str) -> bool:
+    return owner is not None and type(owner.value) is FunctionType and name not in vars(owner.value)

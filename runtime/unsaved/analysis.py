@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 import ast
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import pairwise
+from types import FunctionType, MethodType
 from typing import Any
 
 from ftrain.runtime.unsaved.influence import Influence
 from ftrain.runtime.unsaved.liveness import Accesses, Liveness
 from ftrain.runtime.unsaved.program import Name, Program, Scope, last_name, paired, words
-from ftrain.runtime.unsaved.values import Look
+from ftrain.runtime.unsaved.values import HeldObject, Key, Look, Owner, is_plain, own_classes
+from ftrain.runtime.values.objects import (
+    class_members,
+    class_name,
+    classes,
+    is_scripts,
+    items,
+    module_of,
+)
+from ftrain.runtime.values.walker import closure_scope, is_atom, parts_of_code
 
 # The hooks of the trainers that have a built-in adapter, in the order of their calls.
 _STEP_HOOKS = (
@@ -42,17 +53,18 @@ STATE_METHODS = (
 )
 _RESTORED = {"step", "updates", "state", "epoch", "batch_index", "steps", "epochs"}  # of a Session
 _COUNTERS = {"global_step", "current_epoch", "last_epoch"}  # of trainers and schedulers
+_ITEMS_MAX = 4096  # among which the holders of an object are searched, in one value
 
 
 class ScriptAnalysis:
     """Of the loop that ``look`` was taken in; ``modules``: the globals of those to read."""
 
-    def __init__(
-        self, look: Look, modules: Mapping[str, Mapping[str, Any]], *, has_trainer: bool
-    ) -> None:
-        self._look = look
+    def __init__(self, look: Look, modules: Mapping[str, Mapping[str, Any]]) -> None:
+        self.look, has_trainer = look, look.has_trainer
         self.program = program = Program(modules.values())
-        self.influence, self._liveness = Influence(program), Liveness(program, look.models)
+        holding = (keys for key, keys in self._holders.items() if is_plain(look.owners[key].value))
+        self.influence = Influence(program, {name for keys in holding for _, name in keys})
+        self._liveness = Liveness(program, look.models)
         self.scopes = {scope.key: scope for scope in program.scopes}
         self._loops = [
             (loop, self.scopes[one.scope])
@@ -65,21 +77,103 @@ class ScriptAnalysis:
         self.derived = self._find_derived()
         """What the set-up computes from the restored step or state."""
 
+    # ---- live values
+
+    def name(self, key: Key) -> Name | None:
+        """What the source calls it; None if there is no source."""
+        (home, name), program = key, self.program
+        if (owner := self.look.owners.get(home)) is not None:
+            if type(function := owner.value) is not FunctionType or name in vars(function):
+                kinds = [] if is_code(owner) else own_classes(type(function))
+                readable = all(program.family(kind.__name__) for kind in kinds[:1])
+                known = readable or not is_scripts(module_of(type(function)))
+                return program.attribute(self.family(owner), name) if known else None
+            own = f"{function.__globals__.get('__name__')}:{function.__code__.co_qualname}"
+            home = own if own in self.scopes else closure_scope(function).rstrip(":")
+        scope = self.scopes.get(home)
+        return program.names(ast.Name(name), scope)[0] if scope and scope.body else None
+
+    def family(self, owner: Owner) -> str:
+        """Of its class."""
+        kind = owner.value if issubclass(type(owner.value), type) else type(owner.value)
+        own = next(iter(own_classes(kind)), kind)
+        return self.program.family(class_name(own).rpartition(".")[2])
+
+    def is_only_logged(self, owner: Owner) -> bool:
+        """Whether no variable or attribute that leads to this object is used in training."""
+        look, pending = self.look, [owner]
+        for one in pending:
+            holders = self._holders.get(id(one.value)) or [one.variable]
+            if id(one.value) in look.saved or is_code(one):
+                return False
+            for key in holders:
+                if key is not None and not self._is_used(key):
+                    continue
+                if key is None or (outer := look.owners.get(key[0])) is None:
+                    return False
+                pending += [outer] * all(outer is not seen for seen in pending)
+        return True
+
+    def may_use(self, held: HeldObject) -> bool:
+        """False if the script has given it to its own layer, and then only logs with it."""
+        key = id(held.layer), held.attribute
+        return key not in self.look.values or self._is_used(key)
+
+    def _is_used(self, key: Key) -> bool:
+        if key[1] == "self" or (name := self.name(key)) is None or self.influence.is_used(name):
+            return True
+        owner = self.look.owners.get(key[0])
+        return owner is not None and not is_code(owner) and _library_uses(owner, key[1])
+
+    @cached_property
+    def _holders(self) -> dict[int, list[Key]]:
+        """By an owner's id: the values that are it, contain it, or are bound to it."""
+        found: dict[int, list[Key]] = defaultdict(list)
+        for key, value in self.look.values.items():
+            pending = [] if is_atom(value) else [value]
+            for one in pending:
+                if id(one) in self.look.owners:
+                    found[id(one)].append(key)
+                elif len(pending) < _ITEMS_MAX:
+                    is_bound = type(one) is MethodType or type(one) is partial
+                    inside = parts_of_code(one).values() if is_bound else items(one, _ITEMS_MAX)[1]
+                    pending += (part for part in inside if not is_atom(part))
+        return found
+
+    # ---- code that runs beside the loop
+
     @cached_property
     def callbacks(self) -> list[Accesses]:
         """Of each function that the loop is not seen to call, but a library may: a hook."""
+        return list(self._callbacks.values())
+
+    @cached_property
+    def changed_in_training(self) -> set[Name]:
+        """By the loop or a hook, as opposed to a function that only the set-up calls."""
+        nodes = [node for scope in self.program.scopes for node in scope.nodes]
+        calls = {id(node.func) for node in nodes if isinstance(node, ast.Call)}
+        passed = {last_name(node) for node in nodes if id(node) not in calls}
+        hooks = (
+            seen
+            for scope, seen in self._callbacks.items()
+            if scope not in self.influence.called or scope.name in passed or _yields(scope)
+        )
+        return set[Name]().union(*(one.touched for one in (*self.levels, *hooks)))
+
+    @cached_property
+    def _callbacks(self) -> dict[Scope, Accesses]:
         known = {
             *self._liveness.functions,
-            *(self.scopes.get(one.scope) for one in self._look.loops),
+            *(self.scopes.get(one.scope) for one in self.look.loops),
         }
         others = [one for one in self.program.scopes if one.name and one not in known]
         ignored = {*STATE_METHODS, "__init__", "__post_init__", "__repr__", "__str__"}
-        return [self._of_callback(one) for one in others if one.name not in ignored]
+        return {one: self._of_callback(one) for one in others if one.name not in ignored}
 
     def _of_callback(self, scope: Scope) -> Accesses:
         """Another call sets new local variables, not those that a closure holds on to."""
         seen = self._liveness.of_function(scope)
-        if any(isinstance(node, ast.Yield | ast.YieldFrom) for node in scope.nodes):
+        if _yields(scope):
             return seen  # the same call goes on
         return replace(seen, touched={name for name in seen.touched if name[0] != scope.key})
 
@@ -87,7 +181,7 @@ class ScriptAnalysis:
     def read_afterwards(self) -> set[Name]:
         """By the code that follows the loop."""
         found: set[Name] = set()
-        for one in (one for one in self._look.loops if one.scope in self.scopes):
+        for one in (one for one in self.look.loops if one.scope in self.scopes):
             scope = self.scopes[one.scope]
             end = max([one.line, *(n.end_lineno or 0 for n in _loops_around(one.line, scope))])
             later = [n for n in scope.nodes if isinstance(n, ast.stmt) and n.lineno > end]
@@ -97,7 +191,7 @@ class ScriptAnalysis:
     @cached_property
     def inside_step(self) -> set[str]:
         """The functions on the stack that the loop calls, whose variables last for one step."""
-        scopes = [one.scope for one in self._look.loops]
+        scopes = [one.scope for one in self.look.loops]
         first = scopes.index(self._loops[0][1].key) if self._loops else 0
         return {scope for scope in scopes[:first] if ":" in scope}
 
@@ -153,7 +247,7 @@ class ScriptAnalysis:
         in_loop = {id(node) for loop, _ in self._loops[:1] for node in ast.walk(loop)}
         derived: set[Name] = set()
         for scope in self.program.scopes:
-            on_stack = any(scope.key == one.scope for one in self._look.loops)
+            on_stack = any(scope.key == one.scope for one in self.look.loops)
             starts = words(scope.name) & {"init", "setup", "load", "resume", "restore"} or (
                 words(scope.name) & {"start", "begin"}
                 and words(scope.name) & {"train", "fit"}
@@ -177,10 +271,30 @@ class ScriptAnalysis:
                 return True
             if isinstance(node, ast.Attribute):
                 holder = last_name(node.value)
-                of_session = holder in self._look.sessions or "session" in words(holder)
+                of_session = holder in self.look.sessions or "session" in words(holder)
                 if node.attr in _COUNTERS or (of_session and node.attr in _RESTORED):
                     return True
         return False
+
+
+def is_code(owner: Owner) -> bool:
+    """Whether it is a class or a function."""
+    return issubclass(type(owner.value), type | FunctionType)
+
+
+def _library_uses(owner: Owner, attribute: str) -> bool:
+    """Whether the object is a library's, or has a library's class that mentions the attribute."""
+    own, *bases = classes(type(owner.value))
+    if not is_scripts(module_of(own)):
+        return not is_plain(owner.value)
+    inherited = [class_members(one) for one in bases if not is_scripts(module_of(one))]
+    methods = (one for members in inherited for one in members.values())
+    names = (one.__code__.co_names for one in methods if type(one) is FunctionType)
+    return any(attribute in one for one in (*inherited, *names))
+
+
+def _yields(scope: Scope) -> bool:
+    return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in scope.nodes)
 
 
 def _loops_around(line: int, scope: Scope) -> list[ast.For | ast.While]:

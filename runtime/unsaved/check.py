@@ -19,8 +19,11 @@ from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.replicas.identity import group_of
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensor_parts import storage_of
-from ftrain.runtime.unsaved.advice import name_of, warning
-from ftrain.runtime.unsaved.findings import Finding, Findings, Sample
+from ftrain.runtime.unsaved.advice import remedy_for, warning
+from ftrain.runtime.unsaved.analysis import ScriptAnalysis
+from ftrain.runtime.unsaved.findings import Findings, Sample, differs
+from ftrain.runtime.unsaved.library_objects import LibraryObjects, modules_to_read
+from ftrain.runtime.unsaved.reach import VALUES_MAX
 from ftrain.runtime.unsaved.values import Key, Look, is_metric, look_at
 from ftrain.runtime.values.objects import attributes, items
 from ftrain.runtime.values.walker import Reading, Walker
@@ -41,6 +44,7 @@ class UnsavedObserver(StepObserver):
     def __init__(self, lifecycle: StepView) -> None:
         super().__init__(lifecycle)
         self._samples: list[Sample] | None = []  # None: done
+        self._libraries: LibraryObjects | None = None
         self._updates = -1  # at the newest sample
         self._environment = environment = self._generation.environment
         self._folder = (
@@ -75,17 +79,20 @@ class UnsavedObserver(StepObserver):
 
     def _look(self, samples: list[Sample]) -> None:
         look = look_at(self._run)
+        self._libraries = self._libraries or LibraryObjects(look, VALUES_MAX)
+        self._libraries.add_to(look)
         samples.append(Sample(self._run.data.epoch, _read(look, self._run)))
         if len(samples) <= UPDATES:
             return
         self._samples = None
         _looked.add(self._run)
-        has_trainer = look.has_trainer
-        found: list[Finding] = list(Findings(look, samples, has_trainer=has_trainer))
-        names = sorted({name_of(one) for one in found})
+        changed = (key for key in look.held if differs(key, samples[1], samples[-1]))
+        script = ScriptAnalysis(look, look.modules | modules_to_read(look, changed))
+        found = [remedy_for(one, script) for one in Findings(script, samples)]
+        names = sorted({one.subject for one in found})
         self._add_names(names)
         if self._is_first(names) and found and not group_of(self._environment):
-            note(warning(found, has_trainer=has_trainer))
+            note(warning(found, self._environment.config.recovery.keep))
 
     def _add_names(self, names: list[str]) -> None:
         known = self._run.unsaved_names
@@ -118,7 +125,9 @@ def _read(look: Look, run: RunState) -> dict[Key, Reading]:
     storages = cache(lambda: set(map(storage_of, _saved_tensors(look, run))) - {0})
     restored = look.saved | look.data | look.user
     walker = Walker(restored, ignored=lambda one: storage_of(one) in storages())
-    values = {key: value for key, value in look.values.items() if not is_metric(value)}
+    values = {
+        key: value for key, value in (look.values | look.held).items() if not is_metric(value)
+    }
     return dict(zip(values, walker.of_each(values.values()), strict=True))
 
 

@@ -15,11 +15,14 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.unsaved.analysis import STATE_METHODS, ScriptAnalysis
+from ftrain.runtime.unsaved.influence import names_time
+from ftrain.runtime.unsaved.library_objects import reads_own_writes
 from ftrain.runtime.unsaved.program import Name, last_name
-from ftrain.runtime.unsaved.values import Look, Owner, is_plain, own_classes
+from ftrain.runtime.unsaved.values import HeldObject, Key, Owner, is_plain, own_classes
 from ftrain.runtime.values.objects import class_members, classes, defines, is_scripts, module_of
-from ftrain.runtime.values.walker import Change, Reading
+from ftrain.runtime.values.walker import Change, Holds, Reading
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +35,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A variable of ``scope``, or an attribute of ``owner``."""
+    """A variable of ``scope``, or an attribute of ``owner`` or of ``held``."""
 
     name: str
     value: Any
@@ -41,14 +44,15 @@ class Finding:
     counts_loop: bool = False  # the loop's own counter, which starts again
     derived: bool = False  # the script computes it again, unless other findings are restored
     elsewhere: bool = False  # its scope is a module or a function that is not on the stack
+    held: HeldObject | None = None
 
 
 class Findings:
-    """``look`` is the newest of ``samples``; the first of them precedes the first step."""
+    """``script`` is of the newest of ``samples``; the first of them precedes the first step."""
 
-    def __init__(self, look: Look, samples: Sequence[Sample], *, has_trainer: bool) -> None:
-        self._look, self._samples = look, samples
-        self._script = script = ScriptAnalysis(look, look.modules, has_trainer=has_trainer)
+    def __init__(self, script: ScriptAnalysis, samples: Sequence[Sample]) -> None:
+        self._script, self._look, self._samples = script, script.look, samples
+        self._kept = KEPT.in_parts()
         self._program, self._influence = script.program, script.influence
         self._levels, self._derived = script.levels, script.derived
 
@@ -57,24 +61,20 @@ class Findings:
             Finding(name, None, scope, counts_loop=True)
             for scope, name in self._script.loop_counters()
         ]
-        found += [*self._variables(), *self._attributes()]
+        found += [*self._variables(), *self._attributes(), *self._of_libraries()]
         owners = {id(one.owner) for one in found if one.owner is not None and not one.derived}
         return (one for one in found if not one.derived or id(one.owner) in owners)
 
     def _carries_over(self, key: tuple[Any, str], name: Name, *, own_code: bool = True) -> bool:
         value, samples = self._look.values[key], self._samples
-        if name not in self._influence.relevant or "cache" in name[1].lower():
+        if name not in self._influence.relevant or key in self._kept:
             return False
         if key not in samples[0].summaries and isinstance(key[0], str):
             return False  # a restart would fail at a read before the first assignment
         is_number = issubclass(type(value), int | float | np.generic) or value is None
         if name in self._influence.timers and (is_number or module_of(type(value)) == "datetime"):
             return False
-        changes = [
-            _differs(before.summaries.get(key), after.summaries.get(key))
-            for before, after in pairwise(samples)
-            if before.epoch == after.epoch or before is samples[0] or len(self._levels) == 1
-        ]
+        changes = self._changes(key)
         if self._look.is_restored(value) and not is_number and not any(changes):
             return False
         for number, level in enumerate(self._levels):
@@ -90,14 +90,36 @@ class Findings:
                 return True
         return False
 
+    def _changes(self, key: Key) -> list[bool]:
+        return [
+            differs(key, before, after)
+            for before, after in pairwise(self._samples)
+            if before.epoch == after.epoch or before is self._samples[0] or len(self._levels) == 1
+        ]
+
+    def _of_libraries(self) -> Iterator[Finding]:
+        for (label, name), value in self._look.held.items():
+            held, now = self._look.held_objects[label], self._samples[-1].summaries[label, name]
+            if (id(held.value), name) in self._kept or not any(self._changes((label, name))[1:]):
+                continue
+            is_timer = names_time(name) and not now.holds & Holds.ARRAYS
+            if (
+                not is_timer
+                and self._script.may_use(held)
+                and reads_own_writes(type(held.value), name)
+            ):
+                yield Finding(name, value, held=held)
+
     def _is_replaced(self, name: Name) -> bool:
         return any(name in level.may_set for level in self._levels[:1])
 
     def _variables(self) -> Iterator[Finding]:
+        with_kept = {home for home, _ in KEPT.names}
         for (scope, name), value in self._look.values.items():
             if not isinstance(scope, str) or (scope, name) in self._derived:
                 continue
-            by_attribute = id(value) in self._look.owners and not self._is_replaced((scope, name))
+            stays = id(value) in with_kept or not self._is_replaced((scope, name))
+            by_attribute = id(value) in self._look.owners and stays
             if not by_attribute and self._carries_over((scope, name), (scope, name)):
                 yield Finding(name, value, scope)
 
@@ -105,7 +127,8 @@ class Findings:
         look, skipped = self._look, set[tuple[int, str]]()
         for key, owner in look.owners.items():
             variable = owner.variable if key not in look.saved else None
-            if owner.parent in skipped or (variable is not None and self._is_private(variable)):
+            private = variable is not None and self._is_private(variable)
+            if owner.parent in skipped or private or self._script.is_only_logged(owner):
                 skipped.update((key, name) for home, name in look.values if home == key)
                 continue
             kind = type(owner.value)
@@ -126,9 +149,8 @@ class Findings:
                         yield Finding(attribute, value, "", owner, derived=name in self._derived)
 
     def _is_private(self, variable: Name) -> bool:
-        """Whether the object in this variable is made in each step, restored, or only logged."""
-        unused = variable[1] != "self" and variable not in self._influence.relevant
-        return unused or self._is_replaced(variable) or variable in self._derived
+        """Whether the object in this variable is made in each step, or restored."""
+        return self._is_replaced(variable) or variable in self._derived
 
     def _saved_attributes(self, owner: Owner, family: str) -> set[str] | None:
         """Those that its methods for saving and loading mention; None: it may be all of them."""
@@ -153,7 +175,9 @@ class Findings:
         return None if everything else mentioned
 
 
-def _differs(before: Reading | None, after: Reading | None) -> bool:
+def differs(key: Key, earlier: Sample, later: Sample) -> bool:
+    """Whether the value is known to have changed."""
+    before, after = earlier.summaries.get(key), later.summaries.get(key)
     if before is None or after is None:
         return before is not after
     return before.compare(after, wait=False) is Change.CHANGED

@@ -3,13 +3,16 @@
 Values flow through assignments, calls and conditions, in any order.  A flow counts once it reaches
 an effect: a call that is made for its effect and is not logging, a write into an object that the
 code has not created, or a result that a library receives.
+
+A method's writes to ``self`` don't make the variable that holds the object relevant.  So a meter
+that is only printed is told from another of its class that training reads.
 """
 
 from __future__ import annotations
 
 import ast
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 from ftrain.runtime.unsaved.program import (
     Name,
@@ -26,10 +29,13 @@ from ftrain.runtime.unsaved.program import (
 )
 
 _EFFECT: Name = ("", "effect")
+_LOGGERS_EFFECT: Name = ("", "effect in a logging function")
 _CLOCK: Name = ("", "clock")
 _PROCESS: Name = ("", "process")
 _OF_PROCESS = {"getpid", "getppid", "gethostname", "attempt", "uuid4", "mkdtemp"}
 _CLOCKS = {"time", "perf_counter", "monotonic", "process_time", "now", "utcnow", "default_timer"}
+_TIMES = {"time", "times", "timer", "clock", "elapsed", "duration", "seconds", "secs", "sec", "ms"}
+_TIMES |= {"ns", "dt", "latency", "speed", "throughput", "deadline", "timestamp"}
 _LOGGING = {"print", "pprint", "log", "logs", "logger", "logging", "warn", "warning", "echo"}
 _LOGGING |= {"write", "writer", "writerow", "stdout", "stderr", "console", "report", "plt", "plot"}
 _LOGGING |= {
@@ -64,22 +70,37 @@ _CREATORS |= {"zeros", "ones", "empty", "full", "zeros_like", "ones_like", "empt
 
 
 class Influence:
-    """The flows of a whole program."""
+    """The flows of a whole program; ``instances``: names that hold objects of its classes."""
 
-    def __init__(self, program: Program) -> None:
-        self._program = program
+    def __init__(self, program: Program, instances: Collection[str] = ()) -> None:
+        self._program, self._instances = program, instances
+        self._to_loggers: dict[Name, set[Name]] = defaultdict(set)  # sources of their parameters
+        self._aliases: dict[Name, set[Name]] = defaultdict(set)  # variables assigned to a name
+        self._sharing = {scope.family for scope in program.scopes if _passes_self(scope)}
         self._sources: dict[Name, set[Name]] = defaultdict(set)
         self._assigned: dict[Name, set[Name]] = defaultdict(set)  # what is computed from a name
-        self._called: set[Scope] = set()
+        self.called: set[Scope] = set()
         self._loops: list[Name] = []
         for self._scope in program.scopes:
             self._block(self._scope.body, {(self._scope.key, "<runs>")})
         for scope in program.scopes:
-            if scope.name == "forward" or not (scope in self._called or _is_logging(scope.name)):
+            if scope.name == "forward" or not (scope in self.called or _is_logging(scope.name)):
                 self._sources[_EFFECT].add((scope.key, "<result>"))
-        self.relevant = _reachable(self._sources, _EFFECT)
-        self.timers = _reachable(self._assigned, _CLOCK)
-        self.of_process = _reachable(self._assigned, _PROCESS)  # such as the number of the attempt
+        # What a logging function does with its arguments counts only if other code reads that.
+        self.relevant = _reachable([_EFFECT], self._sources, self._to_loggers)
+        self.relevant |= _reachable([_LOGGERS_EFFECT], self._sources)
+        self.timers = _reachable([_CLOCK], self._assigned)
+        self.of_process = _reachable([_PROCESS], self._assigned)  # such as the attempt's number
+
+    def is_used(self, name: Name) -> bool:
+        """Whether the object in it is relevant, under this name or the one that it came from."""
+        return not self.relevant.isdisjoint({name, *self._aliases.get(name, ())})
+
+    def may_be_timed(self, name: Name) -> bool:
+        """Whether it depends on the clock, or on what other code calls a time."""
+        sources = _reachable([name], self._sources, self._to_loggers)
+        unbound = (one for one in sources if one not in self._program.bindings)
+        return _CLOCK in sources or any(names_time(one[1]) for one in unbound)
 
     # ---- statements; ``control`` is what decides whether they run
 
@@ -88,7 +109,9 @@ class Influence:
             if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign):
                 for targets in node.targets if isinstance(node, ast.Assign) else [node.target]:
                     for target, value in paired(targets, node.value):
-                        self._assign(target, self._reads(value, control), control)
+                        self._assign(target, read := self._reads(value, control), control)
+                        for name in self._program.names(target, self._scope):
+                            self._aliases[name] |= read if isinstance(value, ast.Name) else set()
             elif isinstance(node, ast.Expr):
                 self._discarded(node.value, control)
             elif isinstance(node, ast.If):
@@ -135,20 +158,34 @@ class Influence:
             self._write_into(target, read | control | self._reads(target.slice, control))
             return
         for name in self._program.names(target, self._scope):
-            self._sources[name] |= read | control
+            self._flow(target, name, read | control)
             for source in read:
                 self._assigned[source].add(name)
         if isinstance(target, ast.Attribute) and not is_self(target.value):
             is_known = len(self._program.names(target, self._scope)) > 1
             if not (is_known or self._is_own(container(target.value))):
-                self._sources[_EFFECT] |= read | control
+                self._effect(read | control)
 
-    def _write_into(self, target: ast.AST, read: set[Name]) -> None:
+    def _write_into(self, target: ast.AST, read: set[Name], *, is_own: bool = False) -> None:
         changed = container(target)
         for name in self._program.names(changed, self._scope):
-            self._sources[name] |= read
-        if not (self._is_own(changed) or last_name(changed) == "logs"):  # as in Trainer's on_log
-            self._sources[_EFFECT] |= read
+            self._flow(changed, name, read)
+        if not (is_own or self._is_own(changed) or last_name(changed) == "logs"):  # Trainer's
+            self._effect(read)
+
+    def _flow(self, target: ast.AST, name: Name, read: set[Name]) -> None:
+        of_self = isinstance(target, ast.Attribute) and is_self(target.value)
+        stays = of_self or name[0] == self._scope.key
+        self._sources[name] |= read if stays else read | {self._receivers}
+
+    def _effect(self, read: set[Name]) -> None:
+        effect = _LOGGERS_EFFECT if _is_logging(self._scope.name) else _EFFECT
+        self._sources[effect] |= read | {self._receivers}
+
+    @property
+    def _receivers(self) -> Name:
+        """The objects whose methods lead to the current function."""
+        return self._scope.key, "<self>"
 
     def _discarded(self, node: ast.expr, control: set[Name]) -> None:
         """An expression that is there for its effect."""
@@ -158,14 +195,14 @@ class Influence:
         name, read = last_name(node.func), self._reads(node, control) | control
         callees = self._program.callees(node.func, self._scope)
         in_thread = name == "submit" and node.args  # an executor calls its first argument
-        if name in _NO_EFFECT or self._logs(node.args[0] if in_thread else node.func):
-            return
-        if name in _COLLECTIVES and node.args:
+        harmless = name in _NO_EFFECT or self._logs(node.args[0] if in_thread else node.func)
+        if mutates(name) and isinstance(node.func, ast.Attribute):
+            is_method = bool(callees) and last_name(container(node.func.value)) in self._instances
+            self._write_into(node.func.value, read, is_own=harmless or is_method)
+        elif name in _COLLECTIVES and node.args and not harmless:
             self._write_into(node.args[0], read)
-        elif mutates(name) and isinstance(node.func, ast.Attribute):
-            self._write_into(node.func.value, read)
-        elif not (callees or _is_logging(self._scope.name)):
-            self._sources[_EFFECT] |= read
+        elif not (harmless or callees or _is_logging(self._scope.name)):
+            self._effect(read)
 
     # ---- expressions
 
@@ -186,7 +223,7 @@ class Influence:
             read |= self._reads(child, control)
         if isinstance(node, ast.Attribute):
             getters = self._program.callees(node, self._scope, getters=True)
-            self._called.update(getters)
+            self.called.update(getters)
             read.update((one.key, "<result>") for one in getters)
         elif isinstance(node, ast.NamedExpr):
             self._assign(node.target, read, control)
@@ -205,18 +242,22 @@ class Influence:
         inherited = any(last_name(part) == "super" for part in chain(node.func))
         for callee in callees:
             if not inherited:
-                self._called.add(callee)
+                self.called.add(callee)
             read.add((callee.key, "<result>"))
+            self._pass(given, callee, self._to_loggers if _is_logging(name) else self._sources)
             if not _is_logging(name):
-                self._pass(given, callee)
-                self._sources[callee.key, "<runs>"] |= control | receiver
-        trains = name in ("step", "backward") or (not callees and words(name) & _TRAINING)
-        if trains and not self._logs(node.func):
-            self._sources[_EFFECT] |= read | control
+                shares = callee.family in self._sharing or not callee.is_method
+                self._sources[callee.key, "<runs>"] |= control | receiver if shares else control
+                self._sources[callee.key, "<self>"] |= receiver | {self._receivers}
+        trains = name == "step" or (not callees and words(name) & _TRAINING)
+        if name == "backward" or (trains and not self._logs(node.func)):
+            self._effect(read | control)
         read.update([_PROCESS] * (name in _OF_PROCESS))
         return read | {_CLOCK} if name.removesuffix("_ns") in _CLOCKS else read
 
-    def _pass(self, given: dict[int | str | None, set[Name]], callee: Scope) -> None:
+    def _pass(
+        self, given: dict[int | str | None, set[Name]], callee: Scope, edges: dict[Name, set[Name]]
+    ) -> None:
         parameters = [one for one in callee.parameters if one not in ("self", "cls")]
         for place, read in given.items():
             if isinstance(place, int):
@@ -224,7 +265,7 @@ class Influence:
             else:
                 receiving = [place] if place in parameters else parameters
             for parameter in receiving:
-                self._sources[callee.key, parameter] |= read
+                edges[callee.key, parameter] |= read
 
     def _logs(self, function: ast.expr) -> bool:
         """Whether it is a logging function, or a method of a logger, a file or a progress bar."""
@@ -252,10 +293,21 @@ def _is_logging(name: str) -> bool:
     return not _LOGGING.isdisjoint(words(name))
 
 
-def _reachable(edges: dict[Name, set[Name]], start: Name) -> set[Name]:
-    found, pending = {start}, [start]
-    while pending:
-        new = edges.get(pending.pop(), set()) - found
-        found |= new
-        pending += new
+def names_time(name: str) -> bool:
+    """Whether it sounds like that of a time or a speed."""
+    return not _TIMES.isdisjoint(words(name))
+
+
+def _passes_self(scope: Scope) -> bool:
+    """Whether it uses ``self`` other than for an attribute."""
+    holders = [node.value for node in scope.nodes if isinstance(node, ast.Attribute)]
+    return sum(map(is_self, scope.nodes)) > sum(map(is_self, holders))
+
+
+def _reachable(starts: list[Name], *graphs: Mapping[Name, set[Name]]) -> set[Name]:
+    found, pending = set(starts), list(starts)
+    for name in pending:
+        for edges in graphs:
+            pending += (new := edges.get(name, set()) - found)
+            found |= new
     return found

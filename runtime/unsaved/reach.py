@@ -144,6 +144,11 @@ class Reach:
             else:
                 start = self._visit_from(start)
 
+    @property
+    def objects(self) -> list[Any]:
+        """All that the search has led to."""
+        return self._queue
+
     def _has_room(self, values: int = 0, objects: int = 0) -> bool:
         fits = len(self._look.values) + values <= VALUES_MAX
         return fits and self._objects + objects <= 4 * VALUES_MAX

@@ -38,6 +38,7 @@ _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy
 _FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning"}
 _FRAMEWORKS |= {"lightning_fabric", *PACKAGES, *sys.stdlib_module_names}
 _TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
+INSTANCES_MAX = 256  # of one class, in an inventory
 _ITEMS_MAX = 256  # of one container of registered objects
 _DATA_ITEMS_MAX = 32  # of one container in the data
 
@@ -66,6 +67,16 @@ class Owner:
 
 
 @dataclass(slots=True)
+class HeldObject:
+    """A library's object, or a container of such, that ``attribute`` of a layer leads to."""
+
+    value: Any
+    layer: Module
+    attribute: str
+    path: str  # from the layer's class
+
+
+@dataclass(slots=True)
 class Look:
     """What there is between two steps."""
 
@@ -73,6 +84,8 @@ class Look:
     modules: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # their globals
     owners: dict[int, Owner] = field(default_factory=dict)
     values: dict[Key, Any] = field(default_factory=dict)
+    held_objects: dict[str, HeldObject] = field(default_factory=dict)  # by label
+    held: dict[Key, Any] = field(default_factory=dict)  # their attributes, by label and name
     saved: set[int] = field(default_factory=set)  # the ids of objects that a restore sets
     data: set[int] = field(default_factory=set)  # those of the loader and its parts
     user: set[int] = field(default_factory=set)  # those in session.state
@@ -247,7 +260,7 @@ def _saved(run: RunState, layers: list[Module]) -> set[int]:
         if not own_classes(type(one)):
             parts = (part for part in attributes(one).values() if not is_atom(part))
             found += [part for part in parts if defines(type(part), "state_dict")]
-    return {*map(id, found), id(run.user), *KEPT.held()}
+    return {*map(id, found), id(run.user), *KEPT.held(arrays=False)}
 
 
 def _inside(root: object) -> set[int]:

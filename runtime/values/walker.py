@@ -66,7 +66,7 @@ _CLASSES_MAX = 1024
 _readers: dict[int, tuple[type, Callable[[Walker, Any, int], None]]] = {}  # by the class's id
 _ARRAY_SAMPLE = 1024  # elements of an array that is over the budget
 _File = io.IOBase.__mro__[1]  # a check against the abstract class would call a metaclass
-_COUNTED: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))  # iterators
+COUNTED: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))  # iterators
 _SCALARS: dict[type, Callable[[Any], Any]] = {
     int: int.__index__,
     float: float.hex,
@@ -309,8 +309,9 @@ class Walker:
         reading.marks += (version, self._by_identity and Identity(tensor))
         reading.holds |= Holds.ARRAYS
         plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and is_plain(tensor)
+        partly = Holds.NOTHING if tensor.is_meta else Holds.SAMPLED  # a meta tensor has no values
         if not (plain and not tensor.is_mkldnn and tensor.is_contiguous()):
-            reading.holds |= Holds.SAMPLED
+            reading.holds |= partly
             return
         self._parts.append(tuple(tensor.shape))
         if tensor.numel() <= self._budget.elements:
@@ -319,7 +320,7 @@ class Walker:
             self._bytes -= tensor.nbytes
             self._parts.append(xxhash.xxh3_64_digest(memory_at(tensor.data_ptr(), tensor.nbytes)))
         else:
-            reading.holds |= Holds.SAMPLED
+            reading.holds |= partly
 
     def _array(self, value: Any, depth: int) -> None:
         array = np.asarray(value)
@@ -348,7 +349,7 @@ class Walker:
 
     def _iterator(self, value: Any, depth: int) -> None:
         kind = type(value)
-        if any(kind is one for one in _COUNTED):
+        if any(kind is one for one in COUNTED):
             self._parts.append(value.__length_hint__())
         elif not (kind is GeneratorType and (value.gi_running or not value.gi_frame)):
             self._reading.holds |= Holds.ITERATORS

@@ -9,7 +9,16 @@ import sys
 
 import pytest
 from generated_scripts import Case
-from test_unsaved_values import HARMLESS, HEAD, HOSTILE, defaults, loop, quick_sessions, run
+from test_unsaved_values import (
+    HARMLESS,
+    HEAD,
+    HOSTILE,
+    defaults,
+    in_function,
+    loop,
+    quick_sessions,
+    run,
+)
 
 __all__ = ["defaults", "quick_sessions", "run"]
 SAID = re.compile(r"NOT EXACT: (.*) on rank 0 differs|run may differ: (.*) on rank 0 may not be")
@@ -95,6 +104,22 @@ HARMLESS_TOO = {
         "scale = distill(batch)",
         after="del STEPS",  # else the result is `changed`, which names no doubt
     ),
+    "a model on the meta device, and large tables that the set-up fills": loop(
+        "class Tables(torch.nn.Module):\n"
+        "    def fill(self):\n        self.cos = torch.ones(1 << 17)\n"
+        "    def forward(self, x):\n        return x * self.cos[0]\n"
+        "with torch.device('meta'):\n    outline = Tables()\n    outline.fill()\n"
+        "model.tables = Tables()\nmodel.tables.fill()\nshapes = [torch.ones(99, device='meta')]",
+        "batch = model.tables(batch)\nif step < 0:\n    shapes.append(shapes[0])\n"
+        "scale = len(shapes)",
+        after="del STEPS",
+    ),
+    "a table that the first step builds again": loop(
+        "length_cached, cos_cached = 0, None",
+        "if len(batch) > length_cached:\n"
+        "    length_cached, cos_cached = len(batch), torch.ones(len(batch), 1)\n"
+        "batch = batch * cos_cached",
+    ),
     "a hook that only records": loop(
         "seen = []\nmodel.layer.register_forward_hook(lambda _, x, y: seen.append(y.sum().item()))",
         end="print(seen)",
@@ -113,102 +138,159 @@ def test_timers_handles_logs_and_temporaries_are_not_named(run, source):
     assert named(resumed(run, source)) == set()
 
 
-LIBRARY = """
-import sys
-library = sys.modules["library"] = types.ModuleType("library")
-exec("""
-LIBRARY += repr("""
-import torch
-class CudaRNGStatesTracker:
+METERS = """
+class AverageMeter:
     def __init__(self):
-        self.states = {"dropout": torch.Generator().get_state()}
-    def draw(self):
-        generator = torch.Generator().set_state(self.states["dropout"])
-        number, self.states["dropout"] = torch.rand((), generator=generator), generator.get_state()
-        return number
-_TRACKER = CudaRNGStatesTracker()
-def draw():
-    return _TRACKER.draw()
-class Noise:
-    def __init__(self):
-        self.generator = torch.Generator().manual_seed(5)
-    def draw(self):
-        return torch.rand((), generator=self.generator)
-""")
-LIBRARY += ", vars(library))\n"
-LOST = {
-    "a change under an option": (
-        loop(
-            "every, best = 8, math.inf",
-            end="if every > 0 and step % every == 7 and loss < best:\n    best = loss.item()\n"
-            "    torch.save(model.state_dict(), RUN_DIR + '.pt')",
+        self.reset()
+    def reset(self):
+        self.val = self.avg = self.sum = self.count = 0
+    def update(self, val, n=1):
+        self.val = val
+        self.sum += val * n
+        self.count += n
+        self.avg = self.sum / self.count
+class Display:
+    def __init__(self, meters):
+        self.meters = meters
+    def show(self):
+        print([meter.avg for meter in self.meters])
+"""
+STEERED = "steering = AverageMeter()\nftrain.keep(steering, 'val', 'avg', 'sum', 'count')\n"
+STEERS = "scale = 1 / (1 + steering.avg + batch.sum().abs())\nsteering.update(step)"
+LOGGED = {
+    "beside a meter that steers": (
+        in_function(
+            loop(
+                STEERED + "losses, sizes = AverageMeter(), AverageMeter()\n"
+                "display = Display([losses, sizes])",
+                STEERS,
+                "losses.update(loss.item(), 3)\nsizes.update(3)\ndisplay.show()",
+            )
         ),
-        "best",
-        "ftrain.keep(lambda: best)",
+        "losses, sizes",
     ),
-    "a copy of the restored model": (
-        loop(after="reference = copy.deepcopy(model)", inside="scale = reference(batch).item()"),
-        "reference",
-        "before the Session restores; or register it",
-    ),
-    "what is used after the loop": (
-        loop("best = None", end="if step == 3:\n    best = copy.deepcopy(model.state_dict())")
-        + "model.load_state_dict(best or model.state_dict())",
-        "best",
-        "ftrain.keep(lambda: best)",
-    ),
-    "an attribute that training adds": (
+    "in the model and in a dict": (
         loop(
-            "meter = Meter()",
-            "scale = getattr(meter, 'rate', 1.0)",
-            "if step == 3:\n    meter.rate = 0.5",
+            STEERED + "model.losses, meters = AverageMeter(), {'size': AverageMeter()}",
+            STEERS,
+            "model.losses.update(loss.item())\nmeters['size'].update(3)\n"
+            "print(model.losses.avg, meters['size'].sum)",
         ),
-        "meter.rate",
-        'ftrain.keep(meter, "rate")',
+        "meters['size'], model.losses",
     ),
-    "a setting of a library's module": (
-        loop("model.drop = torch.nn.Dropout()", end="if step == 3:\n    model.drop.p = 0.0"),
-        "Dropout.p",
-        "set it from session.step",
+    "as an argument": (
+        "def train(session, meter):\n    for step, batch in session.steps():\n"
+        "        update(loss := model(batch).sum())\n        meter.update(loss.item())\n"
+        "        print(meter.avg)\ntrain(make(), AverageMeter())",
+        "meter",
     ),
-    "weights that the set-up overwrites": (
-        loop(after="torch.nn.init.zeros_(model.layer.bias)"),
-        "model/layer.bias as the set-up leaves it",
-        "before the Session is made",
-    ),
-    "session.state that it overwrites": (
-        loop(after="session.state['n'] = 0", end="session.state['n'] += 1"),
-        "session.state['n']",
-        "setdefault",
-    ),
-    "the loop's own counter": (
-        loop(inside="scale = 1 / (1 + i)")
-        .replace("step, batch in", "i, (step, batch) in")
-        .replace("session.steps()", "enumerate(session.steps())"),
-        "i",
-        "use session.step",
-    ),
-    "a generator in a library": (
-        LIBRARY + loop("noise = library.Noise()", "scale = noise.draw()"),
-        "the random generator in noise",
-        "state_dict()",
-    ),
-    "a library's tracker of generator states": (
-        LIBRARY + loop(inside="scale = library.draw()"),
-        "the random generator in library._TRACKER",
-        "state_dict()",
+    "a tensor": (
+        loop("total = torch.zeros(())", end="total += loss.item()\nprint(total)"),
+        "total",
     ),
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", LOST)
-def test_what_is_lost_is_named_with_a_remedy(run, case, monkeypatch):
-    monkeypatch.setitem(sys.modules, "library", None)
-    source, name, remedy = LOST[case]
-    shown = resumed(run, source)
-    assert named(shown) == {name}
-    assert remedy in shown.partition("Remedy:")[2].partition("\n")[0]
+@pytest.mark.parametrize("case", LOGGED)
+def test_what_reaches_only_logs_gets_a_note_and_no_warning(run, case):
+    source, names = LOGGED[case]
+    shown = resumed(run, METERS + source)
+    assert "warning" not in shown
+    assert named(shown) == set()
+    (noted,) = re.findall(r"Only logged, and started anew: (.*)", shown)
+    assert sorted(noted.split(", ")) == names.split(", ")
+
+
+CONTROLLER = """
+class Controller:
+    def __init__(self, meter=None):
+        self.meter = meter or AverageMeter()
+    def factor(self):
+        return 1 / (1 + self.meter.avg)
+class Logger:
+    def track(self, value):
+        self.last = value
+    def log_and_steer(self, value):
+        optimizer.param_groups[0]["lr"] = 0.01 / (1 + self.last)
+"""
+UPDATED = "meter.update(loss.item())\nprint(meter.avg)"
+REACHES_TRAINING = {
+    "through an object that it is given to": loop(
+        "meter = AverageMeter()\ncontroller = Controller(meter)",
+        "scale = controller.factor()",
+        UPDATED,
+    ),
+    "through the object that it is taken from": loop(
+        "meter = None\ncontroller = Controller()\nmeter = controller.meter",
+        "scale = controller.factor()",
+        UPDATED,
+    ),
+    "through a container": loop(
+        "meter = None\nmeters = [AverageMeter()]\nmeter = meters[0]",
+        "scale /= 1 + meters[0].avg",
+        UPDATED,
+    ),
+    "through a library's callback": loop(
+        "meter = AverageMeter()\nobjects['decay'] = torch.optim.lr_scheduler.LambdaLR(\n"
+        "    optimizer, lambda _: 1 / (1 + meter.avg))",
+        end=UPDATED + "\nobjects['decay'].step()",
+    ),
+    "through its own method": loop(
+        "class Steering(AverageMeter):\n    def apply(self):\n"
+        "        optimizer.param_groups[0]['lr'] = 0.01 / (1 + self.avg)\nmeter = Steering()",
+        "meter.apply()",
+        UPDATED,
+    ),
+    "through a method with a logger's name": loop(
+        "logger, meter = Logger(), AverageMeter()",
+        "logger.track(meter.avg)\nscale /= 1 + logger.last",
+        UPDATED,
+    ),
+    "through a tensor with a logger's name": loop(
+        "meter = AverageMeter()",
+        "log_scale = torch.zeros(())\nlog_scale.add_(meter.avg)\nscale /= 1 + log_scale",
+        UPDATED,
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", REACHES_TRAINING)
+def test_a_meter_that_reaches_training_raises_the_alarm(run, case):
+    source = METERS + CONTROLLER + REACHES_TRAINING[case]
+    whole = run(HEAD + source, run_dir="whole")[0]["model"].layer.weight.tolist()
+    run(HEAD + source, steps=9)
+    found, _, shown = run(HEAD + source)
+    assert found["model"].layer.weight.tolist() != whole
+    assert re.search(r"NOT EXACT: .*meter.*\.sum.* on rank 0", shown)
+
+
+TRAINER = """
+class Trainer:
+    def __init__(self):
+        self.global_step, self.tokens = 0, 0.0
+    def state_dict(self):
+        return {"step": self.global_step, "tokens": self.tokens}
+    def load_state_dict(self, state):
+        self.global_step, self.tokens = state["step"], state["tokens"]
+    def fit(self):
+        session = make(trainer=self, data=None)
+        # fit
+        while session.step < STEPS:
+            self.global_step += 1
+            self.tokens += 1.5
+            session.begin_step()
+            update(model(data[0]) / (self.global_step + self.tokens))
+            session.end_step()
+Trainer().fit()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("line", "lost"), [("", ""), ("self.tokens = 0.0", "Trainer.tokens")])
+def test_restored_counters_that_advance_before_begin_step_are_not_named(run, line, lost):
+    assert named(resumed(run, TRAINER.replace("# fit", line))) == set(lost.split())
 
 
 def test_a_checkpoint_holds_no_text_of_the_script(run, tmp_path):

@@ -76,7 +76,7 @@ def update(loss):
     optimizer.step()
     optimizer.zero_grad()
 def make(**more):
-    config = {"launch": {"run_dir": RUN_DIR}}
+    config = {"launch": {"run_dir": RUN_DIR}, "recovery": {"keep": []}}
     given = {"model": model, "optimizer": optimizer, "data": data, **objects, **more}
     return CLOSE(ftrain.Session(**given, total_steps=STEPS, config=config))
 """
@@ -113,7 +113,8 @@ def quick_sessions(monkeypatch, defaults):
     """Half of a script's time would go into Hydra, and into searching other tests' libraries."""
 
     def with_run_dir(config):
-        return replace(defaults, launch=replace(defaults.launch, **config["launch"]))
+        groups = {name: replace(getattr(defaults, name), **keys) for name, keys in config.items()}
+        return replace(defaults, **groups)
 
     others = {name.partition(".")[0] for name in list(sys.modules)} - {"__main__", "tqdm"}
     monkeypatch.setattr(generators, "_NOT_SEARCHED", generators._NOT_SEARCHED | others)
@@ -144,13 +145,23 @@ def run(tmp_path, capsys, failed_features, quick_sessions):
 
 
 def follow_advice(source, shown):
-    for where, line in re.findall(r"^  (.*), add: (.*)$", shown, re.M):
+    """Apply the lines of the warning or of the restart check."""
+    for where, line in re.findall(
+        r"(?:^ |:|;|; or) ([^:;\n]*), add:? (ftrain.keep.*?\))(?=$|;)", shown, re.M
+    ):
+        if variable := re.match(r"after the assignment to (\w+)", where):
+            source, count = re.subn(rf"(\b{variable[1]} = .*)", rf"\1; {line}", source)
+            assert count
+            continue
         method = re.fullmatch(r"at the end of (.*)\(\)", where)
         mark = f"# {method[1] if method else 'loop'}\n"
         assert mark in source
         source = source.replace(mark, f"{line}; {mark}")
-    for argument in re.findall(r"register it: ftrain.Session\(…, (.*)\)", shown):
+    for argument in set(re.findall(r"register it: ftrain.Session\(…, (.*?)\)", shown)):
+        argument = argument.replace("…", "optimizer")
         source = source.replace("session = make()", f"session = make({argument})")
+    for entries in re.findall(r"launch with 'recovery.keep=\[(.*?)\]'", shown)[:1]:
+        source = source.replace('"keep": []', f'"keep": {entries.split(",")}')
     return source
 
 
@@ -255,6 +266,18 @@ CARRIED = {
         ),
         "best",
     ),
+    "a tensor that is called a cache": (
+        loop("cache = torch.zeros(4)", "batch = batch + cache", "cache = batch.mean(0)"),
+        "cache",
+    ),
+    "an object that steps replace": (
+        loop(
+            "window = Meter()",
+            "if step % 4 == 0:\n    window = Meter()\nscale = 1 / (1 + window.mean)",
+            "window.update(loss.item())",
+        ),
+        "window",
+    ),
     "changes late": (
         loop("phase = 1", "scale = 1 / phase", "if step % 7 == 6:\n    phase += 1"),
         "phase",
@@ -279,7 +302,7 @@ def test_carried_values_are_named_and_the_advice_makes_a_resume_exact(run, case)
 @pytest.mark.parametrize(
     ("body", "name", "advice"),
     [
-        (loop("it = itertools.cycle(data)", "batch = next(it)"), "it", "Session(data=…)"),
+        (loop("it = itertools.cycle(data)", "batch = next(it)"), "it", "from the step number"),
         (
             loop("", "scale = 1 / (1 + i)")
             .replace("step, batch in", "i, (step, batch) in")

@@ -1,0 +1,44 @@
+"""Reads how far a generator has come, without advancing it."""
+
+from __future__ import annotations
+
+import dis
+import gc
+import itertools
+from functools import lru_cache
+from types import CodeType, GeneratorType
+from typing import Any
+
+from ftrain.runtime.state.loop_variables import local_variables
+from ftrain.runtime.values.walker import COUNTED
+
+_COUNTERS = set(map(id, (*COUNTED, itertools.count)))
+_WRAPPERS = set(map(id, (GeneratorType, enumerate, itertools.islice)))
+_ITERATORS_MAX = 16
+
+
+def position_of(generator: Any) -> list[Any]:
+    """The iterators of its ``for`` loops that can tell their position, and its integer counters.
+
+    Its other variables may be random, and say nothing about where it is.
+    """
+    found, pending = list[Any](), [generator]
+    for one in itertools.islice(pending, _ITERATORS_MAX):
+        if type(one) is GeneratorType:
+            if not one.gi_suspended:
+                continue
+            variables = local_variables(one.gi_frame)
+            counters = map(variables.get, _incremented(one.gi_code))
+            found += (counter for counter in counters if type(counter) is int)
+        for part in gc.get_referents(one):
+            found += [part] * (id(type(part)) in _COUNTERS)
+            pending += [part] * (id(type(part)) in _WRAPPERS)
+    return found
+
+
+@lru_cache(maxsize=64)
+def _incremented(code: CodeType) -> list[str]:
+    """The local variables that it changes with ``+=``."""
+    pairs = itertools.pairwise(dis.get_instructions(code))
+    stores = (b for a, b in pairs if a.argrepr == "+=" and b.opname.startswith("STORE_FAST"))
+    return sorted({one.argrepr.partition(",")[0] for one in stores})

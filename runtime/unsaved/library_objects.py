@@ -1,0 +1,164 @@
+"""Finds the plain objects of libraries that the registered models hold, and their attributes.
+
+Their state is in no ``state_dict``, and the script's source says nothing about it.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from argparse import Namespace
+from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum
+from itertools import islice
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftrain.runtime.framework_packages import PACKAGES
+from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.unsaved.liveness import Liveness
+from ftrain.runtime.unsaved.program import Program
+from ftrain.runtime.unsaved.values import HeldObject, Key, Look
+from ftrain.runtime.values.objects import (
+    CONTAINERS,
+    GENERATORS,
+    attributes,
+    class_name,
+    classes,
+    defines,
+    globals_of,
+    is_loader,
+    is_scripts,
+    items,
+    module_of,
+)
+from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, is_atom
+
+# Their objects run the training, and ftrain or its adapters save what matters of them.
+_MACHINERY = ("ftrain", "accelerate", "deepspeed", "torchtitan", *PACKAGES, "torch.distributed")
+_MACHINERY += ("lightning", "pytorch_lightning", "lightning_fabric", "torch.cuda", "torch.utils")
+_MACHINERY += ("torch.fx", "torch.jit", "tqdm", "tokenizers", "transformers.trainer")
+_NOT_SEARCHED = (*(f"{one}." for one in _MACHINERY), "torch._", "transformers.tokenization")
+_NO_HOLDERS = (torch.nn.Module, torch.optim.Optimizer, torch.Tensor, np.ndarray, np.generic)
+_NO_HOLDER_IDS = set(map(id, (*_NO_HOLDERS, type, Enum, str, int, float, *CONTAINERS, *GENERATORS)))
+_SET_BY_SAVING = {  # save_pretrained() writes them to a config
+    "transformers": {"dtype", "architectures", "auto_map", "transformers_version"},
+    "peft": {"base_model_name_or_path", "auto_mapping"},
+}
+_CONTAINER_MAX = 64  # items; a larger container is read as one value
+_DEPTH_MAX = 4
+_CLASSES_MAX = 1024
+
+
+class LibraryObjects:
+    """Looks at those attributes of the models' layers that held such objects in the first look.
+
+    Args:
+        limit: it stops after so many values.
+    """
+
+    def __init__(self, look: Look, limit: int) -> None:
+        self._limit, self._kinds = limit, dict[int, tuple[type, bool]]()
+        found = [
+            (weakref.ref(layer), f"layer {number}", name, self._is_holder(value))
+            for number, layer in enumerate(look.layers)
+            for name, value in islice(vars(layer).items(), len(MODULE_ATTRIBUTES), None)
+            if self._leads_to_holder(value)
+        ]
+        # An object that is also in a container is named by its attribute, which can be kept.
+        self._places = [one[:3] for one in sorted(found, key=lambda one: not one[3])]
+
+    def add_to(self, look: Look) -> bool:
+        """Returns whether it has added all."""
+        seen: set[int] = set()
+        for reference, label, name in self._places:
+            if (layer := reference()) is None or id(value := vars(layer).get(name)) in seen:
+                continue
+            is_read = (id(layer), name) in look.values and defines(type(value), "state_dict")
+            if not (is_read or (id(layer), name) in KEPT.names):
+                path = f"{class_name(type(layer))}.{name}"
+                self._add(look, f"{label}.{name}", HeldObject(value, layer, name, path), seen, 0)
+        return len(look.held) <= self._limit
+
+    def _add(self, look: Look, label: str, one: HeldObject, seen: set[int], depth: int) -> None:
+        key, kind = id(one.value), type(one.value)
+        if key in seen or look.is_restored(one.value) or len(look.held) > self._limit:
+            return
+        seen.add(key)
+        is_object = self._is_holder(one.value)
+        has_entries = is_object and not (key in look.owners and is_scripts(module_of(kind)))
+        look.held_objects[label] = one
+        for step, name, part in _parts(one.value, is_object=is_object):
+            if (key, name) in KEPT.names or (key, name) in look.covered:
+                continue
+            if not is_atom(part) and depth < _DEPTH_MAX and self._leads_to_holder(part):
+                inner = HeldObject(part, one.layer, one.attribute, one.path + step)
+                self._add(look, label + step, inner, seen, depth + 1)
+                if self._is_holder(part):  # its attributes have entries of their own
+                    part = sys.intern(class_name(type(part)))
+            if has_entries:
+                look.held[label, name] = part
+
+    def _leads_to_holder(self, value: Any) -> bool:
+        if is_atom(value) or self._is_holder(value):
+            return not is_atom(value)
+        count, inside = items(value, _CONTAINER_MAX)
+        return count <= _CONTAINER_MAX and any(map(self._is_holder, inside))
+
+    def _is_holder(self, value: Any) -> bool:
+        if id(kind := type(value)) not in self._kinds:
+            if len(self._kinds) > _CLASSES_MAX:  # a script may create a class in each step
+                self._kinds.clear()
+            self._kinds[id(kind)] = kind, _has_plain_instances(kind)
+        return self._kinds[id(kind)][1]
+
+
+def _has_plain_instances(kind: type) -> bool:
+    if kind is SimpleNamespace or kind is Namespace:
+        return True
+    modules = [module_of(one) for one in classes(kind)]
+    if modules[0].partition(".")[0] in sys.stdlib_module_names or modules[0] == "torch":
+        return False
+    if any(f"{one}.".startswith(_NOT_SEARCHED) or one == "threading" for one in modules):
+        return False
+    is_other = not _NO_HOLDER_IDS.isdisjoint(map(id, classes(kind)))
+    return not (is_other or is_loader(kind) or defines(kind, "__next__"))
+
+
+def _parts(value: Any, *, is_object: bool) -> Iterator[tuple[str, str, Any]]:
+    """Each with the expression that leads to it, and its name if it is an attribute."""
+    if is_object:
+        skipped = _SET_BY_SAVING.get(module_of(type(value)).partition(".")[0], ())
+        return ((f".{k}", k, part) for k, part in attributes(value).items() if k not in skipped)
+    count, inside = items(value, _CONTAINER_MAX)
+    keys: Any = list(dict.keys(value)) if issubclass(type(value), dict) else range(count)
+    pairs = () if issubclass(type(value), set | frozenset) else zip(keys, inside, strict=False)
+    return ((f"[{key!r}]", "", part) for key, part in pairs if is_atom(key))
+
+
+def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str, Any]]:
+    """Those that tell whether the script's own layers use their changed objects only for logs."""
+    found: dict[str, Mapping[str, Any]] = {}
+    for held in (look.held_objects[key[0]] for key in changed if key in look.held):
+        found |= _modules(type(held.value)) if is_scripts(module_of(type(held.layer))) else {}
+    return found
+
+
+def reads_own_writes(kind: type, attribute: str) -> bool | None:
+    """Whether a method that changes the attribute has read it first; None if none changes it."""
+    program = Program(_modules(kind).values())
+    name = program.attribute(program.family(kind.__name__), attribute)
+    functions = (one for one in program.scopes if one.name and not one.name.endswith("init__"))
+    calls = map(Liveness(program, ()).of_function, functions)
+    writers = [one for one in calls if name in one.touched]
+    return any(name in one.may_read for one in writers) if writers else None
+
+
+def _modules(kind: type) -> dict[str, Mapping[str, Any]]:
+    """The globals of those that define the class and its bases."""
+    names = (name for name in map(module_of, classes(kind)) if name in sys.modules)
+    own = (name for name in names if name.partition(".")[0] not in sys.stdlib_module_names)
+    return {name: globals_of(sys.modules[name]) for name in own}
