@@ -82,9 +82,9 @@ class Ownership:
     ) -> None:
         self.lost = ""  # why the job must stop
         self.rescue: Path | None = None  # where it saves, if not in its checkpoint directory
-        self._run = run and _Watch(run, "run directory", None, begun=begun)
-        self._checkpoints = checkpoints and _Watch(
-            checkpoints, "checkpoint directory", run, begun=begun
+        self._run = _Watch(run, "run directory", None, begun=begun) if run else None
+        self._checkpoints = (
+            _Watch(checkpoints, "checkpoint directory", run, begun=begun) if checkpoints else None
         )
         self._watches = [watch for watch in (self._run, self._checkpoints) if watch]
         self._on_emptied = on_emptied
