@@ -225,7 +225,7 @@ class Suspects:
             if key[1] == root and _is_kept_with(entry.value, value):
                 saving = remedy_for(self._finding(key), self._script)
                 return UnsavedNote(Severity.LOST, subject, saving=saving)
-        holders = [(f"{home}:{name}", sys.modules.get(home))]
+        holders: list[tuple[str, object]] = [(f"{home}:{name}", sys.modules.get(home))]
         holders += ((f"{type(one).__name__}.{name}", one) for one in look.layers)
         for setting, holder in holders:
             if _is_kept_with(entry.value, attributes(holder).get(name)):
@@ -289,9 +289,10 @@ class Suspects:
                 parts = (*script.levels[:1], *script.callbacks)
                 rarely = any(name in one.advanced - one.always_advanced for one in parts)
                 severity = Severity.UNKNOWN if rarely else Severity.POSSIBLE
-            elif then.digest == then.first and name in script.changed_in_training:
-                # The change may be in the part that was not read.
-                severity = Severity.UNKNOWN if self._is_carried(name)[0] else None
+            elif then.digest == then.first and self._is_carried(name)[0]:
+                # The change may be in the unread part.  In a registry it would show in the length.
+                written = script.may_change(name, from_elsewhere=bool(now.holds & Holds.ARRAYS))
+                severity = Severity.UNKNOWN if written else None
         elif then.digest == then.first:
             return self._set_up(entry, now, then, name, finding)
         elif self._has_moved(entry.key, now, then):

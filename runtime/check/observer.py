@@ -16,7 +16,13 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import RestartDiffersError, StateError
-from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint, Writer
+from ftrain.comms.fingerprints import (
+    FingerprintLog,
+    StateSample,
+    StepFingerprint,
+    Writer,
+    read_result,
+)
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.comms.telemetry import Word
 from ftrain.runtime.backends.snapshots import SnapshotBackend
@@ -87,8 +93,13 @@ class RestartCheckObserver(ResumeObserver):
         self._generation.records.on_step_loss = self._loss_read
         if isinstance(backend := self._generation.backend, SnapshotBackend):
             backend.watch_snapshots(self._snapshot_complete)
-        if plan.unchecked:
-            nothing = RestartCheck(context.epoch, CheckOutcome.UNCHECKED, plan.unchecked)
+        unchecked = plan.unchecked
+        if run.inherited_step >= 0:  # the plan is another trainer's, which may still report
+            unchecked = "the program has gone on to another trainer"
+            is_due = not self._run.finished and not read_result(context.telemetry_fd, context.epoch)
+            self._reports = self._result_due = self._reports and is_due
+        if unchecked:
+            nothing = RestartCheck(context.epoch, CheckOutcome.UNCHECKED, unchecked)
             self._of_steps = (nothing, False) if self._reports else None
             return
         exact = run.training.device.type == "cpu" or torch.are_deterministic_algorithms_enabled()

@@ -25,7 +25,7 @@ def position_of(generator: Any) -> list[Any]:
     found, pending = list[Any](), [generator]
     for one in itertools.islice(pending, _ITERATORS_MAX):
         if type(one) is GeneratorType:
-            if not one.gi_suspended:
+            if not one.gi_suspended or one.gi_frame is None:
                 continue
             variables = local_variables(one.gi_frame)
             counters = map(variables.get, _incremented(one.gi_code))

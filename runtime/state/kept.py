@@ -173,7 +173,6 @@ class Kept:
             if has_state(type(value)):
                 value = {_STATE: value.state_dict()}
             elif is_kept_in_parts(value):
-                self.names.discard(place.name)
                 parts = {path: part for path, _, _, part in kept_parts(value)}
                 value = {_PARTS: parts} if parts else value  # else the encoder says what it is
             values[key] = value
@@ -242,6 +241,8 @@ class Kept:
         places = dict(self._variables)
         for kind, instances in self._objects.items():
             places.update(pair for one in instances.live for pair in _places_of(kind, one))
+        # One may have had no value when it was kept.
+        self.names -= {one.name for one in places.values() if is_kept_in_parts(_value(one))}
         return places
 
     def _drop_unused(self) -> None:

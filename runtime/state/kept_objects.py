@@ -26,6 +26,7 @@ from ftrain.runtime.values.objects import (
 )
 
 _SIMPLE = (int, float, complex, str, bytes, np.generic, np.ndarray, torch.Tensor, Enum, torch.dtype)
+_BUILT_IN = (*_SIMPLE, *CONTAINERS, type, FunctionType)
 _NOT_PLAIN = {"ftrain", "torch", "numpy", *sys.stdlib_module_names}
 _DEPTH_MAX = 3
 _ITEMS_MAX = 16  # that stand for all of a container
@@ -53,9 +54,9 @@ def can_store(value: Any, depth: int = 0) -> bool:
 def is_kept_in_parts(value: object) -> bool:
     """Whether it is a class, a function, or an object for which a snapshot has no type."""
     kind = type(value)
-    if issubclass(kind, type | FunctionType):
-        return True
-    if _package(kind) in _NOT_PLAIN or issubclass(kind, (*_SIMPLE, *CONTAINERS)):
+    if issubclass(kind, _BUILT_IN):
+        return issubclass(kind, type | FunctionType)
+    if _package(kind) in _NOT_PLAIN:
         return False
     is_dataclass = defines(kind, "__dataclass_fields__") and bool(class_kind(kind))
     return not (is_dataclass or has_state(kind) or defines(kind, "__next__"))

@@ -137,7 +137,7 @@ def _holder_to_keep(finding: Finding, script: ScriptAnalysis) -> Finding | None:
     if owner.parent is None:
         on_stack = any(key[0] in (one.scope, one.scope.partition(":")[0]) for one in look.loops)
         return Finding(key[1], value, str(key[0]), elsewhere=not on_stack)
-    return Finding(key[1], value, "", look.owners[key[0]])
+    return Finding(key[1], value, "", look.owners[owner.parent[0]])
 
 
 def _entry(finding: Finding) -> str:

@@ -53,6 +53,7 @@ STATE_METHODS = (
 )
 _RESTORED = {"step", "updates", "state", "epoch", "batch_index", "steps", "epochs"}  # of a Session
 _COUNTERS = {"global_step", "current_epoch", "last_epoch"}  # of trainers and schedulers
+_END_STEP: Name = (".", "end_step")
 _ITEMS_MAX = 4096  # among which the holders of an object are searched, in one value
 
 
@@ -72,6 +73,9 @@ class ScriptAnalysis:
             if one.scope in self.scopes and not has_trainer
             for loop in _loops_around(one.line, self.scopes[one.scope])
         ]
+        # A loop over callbacks may call begin_step(), and be only a part of the step.
+        ends = (_END_STEP in self._liveness.of_loop(*one).may_read for one in self._loops)
+        del self._loops[: next((number for number, found in enumerate(ends) if found), 0)]
         self.levels = self._trainer_levels() if has_trainer else self._loop_levels()
         """What one step does, then one iteration of each loop around it."""
         self.derived = self._find_derived()
@@ -103,7 +107,7 @@ class ScriptAnalysis:
         """Whether no variable or attribute that leads to this object is used in training."""
         look, pending = self.look, [owner]
         for one in pending:
-            holders = self._holders.get(id(one.value)) or [one.variable]
+            holders: list[Key | None] = [*self._holders.get(id(one.value), [one.variable])]
             if id(one.value) in look.saved or is_code(one):
                 return False
             for key in holders:
@@ -147,18 +151,25 @@ class ScriptAnalysis:
         """Of each function that the loop is not seen to call, but a library may: a hook."""
         return list(self._callbacks.values())
 
+    def may_change(self, name: Name, *, from_elsewhere: bool) -> bool:
+        """Whether the loop or a hook changes it, as opposed to a function that the set-up calls.
+
+        ``from_elsewhere``: a function that this source never mentions may be called in training.
+        """
+        return any(name in one.touched for one in self.levels) or any(
+            scope.name in self._passed
+            or _yields(scope)
+            or (scope not in self.influence.called and (scope.is_method or from_elsewhere))
+            for scope, seen in self._callbacks.items()
+            if name in seen.touched
+        )
+
     @cached_property
-    def changed_in_training(self) -> set[Name]:
-        """By the loop or a hook, as opposed to a function that only the set-up calls."""
+    def _passed(self) -> set[str]:
+        """The names that are used other than in a call."""
         nodes = [node for scope in self.program.scopes for node in scope.nodes]
         calls = {id(node.func) for node in nodes if isinstance(node, ast.Call)}
-        passed = {last_name(node) for node in nodes if id(node) not in calls}
-        hooks = (
-            seen
-            for scope, seen in self._callbacks.items()
-            if scope not in self.influence.called or scope.name in passed or _yields(scope)
-        )
-        return set[Name]().union(*(one.touched for one in (*self.levels, *hooks)))
+        return {last_name(node) for node in nodes if id(node) not in calls}
 
     @cached_property
     def _callbacks(self) -> dict[Scope, Accesses]:

@@ -52,6 +52,7 @@ _LOGGING |= {
 _LOGGING |= {"json", "csv", "track", "tracker", "neptune", "comet", "swanlab"}
 _NO_EFFECT = {"barrier", "synchronize", "empty_cache", "collect", "flush", "sleep", "mkdir"}
 _NO_EFFECT |= {"makedirs", "wait_for_everyone", "reset_peak_memory_stats", "set_postfix"}
+_NO_EFFECT |= {"set_sync_debug_mode"}
 _COLLECTIVES = {"all_reduce", "reduce", "broadcast", "all_gather", "all_gather_object"}
 _TRAINING = {"train", "training", "step", "backward", "forward", "fit", "optimize"}
 _CREATORS = {

@@ -66,9 +66,11 @@ main()
 
 @pytest.mark.end_to_end
 def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp_path):
-    with launched(tmp_path, IN_PLACE, "faults.schedule=[{kind:nan_once,at_step:8}]") as launch:
+    fault = "faults.schedule=[{kind:nan_once,at_step:8}]"
+    with launched(tmp_path, IN_PLACE, fault, checks=["differs"]) as launch:
         assert launch.wait() == 0
         assert "Rolled back in place" in launch.shown
+        assert "Check: differs (_calls on rank 0)" in launch.shown  # no name excuses a tensor
         assert launch.shown.count("may change the results: _calls\n") == 1
 
 

@@ -114,6 +114,12 @@ HARMLESS_TOO = {
         "scale = len(shapes)",
         after="del STEPS",
     ),
+    "a large registry that imports fill": loop(
+        "registry = {str(n): [n] for n in range(999)}\n"
+        "def register(name):\n    registry[name] = [len(registry)]",
+        "scale = registry['1'][0]",
+        after="del STEPS",
+    ),
     "a table that the first step builds again": loop(
         "length_cached, cos_cached = 0, None",
         "if len(batch) > length_cached:\n"
@@ -277,11 +283,12 @@ class Trainer:
     def fit(self):
         session = make(trainer=self, data=None)
         # fit
-        while session.step < STEPS:
+        for batch in (data * 9)[session.step : STEPS]:
             self.global_step += 1
             self.tokens += 1.5
-            session.begin_step()
-            update(model(data[0]) / (self.global_step + self.tokens))
+            for callback in [session]:
+                callback.begin_step()
+            update(model(batch) / (self.global_step + self.tokens))
             session.end_step()
 Trainer().fit()
 """

@@ -195,6 +195,16 @@ LOST = {
         "use session.state.setdefault()",
         ("session.state['n'] = 1", "session.state.setdefault('n', 1)"),
     ),
+    "a registered object whose class training changes": (
+        loop(
+            "class Slow(Schedule):\n    def advance(self, _):\n        return 0.1",
+            "scale = objects['schedule'].advance(0)",
+            "if step == 3:\n    objects['schedule'].__class__ = Slow",
+        ),
+        "the class of schedule",
+        "set it up in the same way in every process, or from session.step",
+        ("# loop", "if session.step > 3: objects['schedule'].__class__ = Slow"),
+    ),
     "the loop's own counter": (ENUMERATED, "i", "use session.step", ("+ i)", "+ session.step)")),
     "a generator in a library's object": (
         loop("noise = library.Noise()", "scale = noise.draw()"),
@@ -260,6 +270,16 @@ def test_what_is_lost_is_named_and_the_remedy_makes_the_resume_exact(run, script
     assert weights(found) == expected
     assert "warning" not in shown + more
     assert "may differ" not in more
+
+
+def test_a_training_mode_is_in_doubt_until_every_step_sets_it(run, script):
+    body = loop("model.drop = torch.nn.Dropout()", "batch = model.drop(batch)", after="del STEPS")
+    source = script(body + "    if step == 3:\n        model.eval()\n")
+    run(source, steps=9, run_dir="lost")
+    assert "Remedy: call train() or eval() in every step" in run(source, run_dir="lost")[2]
+    fixed = source.replace("batch = model.drop", "model.train(step <= 3); batch = model.drop")
+    run(fixed, steps=9)
+    assert weights(run(fixed)[0]) == weights(run(source, run_dir="whole")[0])
 
 
 def test_the_early_warning_names_a_librarys_object_and_adds_to_the_kept_names(run, script):
