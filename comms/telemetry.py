@@ -137,6 +137,9 @@ class Word(IntEnum):
     HEARTBEAT_THREAD = 128  # its id in the kernel
     RESTORE_BYTES = 129  # that this generation's restore has read so far
     RESTORE_TOTAL_BYTES = 130  # ... and has to read; 0 = not known yet
+    RESUMED = 131  # 1 = the state of the restore plan is in the script's objects
+    KEEP_EPOCH = 132  # of a snapshot that needs a checkpoint before the next trainer begins
+    KEEP_STEP = 133  # its boundary, written last; 0 = none
 
 
 _OUTLIVING = (

@@ -145,6 +145,7 @@ class CheckpointConfig:
     deduplicate: bool = True  # replicated state is written once; False: once by each node
     verify: str = "always"  # what is read: always | sampled | off
     data_stage: int = 0  # above the saved run's: the data starts anew, all else resumes
+    override_hyperparameters: bool = False  # a resume takes the script's changed optimizer settings
     mtbf_s: float = 0.0  # the job's mean time between failures; 0: from the run's history
     remote: str = ""  # URI of an object store for copies: s3:// gs:// hdfs:// file://; "": none
     remote_every_s: float = 1800.0

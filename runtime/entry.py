@@ -32,8 +32,9 @@ def before_script(
         return
     from ftrain.runtime.compiler.caches import share_compile_caches
     from ftrain.runtime.data.worker_signals import protect_forked_workers
+    from ftrain.runtime.experiment.weights import watch_loads
     from ftrain.runtime.initial_weights import skipping
-    from ftrain.runtime.integrations.automatic import report_unprotected_steps
+    from ftrain.runtime.integrations.automatic import report_unprotected_steps, report_unused_state
     from ftrain.runtime.monitor.main_thread import start_sampling
     from ftrain.runtime.monitor.step_counter import start_counting
 
@@ -41,7 +42,8 @@ def before_script(
     if context is None:
         return
     rank = rank_environment().rank
-    start_counting(context, rank, report_unprotected_steps)
+    start_counting(context, rank, report_unprotected_steps, report_unused_state)
+    watch_loads()
     start_sampling(context)
     share_compile_caches(run_handoff(context.config), rank)
     if link is None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
+import math
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from ftrain.comms.environment import RankEnvironment
@@ -25,6 +26,7 @@ from ftrain.runtime.process_group import group_store
 from ftrain.runtime.restore.barrier import Point, RestoreBarrier
 from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.restorer import collector_paused
+from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
 
@@ -48,6 +50,7 @@ class Generation:
         # Without a launcher there is no plan, and the backend chooses the newest checkpoint.
         self.plan: RestorePlan | None = context.formation.restore if context else None
         self.rebuilds = self.plan.stages if self.plan else ()  # pipeline stages that were lost
+        self.follows_plan = False  # the run's newest state was restored
         self.page = telemetry_page(environment, total_steps)
         self.polls: list[Callable[[], None]] = []  # called in the heartbeat's thread
         self._heartbeat: Heartbeat | None = None
@@ -55,7 +58,7 @@ class Generation:
     def open(self, writing: Writing) -> None:
         """Connect the backend and open the records; each checkpoint is written in ``writing``."""
         environment = self.environment
-        self._writing = functools.partial(self._timed, writing)
+        self._in_writing = writing
         self.backend = backend = open_backend(environment, note, self._writing)
         self.records = StepRecords(
             backend.run_dir,
@@ -68,11 +71,11 @@ class Generation:
         self.records.on_timed = functools.partial(_publish_step, self.page)
 
     @contextmanager
-    def _timed(self, writing: Writing) -> Iterator[None]:
+    def _writing(self) -> Iterator[None]:
         """Without snapshots, the cost of protection is the pause for each checkpoint."""
         began_ns = time.monotonic_ns()
         try:
-            with writing(), labelled("checkpoint"):
+            with self._in_writing(), labelled("checkpoint"):
                 yield
         finally:
             self.page[Word.PROTECTION_NS] += time.monotonic_ns() - began_ns
@@ -92,14 +95,19 @@ class Generation:
         """
         run.loss, run.restored_inventory = LossWatch.of(self.environment), None
         NOTES.clear()
-        barrier = RestoreBarrier() if alone else self._barrier(waiting)
+        barrier, owner = RestoreBarrier() if alone else self.barrier(waiting), run.training.owner
+        progress = RestoreProgress(self.page, barrier)
         try:
             with collector_paused():
-                small = self.backend.restore(run.training, RestoreProgress(self.page, barrier))
+                small = self.backend.restore(run.training, progress)
+                self.follows_plan = small is not None and NOT_ADMITTED not in small
+                if not self.follows_plan:
+                    small = owner.restore_own(progress)
             for call in loaded:
                 call()
             if small is not None:
                 run.load(small, note)
+            owner.opened()
         except BaseException:  # the script may catch it, and then no agent ends the others' wait
             barrier.release(*Point)
             raise
@@ -108,9 +116,14 @@ class Generation:
             with waiting():
                 run.load_buckets(small, note)
                 run.training.all_ranks_loaded()
+        self.page[Word.RESUMED] |= self.follows_plan
+        if run.step_offset or run.inherited_step >= 0:
+            total = run.total_steps or 0
+            self.page[Word.TOTAL_STEPS] = int(total) if math.isfinite(total) else 0
         return small
 
-    def _barrier(self, waiting: Writing) -> RestoreBarrier:
+    def barrier(self, waiting: Writing) -> RestoreBarrier:
+        """A new one, which all ranks have to make; they wait for each other in ``waiting``."""
         environment, epoch = self.environment, self.backend.epoch
         timeout_s = environment.config.detection.user_stall_s
         if environment.context is not None:
@@ -211,17 +224,30 @@ class Generation:
 
     def end_training(self) -> None:
         """The script goes on without its Session.  The agent still watches this rank, and may ask
-        it to complete a dead rank's snapshot, so the heartbeat and the capture thread stay."""
+        it to complete a dead rank's snapshot, so the heartbeat and the capture thread stay.
+
+        They must not keep the model in memory, since the script may build another one.
+        """
         self.backend.close()
         self.records.close()
+        self._in_writing, self.records.on_step_loss = nullcontext, lambda step, loss: None
+        self.backend.complete_small = lambda step, small: small
+        self.polls = []
+        if self._heartbeat is not None:
+            self._heartbeat.polls = []
 
-    def close(self) -> None:
-        """After :meth:`flush`: release every thread, mapping and descriptor."""
+    def close(self, reset: Iterable[Word] = ()) -> None:
+        """After :meth:`flush`: release every thread, mapping and descriptor.
+
+        ``reset``: words of the page that the next generation must find at 0.
+        """
         self.end_training()
         self.backend.disconnect()
         if self._heartbeat is not None:
             self._heartbeat.close()
-        self._heartbeat, self.polls = None, []
+        self._heartbeat = None
+        for word in reset:
+            self.page[word] = 0
         page, self.page = self.page, TelemetryPage(-1)  # later writes must not reach the agent
         with suppress(BufferError):  # a view of the page is alive, and unmaps it when it is freed
             page.close()

@@ -332,8 +332,8 @@ class StepLifecycle:
 
     def start_counting_at(self, step: int) -> None:
         """A new run continues from a framework's own checkpoint, which has ``step`` steps."""
-        self.run.step = self.run.updates = step
-        self.generation.report_start(step, saved=True)
+        self.run.step, self.run.updates = self.run.step_offset + step, step
+        self.generation.report_start(self.run.step, saved=True)
 
     def begin_step(self, draw: Callable[[], Any]) -> bool:
         """Begin the next step that is not skipped, with the batch that ``draw`` returns.
@@ -665,7 +665,7 @@ class StepLifecycle:
         return may_stop_late or run.ddp.joining or self.may_end_late()
 
     def _capture(self, collectives: int = -1, *, force: bool = False) -> None:
-        if self.rollback.requested or not self.captures:
+        if self.rollback.requested or not self.captures or self.run.step == self.run.inherited_step:
             return
         run, strategy, last = self.run, self.strategy, self.run.finished or force
         if last or self._describes_in_advance():

@@ -25,6 +25,8 @@ from ftrain.runtime.config.installation import require_hydra
 from ftrain.runtime.data.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.data.epochs import EpochLoop
 from ftrain.runtime.data.position import open_data
+from ftrain.runtime.experiment.ownership import Experiment
+from ftrain.runtime.experiment.program import PROGRAM
 from ftrain.runtime.failures import left_by_break, recorded
 from ftrain.runtime.features.catalog import check
 from ftrain.runtime.features.switches import disable, is_on
@@ -100,7 +102,7 @@ class Session:
     Raises:
         SessionError: wrong use, such as an object without state or a second Session.
         ConfigError: ``config`` is invalid.
-        StateError: the run directory holds another model's state.
+        StateError: the run directory holds the state of another model or experiment.
     """
 
     @recorded
@@ -129,9 +131,11 @@ class Session:
         if callable(getattr(config, "state_dict", None)):
             objects["config"], config = config, None
         environment = environment_with(config)
-        _refuse_second_session(environment)
+        call, PROGRAM.call = PROGRAM.call, None
+        _refuse_second_session(environment, is_trainer=call is not None)
         disable(environment.config.launch.disabled_features)
         rank, world_size = environment.rank, environment.world_size
+        saving, directory = environment.config.checkpoint, checkpoint_directory(environment)
         _check_total_updates(total_updates, replicas)
         passes = accumulation_of(environment, accumulate)
         models = _unwrapped_models(model, objects)
@@ -151,7 +155,7 @@ class Session:
             _others(models, others),
             rank,
             world_size,
-            override_hyperparameters=override_hyperparameters,
+            override_hyperparameters=override_hyperparameters or saving.override_hyperparameters,
         )
         rank, world_size = training.data_place
         if stage is not None:  # the stages of a replica read the same data
@@ -159,8 +163,11 @@ class Session:
         wrapped = first(one.open_data(data, seed, rank, world_size) for one in adapters())
         position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)
-        data_stage = environment.config.checkpoint.data_stage
-        self._run = RunState(training, position, total_steps, None, data_stage, total_updates)
+        self._run = RunState(
+            training, position, total_steps, None, saving.data_stage, total_updates
+        )
+        training.owner = Experiment(self._run, environment, directory, call)
+        PROGRAM.begin(is_trainer=call is not None)
         batch = Batch.of(batch_policy, accumulate)
         self._lifecycle = StepLifecycle(
             environment, self._run, batch, replicas, scaler, installed()
@@ -172,7 +179,7 @@ class Session:
         self._at_end_step: object = None  # _fingerprint() then
         _current = weakref.ref(self._lifecycle)
         mark_session()
-        _directories.add(checkpoint_directory(environment))
+        _directories.add(directory)
         _note_if_complete(environment, self._run)
 
     # ---- loops
@@ -329,7 +336,7 @@ class Session:
     @property
     def step(self) -> int:
         """Number of completed steps."""
-        return self._position.step
+        return self._position.own_step
 
     @property
     def updates(self) -> int:
@@ -591,7 +598,7 @@ def checkpoint_directory(environment: RankEnvironment) -> str:
 
 def _note_if_complete(environment: RankEnvironment, run: RunState) -> None:
     """Under the launcher, the coordinator says this."""
-    is_complete = 0 < (run.total_steps or 0) <= run.step
+    is_complete = 0 < (run.total_steps or 0) <= run.step and not run.training.owner.is_trainer
     if is_complete and environment.context is None and environment.rank == 0:
         key = "checkpoint.dir" if environment.config.checkpoint.dir else "launch.run_dir"
         note(
@@ -606,8 +613,15 @@ def _named_tensors(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str,
         yield from model.named_buffers(name)
 
 
-def _refuse_second_session(environment: RankEnvironment) -> None:
-    if _current is None:
+def follows_trainer(environment: RankEnvironment) -> bool:
+    """Whether a trainer may have the next Session: all earlier ones were trainers', and ended."""
+    earlier = _current() if _current is not None else None
+    in_fleet = bool(environment.config.fleet.coordinator)
+    return PROGRAM.trainers_only and not in_fleet and (earlier is None or earlier.closed)
+
+
+def _refuse_second_session(environment: RankEnvironment, *, is_trainer: bool) -> None:
+    if _current is None or (is_trainer and follows_trainer(environment)):
         return
     earlier = _current()
     in_use = earlier is not None and not earlier.closed and earlier.stage is not Stage.FINISHED
@@ -654,6 +668,7 @@ def forget_session() -> None:
     global _current
     _current = None
     _directories.clear()
+    PROGRAM.forget()
     mark_session(exists=False)
 
 

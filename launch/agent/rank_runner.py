@@ -49,6 +49,7 @@ from ftrain.launch.agent.rank_monitor import RankMonitor
 from ftrain.launch.agent.ranks import (
     LocalRank,
     PageStore,
+    Progress,
     RankGroup,
     append_traceback,
 )
@@ -550,6 +551,20 @@ class RankRunner:
         if progress.save_step > self._save_step:
             self._coordinator.notify("save", "", step=progress.save_step)
         self._save_step = progress.save_step
+        if self.group is not None:
+            self._report_state_use(self.group, progress)
+
+    def _report_state_use(self, group: RankGroup, progress: Progress) -> None:
+        """The ranks have resumed, or a program's next trainer is about to begin."""
+        formation = group.formation
+        if progress.resumed and not group.resumed and (version := formation.restore.version):
+            group.resumed = True
+            if group.ranks[0].rank == 0 and not formation.restarts:
+                text = f"ftrain: resumes at step {version.step} from the checkpoint"
+                self._coordinator.notify("info", text)
+        if progress.keep is not None and progress.keep != group.keep:
+            group.keep = keep = progress.keep
+            self._coordinator.notify("save", "", step=keep.step + 1, epoch=keep.epoch)
 
     def hold(self, effect: HoldRanks) -> None:
         """Pause the ranks at their next step boundary."""

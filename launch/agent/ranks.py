@@ -35,6 +35,7 @@ from ftrain.comms.protocol.messages import (
     Repair,
     RestartCheck,
     Updates,
+    VersionId,
 )
 from ftrain.comms.telemetry import WEIGHT_ONE, Phase, TelemetryPage, Word
 from ftrain.launch.agent.output import OutputTail
@@ -117,6 +118,8 @@ class Progress:
     step_s: float  # median
     total_steps: int  # 0 unknown
     save_step: int  # boundary of the newest session.save() of all ranks, plus one
+    resumed: bool = False  # all have the state of the restore plan
+    keep: VersionId | None = None  # the next trainer waits for a checkpoint of this snapshot
 
 
 class PageStore:
@@ -152,6 +155,8 @@ class RankGroup:
     stopped_ns: int = 0
     forked_ns: int = 0
     stepped: bool = False
+    resumed: bool = False  # and that was reported
+    keep: VersionId | None = None  # likewise
     checked: bool = False
     terminated: bool = False  # stopped by SIGTERM, because the script runs no Session loop
     parking: bool = False  # the ranks were told to park
@@ -318,6 +323,7 @@ class RankGroup:
         steps = [page[Word.STEP] for page in pages]
         medians = [page[Word.STEP_MEDIAN_NS] for page in pages]
         median_ns = statistics.median(medians)
+        keep_step = min(page[Word.KEEP_STEP] for page in pages)
         return Progress(
             step=min(steps),
             step_max=max(steps),
@@ -326,6 +332,8 @@ class RankGroup:
             step_s=median_ns / _SECOND_NS,
             total_steps=pages[0][Word.TOTAL_STEPS],
             save_step=min(page[Word.SAVE_STEP] for page in pages),
+            resumed=all(page[Word.RESUMED] for page in pages),
+            keep=VersionId(pages[0][Word.KEEP_EPOCH], keep_step) if keep_step else None,
         )
 
     def fleet_bytes(self) -> tuple[int, int]:

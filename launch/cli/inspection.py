@@ -16,6 +16,7 @@ from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.non_finite_scan import NonFinite, names_text
 from ftrain.checkpoint.protocol.marks import Mark, MarkKind
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import VersionStore, all_readable
 from ftrain.comms.errors import CorruptionError, ObjectStoreError, UsageError
 from ftrain.launch.common.checkpoint_location import copies_of, open_place, place_text
@@ -26,6 +27,7 @@ from ftrain.launch.common.formatting import (
     progress_bar,
     size_text,
 )
+from ftrain.runtime.experiment.records import Record, several_trainers
 
 _COLUMNS = ("step", "age", "location", "ranks", "size", "complete", "verified", "")
 _OPTIMIZER = "optim"  # how the names of optimizer state begin
@@ -41,6 +43,7 @@ class _Row:
     counts: bool = True  # as part of the run's history; of a damaged one it is not asked
     damage: str = ""  # a file that is missing or has another size
     pinned: bool = False
+    trainer: Record | None = None  # if the program has several
     found: list[str] | None = None  # damage that was found in reading all of it; None: not read
     mark: Mark | None = None
     values: NonFinite = field(default_factory=NonFinite)
@@ -65,6 +68,7 @@ class _Row:
             "damage": self.found or [],
             "counts": self.counts,
             "pinned": self.pinned,
+            "trainer": self.trainer and self.trainer.number,
             "mark": self.mark and {"kind": self.mark.kind, "reason": self.mark.reason},
             "non_finite": list(self.non_finite),
             "manifest": f"{_folder(self.store, self.version)}.json",
@@ -72,7 +76,8 @@ class _Row:
 
     def cells(self, now_s: float) -> tuple[str, ...]:
         """For people."""
-        remarks = ["pinned"] * self.pinned
+        remarks = [self.trainer.at(self.version.step)] if self.trainer else []
+        remarks += ["pinned"] * self.pinned
         if self.version.lost_stages:
             remarks.append(self.version.incompleteness)
         if not self.counts:
@@ -262,8 +267,9 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
         passed = [*survey.problems, *map(str, survey.passed_over)] if step is None else []
         mark = next((one.mark for one in survey.marked if one.version.key == version.key), None)
         readers = all_readable(stack.enter_context(store.opened(version)))
-        tensors = catalogue(readers)
+        tensors, (trainer,) = catalogue(readers), _trainers(store, [version])
         told = _told(store, version, mark, readers, tensors) | {"not_used": list(passed)}
+        told["trainer"] = trainer and trainer.number
     if as_json:
         print(json.dumps(told, indent=2))
         return 0
@@ -275,6 +281,8 @@ def show_version(place: str, step: int | None, *, as_json: bool) -> int:
         f"{count_text(manifest.world_size, 'rank')} in generation {manifest.epoch}{later}"
     )
     print(f"{size_text(version.nbytes)} in {_folder(store, version)}")
+    if trainer is not None:
+        print(trainer.at(manifest.step))
     if mark is not None:
         print(mark)
     for key, value in manifest.extra.items():
@@ -314,8 +322,16 @@ def _rows(store: VersionStore) -> tuple[list[_Row], list[str]]:
     rows += [_Row(store, one.version, damage=one.damage) for one in survey.damaged]
     for row in rows:
         row.pinned = row.version.key in pinned
+    for row, trainer in zip(rows, _trainers(store, [row.version for row in rows]), strict=True):
+        row.trainer = trainer if row.counts else None
     rows.sort(key=lambda row: row.version.key, reverse=True)
     return rows, list(survey.defects)
+
+
+def _trainers(store: VersionStore, versions: list[PublishedVersion]) -> list[Record | None]:
+    """Whose state each of them holds, if the program has several trainers."""
+    records = several_trainers(store.directory) if isinstance(store, DurableStore) else []
+    return [next((one for one in records if one.covers(v.step)), None) for v in versions]
 
 
 def _folder(store: VersionStore, version: PublishedVersion) -> str:

@@ -338,6 +338,7 @@ class SaveData(Struct, frozen=True):
     """Payload of :class:`SaveEvent`."""
 
     step: int
+    epoch: int = 0  # not 0: only this generation's snapshot of the step will do
 
 
 class SaveEvent(TextEvent, frozen=True, kw_only=True, tag="save"):

@@ -866,6 +866,8 @@ class Coordinator:
                 self._interval.hear(written)
                 if written_before is None or not written_before.data.cost_s:
                     self._advise_interval()  # the cost was unknown when the launch began
+            case SaveEvent(data=save) if save.epoch:
+                self._input(self._machine.keep_snapshot, VersionId(save.epoch, save.step - 1))
             case SaveEvent() if self._takes_snapshots:  # else the ranks write it
                 self._save_requested = True
                 self._schedule_batch()

@@ -39,6 +39,7 @@ from ftrain.launch.reporting.protection import read_samples
 from ftrain.launch.reporting.status import is_running
 from ftrain.launch.reporting.steps import Floats, Ints, JobSteps, find_superseded
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
+from ftrain.launch.reporting.trainers import trainers_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +145,7 @@ class JobHistory:
         alive, now_s = is_running(path), time.time()
         self.events = [event for event in read_log(path / EVENTS_FILE) if event.wall_s]
         self.summary = RunSummary.of(self.events)
-        self.steps = JobSteps(path)
+        self.steps, self.trainers = JobSteps(path), trainers_of(path)
         fields = map(msgspec.structs.astuple, read_samples(path))
         self._samples: Floats = np.fromiter(fields, "4f8")  # a row per sample
         self._formations = {
@@ -358,6 +359,7 @@ class RunHistory:
                     "incidents": msgspec.to_builtins(job.incidents),
                     "verdicts": msgspec.to_builtins(job.verdicts),
                     "quarantines": msgspec.to_builtins(job.quarantines),
+                    "trainers": msgspec.to_builtins(job.trainers),
                     "links": msgspec.to_builtins(link_delays(job.probes[-1]) if job.probes else []),
                 }
                 for job in self.jobs

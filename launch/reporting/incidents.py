@@ -337,7 +337,7 @@ def begins(restore: RestorePlan, published: VersionKey | None = None) -> str:
         return f"starts at step 0: step {published[1]} was saved once, but no checkpoint is left"
     if restore.version is None:
         return "starts at step 0"
-    return f"resumes at step {restore.version.step} from the checkpoint"
+    return f"found the checkpoint of step {restore.version.step}"  # the script may not use it
 
 
 def complete_at(hard: MembershipHard, total_steps: int) -> int:

@@ -32,6 +32,7 @@ from ftrain.launch.reporting.pauses import PART_NAMES, pause_parts
 from ftrain.launch.reporting.rounds import diloco_text, read_diloco
 from ftrain.launch.reporting.status import marked_checkpoints, read_status
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
+from ftrain.launch.reporting.trainers import trainers_of
 
 _GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
 _Details = Callable[[IncidentEvent], Iterator[str]]
@@ -61,6 +62,8 @@ def show_report(run_dir: str) -> int:
     for number, launch in enumerate(launches, start=1):
         print()
         _show_launch(number, launch, details)
+    if trainers := trainers_of(path):
+        print("", *trainers, sep="\n")
     if marked := marked_checkpoints(path):
         print("", *marked, sep="\n")
     _show_diloco([path])

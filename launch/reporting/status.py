@@ -45,6 +45,7 @@ from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.rounds import DilocoStatus, diloco_text, read_diloco
 from ftrain.launch.reporting.schedule import schedule_of
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.launch.reporting.trainers import TrainerStatus, trainers_of
 from ftrain.recovery.injection.coordinator_hold import PID_FILE
 from ftrain.recovery.node_file import NodeFile, NodeRank, read_node_files
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
@@ -206,6 +207,7 @@ class RunStatus:
     waits: tuple[WaitData, ...] = ()  # also before the agents start and after they exit
     lapses: tuple[Lapse, ...] = ()  # the open ones; of a run that is over, its unsaved end
     diloco: DilocoStatus | None = None  # of all replica groups
+    trainers: tuple[TrainerStatus, ...] = ()  # if the program has several
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
@@ -236,6 +238,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         waits=waits,
         lapses=open_lapses(nodes, summary),
         diloco=read_diloco([path]),
+        trainers=trainers_of(path),
     )
 
 
@@ -531,7 +534,7 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         return f"{status.run_id or 'the launch'}: no ranks run on this host{waits}"
     state = "running" if status.past is None else "not running"
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
-    lines = (*status.diagnosis.lines(), *map(lapse_text, status.lapses))
+    lines = (*status.diagnosis.lines(), *map(lapse_text, status.lapses), *map(str, status.trainers))
     findings = "".join(f"\n{line}" for line in lines)
     if status.past is not None:
         return head + _past_text(status.past, single_job=single_job) + findings

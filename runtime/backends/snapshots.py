@@ -16,6 +16,7 @@ from ftrain.checkpoint.device import PageLock, gpus_of, pin_or_warn
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.manifest import stated_version
+from ftrain.checkpoint.storage.claim import claim_of
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.storage.rate_limit import Pace
@@ -180,7 +181,7 @@ class SnapshotBackend:
         """
         self._topology = state.topology()
         plan = self._context.formation.restore
-        if plan.level == RestoreLevel.FRESH or plan.version is None:
+        if plan.level == RestoreLevel.FRESH or plan.version is None or not state.owner.reads_plan:
             return None
         self._client.on_progress = partial(self._show_progress, progress)
         try:
@@ -361,7 +362,8 @@ class SnapshotBackend:
         if not config.enabled or (finite and (finite.alarm or finite.first_bad(tensors))):
             return False
         pace = Pace(config.bytes_per_s_max / len(self._group.local_ranks))
-        store = DurableStore(config.dir or f"{self.run_dir}/checkpoints", pace)
+        folder = config.dir or f"{self.run_dir}/checkpoints"
+        store = DurableStore(folder, pace, claim_of(folder, self._context.formation.launch))
         identity = self._identity(VersionId(self.epoch, step), self._rank)
         try:
             plan = plan_image(tensors, self._group.share, 0, self._config.chunk_bytes)
@@ -428,6 +430,7 @@ class SnapshotBackend:
 
     def close(self) -> None:
         """The capture thread stays: it may have to complete a dead rank's snapshot."""
+        self._engine.on_complete = lambda step, writer: None
 
     def disconnect(self) -> None:
         """End the capture thread and unmap the slots.  The manager keeps their snapshots."""

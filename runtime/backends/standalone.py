@@ -60,6 +60,7 @@ from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.imported import IMPORTED
 from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.restorer import file_readers, restore
+from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.snapshot.protocol.schedule import crossed
 
@@ -310,7 +311,8 @@ class StandaloneBackend:
                     raise RestoreError(_only_imported_text(survey.versions[0]))
                 self._refuse_skips(version.step)
                 self._tell_unusable(survey.problems, version.step)
-                self._tell(f"resumes at step {version.step} from {version.path}")
+                if NOT_ADMITTED not in small:
+                    self._tell(f"resumes at step {version.step} from {version.path}")
                 self.resumed = True
                 self._saved_step = version.step
                 self._parent = version.version
@@ -499,6 +501,7 @@ class StandaloneBackend:
 
     def close(self) -> None:
         """Restore the signal handlers, unless the script has installed its own since."""
+        self._verify = lambda: None
         if threading.current_thread() is threading.main_thread():
             for number, ours, before in self._handlers:
                 if signal.getsignal(number) is ours:

@@ -35,6 +35,7 @@ STANDALONE_KEYS = frozenset(
         "checkpoint.bytes_per_s_max",
         "checkpoint.verify",
         "checkpoint.data_stage",
+        "checkpoint.override_hyperparameters",
         "snapshot.chunk_bytes",
         "recovery.keep",
         "numerics.enabled",

@@ -7,8 +7,10 @@ samples, and a digest of a few entries of the tensors, arrays, lists and tables 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from itertools import islice
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
@@ -22,11 +24,24 @@ _ENTRIES = 16  # that are read of each container
 _DEPTH_MAX = 8
 _VALUES_MAX = 2000  # in all
 _ARRAYS_MAX = 32  # each may be a mapped file on a network file system
+_SOURCES_MAX, _FILES_MAX, _FILE_BYTES, _PATH_CHARACTERS_MAX = 64, 8, 1024, 1024
+_FILE = re.compile(r"^\S.*\.(?!log$)\w{1,8}$")
+# Attributes that may differ between two starts on the same data.
+_OF_THE_PROCESS = re.compile(
+    r"rank|world|replica|worker|proc|distributed|device|epoch|cache|count|calls|time|pid|log|"
+    r"fingerprint|state|_info$|^_format",
+    re.IGNORECASE,
+)
 
 
 def summarize(data: Any) -> dict[str, Any]:
     """Of the datasets in ``Session(data=data)``; empty if there are only streams, or none."""
-    found = [(one, size) for one in _datasets(data) if (size := _size(one)) is not None]
+    return summarize_datasets(datasets_of(data))
+
+
+def summarize_datasets(datasets: list[Any]) -> dict[str, Any]:
+    """As :func:`summarize`."""
+    found = [(one, size) for one in datasets if (size := _size(one)) is not None]
     if not found:
         return {}
     datasets, sampler = [one for one, _ in found], _Sampler(by_row=False)
@@ -36,12 +51,36 @@ def summarize(data: Any) -> dict[str, Any]:
     return summary
 
 
+def describe_sources(datasets: list[Any]) -> dict[str, str]:
+    """A digest of each attribute that may decide what the samples are, such as a seed, a path or a
+    data frame.  It tells datasets apart that compute or read their samples, and streams."""
+    found, sampler = {}, _SourceSampler()
+    for number, dataset in enumerate(datasets):
+        for path, value in islice(_sources(dataset, "attribute ", 0), _SOURCES_MAX):
+            found[path + f" ({number})" * bool(number)] = sampler.digest([[value]])
+    return found
+
+
+def _sources(owner: Any, prefix: str, depth: int) -> Iterator[tuple[str, Any]]:
+    if hasattr(owner, "_indices") and _from_hugging_face(owner):
+        yield f"{prefix}rows", _rows(owner)
+        return
+    for name, value in sorted(getattr(owner, "__dict__", {}).items()):
+        if _OF_THE_PROCESS.search(name):
+            continue
+        if isinstance(value, Dataset) or _from_hugging_face(value):
+            yield from _sources(value, f"{prefix}{name}.", depth + 1) if depth < _DEPTH_MAX else ()
+        else:
+            yield prefix + name, value
+
+
 def has_subset(data: Any) -> bool:
     """Whether the data is a part of a larger dataset, as ``random_split`` makes it."""
     return any(isinstance(part, Subset) for part in DataParts(data).parts.values())
 
 
-def _datasets(data: Any) -> list[Any]:
+def datasets_of(data: Any) -> list[Any]:
+    """Those that ``Session(data=data)`` reads."""
     if type(data) in (list, tuple) or isinstance(data, torch.Tensor | np.ndarray | Dataset):
         return [data]
     return [one.dataset for one in DataParts(data).parts.values() if isinstance(one, DataLoader)]
@@ -112,6 +151,44 @@ class _Sampler:
         if self._arrays_left >= 0 and (places := _places(int(np.prod(shape)))):
             index = tuple(one.tolist() for one in np.unravel_index(places, shape)) if shape else ()
             yield repr(array[index].tolist()).encode()
+
+
+class _SourceSampler(_Sampler):
+    """Also reads mappings, data frames, and a few bytes of the files that paths name."""
+
+    def __init__(self) -> None:
+        super().__init__(by_row=True)
+        self._files_left = _FILES_MAX
+
+    def values(self, value: Any, depth: int, *, is_dataset: bool = False) -> Iterator[bytes]:
+        if depth > _DEPTH_MAX:
+            return
+        if isinstance(value, str | PurePath):
+            yield self._file(str(value))
+            value = os.path.basename(value) if isinstance(value, PurePath) else value
+        elif isinstance(value, Mapping):
+            value = list(islice(value.values(), _ENTRIES))
+        elif isinstance(value, np.ndarray) and value.dtype.kind in "OU":
+            value = [value.flat[index] for index in _places(value.size)]
+        elif type(value).__module__.startswith("pandas.") and hasattr(value, "iloc"):
+            value = value.iloc[_places(len(value))].to_numpy().tolist()
+        elif isinstance(value, Dataset):  # one of several, as in ConcatDataset
+            value = [one for _, one in islice(_sources(value, "", depth), _ENTRIES)]
+        yield from super().values(value, depth)
+
+    def _file(self, path: str) -> bytes:
+        if self._files_left <= 0 or len(path) > _PATH_CHARACTERS_MAX or not _FILE.search(path):
+            return b""
+        self._files_left -= 1
+        try:
+            if not os.path.isfile(path):
+                return b""
+            with open(path, "rb", buffering=0) as file:
+                size = os.fstat(file.fileno()).st_size
+                parts = (os.pread(file.fileno(), _FILE_BYTES, size * n // 3) for n in range(3))
+                return b"".join((str(size).encode(), *parts))
+        except (OSError, ValueError):
+            return b""
 
 
 def _rows(dataset: Any) -> list[Any]:

@@ -172,7 +172,8 @@ class RankTelemetry:
         self._progress.publish()
 
     def close(self) -> None:
-        """Stop recording."""
+        """Stop recording.  torch keeps a removed kernel, which must not keep the models."""
+        self._models, self._warn, self.optimizer_state = {}, lambda text: None, lambda ranks: ()
         self._hooks.close()
         self._recorder.close()
         self._progress.close()

@@ -393,6 +393,12 @@ TRAINER_FILES = _optional(
     "Trainer's `_save_checkpoint`, and `_save_checkpoint`, `_link_checkpoint` and "
     "`_remove_checkpoint` of Lightning's `ModelCheckpoint`, to undo them in a restore",
 )
+FINGERPRINTS = _optional(
+    "fingerprints",
+    "a resume does not notice other weights, and a complete run does not notice other data",
+    "`Module.load_state_dict` and transformers' `from_pretrained`, to see which weights the script "
+    "has loaded. Reads a few elements of each weight and dataset",
+)
 CACHED = _optional(
     "cached",
     "functions with ftrain.cached run each time",

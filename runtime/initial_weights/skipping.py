@@ -147,6 +147,10 @@ class Skipping:
         finally:
             _insert_mode(mode)
 
+    def tracks(self, tensor: torch.Tensor) -> bool:
+        """Whether it has the result of a random fill.  Reading it would end its skipping."""
+        return self._tracking and self._storages.get(storage_of(tensor)) is not None
+
     def _start_thread(self, start: Callable[..., None], thread: threading.Thread) -> None:
         if self._in_owner() and not _is_harmless(thread):
             self.end()
@@ -251,6 +255,11 @@ def overwriting(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
     """See :meth:`Skipping.overwriting`."""
     with _current.overwriting(tensors) if _current is not None else ExitStack():
         yield
+
+
+def holds_initial_values(tensor: torch.Tensor) -> bool:
+    """See :meth:`Skipping.tracks`."""
+    return _current is not None and _current.tracks(tensor)
 
 
 def close(saved: Iterable[torch.Tensor] = ()) -> None:

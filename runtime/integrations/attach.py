@@ -24,6 +24,7 @@ _Trainer = TypeVar("_Trainer")
 _Call = Callable[..., Any]
 _MARK = "_ftrain_attached"  # an attribute, because a trainer need not be hashable
 _first = ""
+_unfinished: set[object] = set()  # the attachments whose training call has not ended
 _functions: set[str] = set()  # that are attached, as their adapters name them
 
 
@@ -100,11 +101,17 @@ def attached_class() -> str:
     return _first
 
 
+def all_have_trained() -> bool:
+    """Whether each attached trainer's call has returned or raised."""
+    return not _unfinished
+
+
 def forget_attached() -> None:
     """The script is about to run again in this process, as if for the first time."""
     global _first
     _first = ""
     _functions.clear()
+    _unfinished.clear()
 
 
 def connect(trainer: Any, adapter: TrainerAdapter, attachment: Attachment) -> _Call:
@@ -136,11 +143,14 @@ def _connect(adapter: AnyAdapter, attachment: Attachment, name: str, *trainer: A
             "return a function run(train, *args, **kwargs)"
         )
     _first = _first or name
+    _unfinished.add(token := object())
 
     def run(train: _Call, /, *arguments: Any, **named: Any) -> Any:
         try:
+            attachment.driver.called(name, *trainer)
             return around(train, *arguments, **named)
         finally:
+            _unfinished.discard(token)
             attachment.close()
 
     return run

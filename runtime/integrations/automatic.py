@@ -1,4 +1,4 @@
-"""``ftrain launch --attach``: attaches the first trainer that starts to train.
+"""``ftrain launch --attach``: attaches each trainer that starts to train, one after another.
 
 The training method of each adapter's class is wrapped when the program imports it, and so is every
 override in a subclass.  The outermost call attaches, as ``ftrain.attach`` would have just before.
@@ -16,10 +16,12 @@ from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any
 
-from ftrain.comms.environment import launch_context
+from ftrain.comms.environment import launch_context, rank_environment
+from ftrain.runtime.experiment.records import read_trainers
 from ftrain.runtime.failures import recorded
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.attach import (
+    all_have_trained,
     attached_class,
     connect,
     connect_function,
@@ -37,6 +39,7 @@ from ftrain.runtime.integrations.interface import (
 from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
 from ftrain.runtime.rank_process import has_session
+from ftrain.runtime.session import checkpoint_directory, follows_trainer
 
 _wrappers: set[Callable[..., Any]] = set()
 _watching = False
@@ -77,6 +80,23 @@ def report_unprotected_steps() -> None:
             f"{trainer} trains without snapshots, so a failure loses its progress: launch with "
             "--attach to protect it"
         )
+
+
+def report_unused_state(step: int) -> None:
+    """Called inside the first update of a launch whose run has a checkpoint of ``step``."""
+    environment = rank_environment()
+    if is_protected() or environment.rank:
+        return
+    saved = read_trainers(checkpoint_directory(environment))
+    remedy = "Only a ftrain.Session or an attached trainer restores it"
+    if saved and saved[-1].attach and not _watching:
+        remedy = "The run had --attach: stop this launch, and add that to resume"
+    elif not _watching and (trainer := running_trainer(BUILT_IN)):
+        remedy = f"Stop this launch, and add --attach to have {trainer} resume"
+    notice(
+        f"warning: the program trains without the run's checkpoint of step {step}, and without "
+        f"snapshots. {remedy}"
+    )
 
 
 def report_end(*, failed: bool) -> None:
@@ -125,7 +145,7 @@ def _watch_function(adapter: FunctionAdapter, module: ModuleType) -> None:
     def around(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         if not is_function_attached(adapter):
             runs.clear()
-            if _is_first(f"{name}()"):
+            if _can_attach(f"{name}()"):
                 runs.append(_attach_function(adapter))
         return runs[0](function, *arguments, **named) if runs else function(*arguments, **named)
 
@@ -181,23 +201,25 @@ def _wrap(kind: Any, method: str) -> None:
             train = getattr(super(kind, trainer), method)
         else:
             train = found.__get__(trainer, type(trainer))
-        run = _attach_if_first(trainer, method)
+        run = _attach_if_possible(trainer, method)
         return train(*arguments, **named) if run is None else run(train, *arguments, **named)
 
     _wrappers.add(_patches.wrap(kind, method, around))
 
 
-def _attach_if_first(trainer: Any, method: str) -> Callable[..., Any] | None:
+def _attach_if_possible(trainer: Any, method: str) -> Callable[..., Any] | None:
     adapter = adapter_for(type(trainer), all_adapters())
     if adapter is None or adapter.method != method or is_attached(trainer):
         return None
     if adapter.accepts is not None and not adapter.accepts(trainer):
         return None
-    return _attach(trainer, adapter) if _is_first(f"{type(trainer).__name__}.{method}()") else None
+    call = f"{type(trainer).__name__}.{method}()"
+    return _attach(trainer, adapter) if _can_attach(call) else None
 
 
-def _is_first(call: str) -> bool:
-    if not is_protected():
+def _can_attach(call: str) -> bool:
+    after_trainers = attached_class() and all_have_trained()
+    if not is_protected() or (after_trainers and follows_trainer(rank_environment())):
         return True
     other = f"an attached {attached_class()}" if attached_class() else "a Session"
     notice(

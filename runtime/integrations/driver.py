@@ -24,7 +24,6 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
@@ -33,6 +32,9 @@ from ftrain.runtime.data.dataset_summary import summarize
 from ftrain.runtime.data.dataset_watch import difference
 from ftrain.runtime.data.epochs import Rewind
 from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.experiment.ownership import Experiment, expects_state
+from ftrain.runtime.experiment.place import loop_variables, output_of
+from ftrain.runtime.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.pauses import is_later_launch, launch_of, small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
@@ -102,6 +104,7 @@ class StepDriver:
         self.limits: list[Any] = []  # the settings that decide when training ends
         self.attributes: TrainerAttributes | None = None
         self.files = TrainerFiles(environment)
+        self.call = TrainerCall()
         self._first_step = 0  # of this process
         self._lifecycle: StepLifecycle | None = None
         self._state: FrameworkState | None = None
@@ -142,22 +145,40 @@ class StepDriver:
             )
         return self._lifecycle
 
+    @property
+    def _experiment(self) -> Experiment:
+        owner = self.lifecycle.run.training.owner
+        assert isinstance(owner, Experiment)
+        return owner
+
+    def called(self, name: str, trainer: object = None) -> None:
+        """The program calls its training method or function."""
+        self.call = TrainerCall(name, loop_variables(), output_of(trainer))
+
     def require_unused(self, call: str) -> None:
         """Raise SessionError if this trainer has trained already."""
         if self._lifecycle is not None:
             raise SessionError(
                 f"trainer.{call}() was called a second time, and would resume the first call's "
-                "run: train each phase in its own `ftrain launch --run-dir DIR`"
+                "run: create a new trainer for each phase"
             )
 
     def will_resume(self) -> bool:
-        """Whether the run has state of its own, which goes before the framework's checkpoints."""
-        context = self.environment.context
+        """Whether this trainer has state in the run, which goes before its own checkpoints."""
         if self.group is not None:  # the fleet may have some
             return True
-        if context is not None and context.smp_socket:
-            return context.formation.restore.version is not None
-        return bool(DurableStore(checkpoint_directory(self.environment)).survey().versions)
+        if self.call.expects_state is None:
+            folder = checkpoint_directory(self.environment)
+            self.call.expects_state = expects_state(self.call, self.environment, folder)
+        return self.call.expects_state
+
+    def create_session(self, **arguments: Any) -> Session:
+        """With the arguments of :func:`ftrain.attach`, and for this trainer's state alone."""
+        PROGRAM.call = self.call
+        try:
+            return Session(**arguments, **self.arguments)
+        finally:
+            PROGRAM.call = None
 
     def open(
         self,
@@ -194,7 +215,8 @@ class StepDriver:
                 "the trainer's limit": self.limits,
                 "the hash of the frozen (base) weights": frozen_digest(model, whole=whole),
             }
-        self._session = Session(**held, trainer=self, **self.arguments)
+        self.call.from_checkpoint = step > 0
+        self._session = self.create_session(**held, trainer=self)
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)
@@ -209,7 +231,7 @@ class StepDriver:
         if lifecycle.run.random is None or self.saved is None:  # a new run, or imported weights
             self.saved = None
             lifecycle.start_counting_at(step)
-            self.files.rewind(lifecycle, None)
+            self.files.rewind(lifecycle, None, self._experiment.record.number)
         else:
             require_same_layout(self.saved.get("group"), self.group)
             self._begin_resume()
@@ -220,7 +242,8 @@ class StepDriver:
         assert saved is not None
         self._rewind = Rewind(run)
         self._load(last=False)
-        self.files.rewind(self.lifecycle, saved.get("files", 0))
+        if not self._experiment.only_restores:
+            self.files.rewind(self.lifecycle, saved.get("files", 0), self._experiment.record.number)
         if (ended := saved["ended"]) and not run.finished and self._continues(saved):
             self.saved = saved = {**saved, "ended": {**ended, "limits": None, "before": None}}
             if before := ended.get("before"):
@@ -343,12 +366,16 @@ class StepDriver:
                 "state, and has run again after the restore, so the resumed run may differ"
             )
         self._load(last=True)
+        assert self.saved is not None
+        change = difference(self.saved.get("dataset", {}), self._dataset)
         if complete:
-            self.lifecycle.warn(f"training has already ended, at step {self.lifecycle.run.step}")
+            self._experiment.check_late(change)
+            if not self._experiment.only_restores:
+                step = self.lifecycle.run.own_step
+                self.lifecycle.warn(f"training has already ended, at step {step}")
         else:
             assert self.position is not None
-            assert self.saved is not None
-            if change := difference(self.saved.get("dataset", {}), self._dataset):
+            if change:
                 NOTES.append(Note(Severity.CHANGED, "the dataset"))
                 self.lifecycle.warn(
                     f"the dataset {change}. Training continues at the saved position, so samples "
@@ -556,6 +583,8 @@ class StepDriver:
             "paused": paused,
             "before": self._before_pause,
         }
+        if not paused:
+            self._experiment.end()
         if self._step_done:
             self._end_step()
         self._proceed()
@@ -564,8 +593,8 @@ class StepDriver:
         if paused:
             lifecycle.generation.page[Word.TRAINER_PAUSED] = 1
             lifecycle.warn(
-                f"the trainer has stopped at step {lifecycle.run.step}, below its limit: the same "
-                "command continues the run"
+                f"the trainer has stopped at step {lifecycle.run.own_step}, below its limit: the "
+                "same command continues the run"
             )
         self._session.close()
         self.files.finish()

@@ -7,6 +7,7 @@ few methods of the trainer object.
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -17,12 +18,17 @@ from torch.utils.data import DataLoader
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.experiment.program import TrainerCall
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.accumulation import set_up_huggingface
 from ftrain.runtime.integrations.driver import RolledBack, StepDriver
 from ftrain.runtime.integrations.huggingface_groups import join_trainer, require_supported_in_group
-from ftrain.runtime.integrations.huggingface_state import TrainerProgress, stateless_callbacks
+from ftrain.runtime.integrations.huggingface_state import (
+    TrainerProgress,
+    global_batch,
+    stateless_callbacks,
+)
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.trl import subclass_of
 
@@ -64,6 +70,7 @@ class HuggingFaceAdapter:
                 "hyperparameter_search() is not supported: start each trial with its own "
                 "`ftrain launch --run-dir DIR`"
             )
+        self._describe(driver.call)
         with self._patches as patches:
             patches.callback(driver.close)
             patches.callback(self._no_update.close)
@@ -92,6 +99,14 @@ class HuggingFaceAdapter:
             self._ignore_checkpoint_of_subclass(patches)
             return self._without_checkpoint(train, *arguments, **named)
 
+    def _describe(self, call: TrainerCall) -> None:
+        args = self._trainer.args
+        call.limits = (
+            [args.max_steps, None] if args.max_steps > 0 else [None, args.num_train_epochs]
+        )
+        call.seed, call.batch = str(args.seed), str(args.per_device_train_batch_size)
+        call.datasets, call.skips_checkpoint = [self._trainer.train_dataset], False
+
     def _without_checkpoint(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:
         """Call ``train`` without Trainer's checkpoint, which may be half written or deleted."""
         name, given = "resume_from_checkpoint", None
@@ -99,6 +114,7 @@ class HuggingFaceAdapter:
             given, named[name] = named[name], None
         elif arguments and next(iter(inspect.signature(train).parameters), "") == name:
             given, arguments = arguments[0], (None, *arguments[1:])
+        self._driver.call.skips_checkpoint |= bool(given)
         if given and self._driver.group is not None:
             self._driver.group.checkpoint = given
         return train(*arguments, **named)
@@ -160,6 +176,8 @@ class HuggingFaceAdapter:
         self._steps_in_epoch = given["steps_in_epoch"]
         if driver.complete:
             assert driver.saved is not None
+            if not driver.saved["ended"]:
+                self._warn_of_other_end(None)
             ended = driver.saved["ended"]
             self._told_to_stop = not ended or bool(ended.get("paused"))
             driver.resume()
@@ -169,6 +187,7 @@ class HuggingFaceAdapter:
             loader = self._load_position(loader)
             done = self._batches_done()
             self._require_whole_steps(done)
+            self._warn_of_other_end(done)
             checkpoint = progress.random_from or (_FROM_FTRAIN if done else None)
         else:
             first = given["epoch"] == given["epochs_trained"]
@@ -264,6 +283,32 @@ class HuggingFaceAdapter:
             raise StateError(
                 f"the saved run is {done} batches into an epoch, which is not a whole number of "
                 f"steps with gradient_accumulation_steps={now}: resume with {before}"
+            )
+
+    def _warn_of_other_end(self, batches_done: int | None) -> None:
+        """Trainer turns its epochs into a number of steps, as if all had this launch's size.
+
+        ``batches_done``: of the current epoch; None: no step is left.
+        """
+        saved, args, state = self._driver.saved, self._trainer.args, self._trainer.state
+        before = saved["framework"].get("global_batch") if saved else None
+        if args.max_steps > 0 or self._driver.group or before in (None, global_batch(args)):
+            return
+        epoch_steps = math.ceil(self._steps_in_epoch / args.gradient_accumulation_steps)
+        done = state.epoch
+        if batches_done is not None:
+            done = self._progress.epoch + batches_done / self._steps_in_epoch
+        needed = state.global_step + math.ceil((args.num_train_epochs - done) * epoch_steps - 1e-6)
+        end = done + max(0, state.max_steps - state.global_step) / epoch_steps
+        remedy = f"keep ranks × batch size × accumulation at {before}"
+        effect = f"at step {needed}, before the end of its schedule at step {state.max_steps}"
+        if needed > state.max_steps:
+            effect = f"at epoch {end:.2f} of {args.num_train_epochs:g}, without the other samples"
+            remedy += f", or set max_steps={needed}"
+        if needed != state.max_steps:
+            self._driver.lifecycle.warn(
+                f"warning: the global batch size is {global_batch(args)}, and was {before}, so "
+                f"training will end {effect}: {remedy}"
             )
 
     def _training_step(self, training_step: _Call, *arguments: Any, **named: Any) -> Any:

@@ -66,6 +66,7 @@ class TrainerProgress:
             "position": [self.epoch, self.skipped, self.random_from],
             "steps_left_out": self.steps_left_out,
             "accumulation": trainer.args.gradient_accumulation_steps,
+            "global_batch": global_batch(trainer.args),
             "seconds": time.time() - (self._start_time or time.time()),
             "evaluation_workers": list(getattr(trainer, "_eval_dataloaders", ())),
         }
@@ -152,6 +153,12 @@ class _EncodedLog:
             start = end + _LENGTH_BYTES
             end = start + int.from_bytes(encoded[end:start])
             yield decode_tree(encoded[start:end])
+
+
+def global_batch(args: Any) -> int:
+    """The samples of one step."""
+    per_rank = args.per_device_train_batch_size * args.gradient_accumulation_steps
+    return int(per_rank * args.world_size)
 
 
 def _state_values(state: Any) -> dict[str, Any]:

@@ -135,7 +135,7 @@ class Attachment:
         ``arguments``.  On a stop request the Session saves and raises SystemExit.  It is closed
         when the training method returns or raises, if the adapter has not closed it.
         """
-        from ftrain.runtime.session import Session, driven
+        from ftrain.runtime.session import driven
 
         if self._driver.group is not None:
             raise SessionError(
@@ -152,7 +152,7 @@ class Attachment:
                 f"ftrain.attach() and the trainer's adapter both pass {min(shared)}=… to the "
                 "Session: give the object another name"
             )
-        self._session = Session(**arguments, **self._driver.arguments)
+        self._session = self._driver.create_session(**arguments)
         driven(self._session)
         return self._session
 

@@ -7,17 +7,22 @@ of an interrupted epoch.
 
 from __future__ import annotations
 
+import re
 import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader, Dataset
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.data.dataset_summary import datasets_of
 from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.experiment.changes import limit_of
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.integrations.accumulation import set_up_lightning
 from ftrain.runtime.integrations.interface import Attachment
@@ -39,6 +44,7 @@ _REFUSED_CALLBACKS = (
     "LearningRateFinder",
     "BatchSizeFinder",
 )
+_NOT_TRAINING = re.compile("val|test|predict|dev", re.IGNORECASE)
 
 
 class _SkippedBatch(Exception):
@@ -62,6 +68,7 @@ class LightningAdapter:
         trainer, driver = self._trainer, self._driver
         loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
         driver.require_unused("fit")
+        driver.call.limits = [limit_of(trainer.max_epochs), limit_of(trainer.max_steps)]
         with self._patches as patches:
             patches.wrap(trainer, "_run", self._run_trainer)
             fit_module = sys.modules[f"{self._package}.loops.fit_loop"]
@@ -87,6 +94,7 @@ class LightningAdapter:
     def _run_trainer(self, run: _Call, model: Any, ckpt_path: Any = None, **named: Any) -> Any:
         if self._driver.group is not None and ckpt_path not in ("last", "hpc"):  # these may be none
             self._driver.group.checkpoint = ckpt_path
+        self._driver.call.skips_checkpoint = ckpt_path not in (None, "last", "hpc")
         # The checkpoint that the run began with may be deleted by now.
         return run(model, ckpt_path=None if self._driver.will_resume() else ckpt_path, **named)
 
@@ -126,6 +134,7 @@ class LightningAdapter:
             total_steps = prepare_fit(trainer, driver.group, self._patches)
         else:
             driver.files.follow_lightning(callbacks_of(trainer, "ModelCheckpoint"), self._patches)
+        driver.call.datasets = _training_datasets(trainer.fit_loop._data_source.instance)
         driver.open(
             self._progress,
             trainer.world_size,
@@ -318,6 +327,15 @@ class _Fetches:
         with suppress(StopIteration):
             while True:
                 yield self._next()[0]  # without its index, which a replay with a gap would change
+
+
+def _training_datasets(source: Any) -> list[Any]:
+    """Without calling ``train_dataloader()``, which may draw random numbers."""
+    if not hasattr(source, "train_dataloader"):
+        return datasets_of(SimpleNamespace(loaders=source))
+    values = (one for name, one in vars(source).items() if not _NOT_TRAINING.search(name))
+    found = (one.dataset if isinstance(one, DataLoader) else one for one in values)
+    return [one for one in found if isinstance(one, Dataset)]
 
 
 def _require_supported(trainer: Any, package: str) -> None:

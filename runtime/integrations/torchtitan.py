@@ -42,7 +42,7 @@ class TitanAdapter:
         if self._lifecycle is not None:
             raise SessionError(
                 "trainer.train() was called a second time, and would resume the first call's run: "
-                "train each phase in its own `ftrain launch --run-dir DIR`"
+                "create a new trainer for each phase"
             )
         with Patches() as patches, self._after_update:
             patches.wrap(self._trainer, "should_continue_training", self._should_continue)
@@ -111,7 +111,7 @@ class TitanAdapter:
         if lifecycle is None or lifecycle.stage is not Stage.IN_STEP:
             raise _bypassed()
         if lifecycle.skipping:
-            self._skip(batches, lifecycle.run.step + 1)
+            self._skip(batches, lifecycle.run.own_step + 1)
         else:
             result = original(batches)
             self._log_loss(lifecycle)

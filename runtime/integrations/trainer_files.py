@@ -222,19 +222,23 @@ class TrainerFiles:
         self._folders = lambda: [trainer.args.output_dir]
         outer.enter_context(Patches(TRAINER_FILES)).wrap(trainer, "_save_checkpoint", save)
 
-    def rewind(self, lifecycle: StepLifecycle, count: int | None) -> None:
-        """Bring the files back to the restored ``count``.  None: no state was restored."""
+    def rewind(self, lifecycle: StepLifecycle, count: int | None, trainer: int = 1) -> None:
+        """Bring the files back to the restored ``count``.  None: no state was restored.
+
+        ``trainer``: its number in the run.  Several may share an output folder, but no journal.
+        """
         self.count, environment = count or 0, self._environment
         if environment.rank != 0 or self._folders is None or not is_on(TRAINER_FILES):
             return
         if lifecycle.discarding:  # a spare warms up
             return
         with contained(TRAINER_FILES):
-            journal = Journal(Path(self._directory, _FOLDER), launch_of(environment))
+            folder = Path(self._directory, _FOLDER if trainer == 1 else f"{_FOLDER}-{trainer}")
+            journal = Journal(folder, launch_of(environment))
             self._open = journal, lifecycle
             # A run that doesn't start at step 0 has loaded one of the trainer's checkpoints.
             if count is None and (
-                lifecycle.run.step or is_later_launch(environment, journal.written_by)
+                lifecycle.run.own_step or is_later_launch(environment, journal.written_by)
             ):
                 journal.clear(0)
             elif missing := journal.undo(self.count, self._folders()):

@@ -95,7 +95,7 @@ class Heartbeat:
         *others: Callable[[], None] | None,
     ) -> None:
         self._page = page
-        self._polls = [one for one in (poll, *others) if one is not None]
+        self.polls = [one for one in (poll, *others) if one is not None]
         self._main = threading.main_thread().ident or 0
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ftrain-heartbeat", daemon=True)
@@ -106,12 +106,15 @@ class Heartbeat:
         self._stop.set()
         self._thread.join()
 
+    def _poll(self) -> None:
+        for poll in self.polls:  # a variable of the thread's loop would keep the last one alive
+            poll()
+
     def _run(self) -> None:
         page = self._page
         page[Word.HEARTBEAT_THREAD] = threading.get_native_id()
         while not self._stop.wait(_BEAT_S):
-            for poll in self._polls:
-                poll()
+            self._poll()
             now = time.monotonic_ns()
             page[Word.COLLECTIVES] = collectives_enqueued()
             if now - page[Word.STEP_BEGAN_NS] > _SAMPLE_AFTER_NS:

@@ -13,6 +13,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -40,26 +41,51 @@ _SAMPLED_TENSORS = 4
 _SAMPLED_VALUES = 64  # the first of each; the hashes of earlier launches depend on this choice
 _HASH_BYTES = 8
 _counter: StepCounter | None = None
+_first_update = contextlib.ExitStack()
 
 
 @guarded(STEP_COUNTER)
 def start_counting(
-    context: RankContext, rank: int, on_training: Callable[[], None] = lambda: None
+    context: RankContext,
+    rank: int,
+    on_training: Callable[[], None] = lambda: None,
+    on_first_update: Callable[[int], None] = lambda step: None,
 ) -> None:
     """Count in this rank, unless its run is already known to have a Session.
 
-    ``on_training`` is called once, inside an early optimizer step.
+    ``on_training`` is called once, inside an early optimizer step.  If the launch has a
+    checkpoint to resume, ``on_first_update`` gets its step instead.
     """
     global _counter
-    if context.formation.restore.version is None and not context.config.fleet.numbers:
+    version = context.formation.restore.version
+    if version is not None and not context.formation.restarts:
+        _call_at_first_update(partial(on_first_update, version.step))
+    if version is None and not context.config.fleet.numbers:
         path = Path(context.run_dir, "state", f"weight-hashes-{rank}")
         _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, HoldReader(context, rank))
         _counter.on_training = on_training
 
 
+def _call_at_first_update(call: Callable[[], None]) -> None:
+    """Libraries take a step with a learning rate of 0 to create the optimizer state."""
+    calls = [0]
+
+    @guarded(STEP_COUNTER)
+    def stepped(optimizer: Optimizer, *_: Any) -> None:
+        if torch.compiler.is_compiling() or calls[0] < 0 or in_cuda_graph():
+            return
+        calls[0] += 1
+        if calls[0] > 1 or any(group.get("lr", 1) != 0 for group in optimizer.param_groups):
+            calls[0] = -1  # torch iterates over the hooks, so this one can't remove itself
+            call()
+
+    _first_update.enter_context(register_optimizer_step_post_hook(stepped))
+
+
 def stop_counting() -> None:
     """A Session's loop takes over: remove the hooks and discard the count."""
     global _counter
+    _first_update.close()
     if _counter is not None:
         with contained(STEP_COUNTER):
             _counter.close()

@@ -4,6 +4,7 @@
 import ftrain.runtime.budget.observer
 import ftrain.runtime.check.observer
 import ftrain.runtime.diagnosis.observer
+import ftrain.runtime.experiment.observer
 import ftrain.runtime.in_place.survivor
 import ftrain.runtime.initial_weights.observer
 import ftrain.runtime.monitor.progress

@@ -64,6 +64,23 @@ class RestoreBarrier:
                     self.release(*Point)
                     return
 
+    def connects(self, ranks: int) -> bool:
+        """Whether :meth:`share` reaches all of so many ranks."""
+        return self._ranks == ranks
+
+    def share(self, decide: Callable[[], bytes], *, first: bool) -> bytes:
+        """What the ``first`` rank decides, once all have opened the state; empty if it failed."""
+        if self._store is None:
+            return decide()
+        key, value = self._key("decision"), decide() if first else b""
+        with suppress(RuntimeError):
+            if first:
+                self._store.set(key, value)
+            self.wait(Point.OPENED)
+            if not first and self._store.check([key]):
+                value = bytes(self._store.get(key))
+        return value
+
     def release(self, *points: Point) -> None:
         """Let all ranks pass ``points``, whoever is missing."""
         if self._store is not None:

@@ -44,6 +44,7 @@ from ftrain.runtime.restore.readback import written_regions
 from ftrain.runtime.restore.released_names import released_names, renamed_state
 from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.modules import current_name
+from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.replication import require_same_state
 from ftrain.runtime.state.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
@@ -190,6 +191,14 @@ class Restoration:
             _refuse_model(own, {tensor.name: tensor for tensor in tensors})
         with overwriting(tensor.tensor for tensor in tensors):
             self._fill(tensors)
+
+    def read(self, copy: StateTensor) -> bool:
+        """Fill a tensor that is not the script's; returns whether the images have it."""
+        try:
+            self.fill([copy])
+        except StateError:
+            return False
+        return True
 
     def _fill(self, tensors: Sequence[StateTensor]) -> None:
         self._gpus = gpus_of(tensor.tensor for tensor in tensors)
@@ -458,6 +467,8 @@ def restore(
             "this checkpoint was saved through torch's DCP, not by a Session: load it with "
             "ftrain.runtime.dcp.FtrainReader, or use another run directory"
         )
+    if not state.owner.admits(small, restoration.progress.barrier, restoration.read):
+        return {NOT_ADMITTED: True}
 
     def saved_ranks() -> list[dict[str, Any]]:
         own = restoration.own

@@ -23,6 +23,7 @@ _PROGRESS = frozenset({"last_epoch", "_step_count", "_last_lr", "param_names"})
 # A change of these applies from the current rate on.  A scheduler's other settings shape its curve.
 _NOT_CURVE = frozenset({"base_lrs", "gamma", "step_size", "milestones"})
 _OVERRIDE = "pass Session(override_hyperparameters=True)"
+_OVERRIDE_KEY = "set checkpoint.override_hyperparameters=true"
 _SHOWN = 4
 _Path = tuple[Any, ...]
 
@@ -58,14 +59,22 @@ class Hyperparameters:
         self.in_effect = self._script  # the settings that the run's present values come from
         self.message = ""  # for the user, about the newest restore
         self.overridden = False  # it has taken the script's values
+        self._remedy = _OVERRIDE
 
     def reconcile(
-        self, small: Mapping[str, Any], *, override: bool, device: torch.device | None = None
+        self,
+        small: Mapping[str, Any],
+        *,
+        override: bool,
+        device: torch.device | None = None,
+        by_key: bool = False,
     ) -> None:
         """Compare with a saved small state; ``override``: write what was changed into it.
 
+        ``by_key``: messages name the configuration key for that, and not the Session's argument.
         Raises StateError, without ``override``, for a scheduler that can't take the saved state.
         """
+        self._remedy = _OVERRIDE_KEY if by_key else _OVERRIDE
         new = decode_tree(self._script, device)
         recorded = small.get("hyperparameters")
         old = decode_tree(recorded, device) if recorded else _inferred(small, new, override)
@@ -84,7 +93,7 @@ class Hyperparameters:
         # Code is not saved, so the script's classes and functions apply in any case.
         code = {key: new[key] for key in ("classes", "functions")}
         self.in_effect = self._script if override else encode_tree(old | code)
-        self.message = _message(changes, replaced, small["groups"], override)
+        self.message = _message(changes, replaced, small["groups"], override, self._remedy)
 
     def _replaced(
         self, small: Mapping[str, Any], old: dict[str, Any], new: dict[str, Any], override: bool
@@ -105,7 +114,7 @@ class Hyperparameters:
             if not override and (saved != own or "(" in before + after):
                 raise StateError(
                     f"the script changed {name} from {before} to {after}, which can't take the "
-                    f"saved state: {_OVERRIDE} to train with the new schedule, or put the old "
+                    f"saved state: {self._remedy} to train with the new schedule, or put the old "
                     f"one back to continue at {_rates(small['groups'])}"
                 )
         return found
@@ -206,6 +215,7 @@ def _message(
     replaced: Mapping[str, tuple[str, str]],
     groups: Mapping[str, Any],
     override: bool,
+    remedy: str,
 ) -> str:
     classes = [(("classes", name), *both) for name, both in replaced.items()]
     told = [
@@ -223,7 +233,7 @@ def _message(
     if not replaced and all(path[0] == "functions" for path, _, _ in changes):
         return f"{what}: the new schedule applies after one more step at {rates}"
     return (
-        f"{what}, but the saved values were restored, with {rates}: {_OVERRIDE} to train with the "
+        f"{what}, but the saved values were restored, with {rates}: {remedy} to train with the "
         "new ones, unless the loop sets them in each step"
     )
 

@@ -56,7 +56,9 @@ class RunState:
         SHAPES.follow()
         self._check = ValueCheck()
         self._has_large_tree = False
-        self.step = 0
+        self.step = 0  # of the run, in which each of a program's trainers counts on
+        self.step_offset = 0  # that minus the Session's own steps; total_steps includes it
+        self.inherited_step = -1  # whose snapshot is the previous trainer's
         self.updates: int | None = 0  # steps with an optimizer update; None: not known
         self.user: dict[str, Any] = {}  # session.state
         self.unsaved_optimizer = ""  # describes the first that has trained without being registered
@@ -66,6 +68,17 @@ class RunState:
         self.random: dict[str, Any] | None = None
         self.epoch_random: dict[str, Any] | None = None  # when epochs() yielded the current epoch
         self.described: tuple[tuple[StateTensor, ...], SmallState] | None = None  # until it changes
+
+    @property
+    def own_step(self) -> int:
+        """The steps that this Session or trainer has completed."""
+        return self.step - self.step_offset
+
+    def follow_trainer(self, step: int) -> None:
+        """Count on from another trainer's last ``step``."""
+        if step:
+            self.step = self.inherited_step = step
+            self.restored_spikes, self.restored_inventory = {}, None
 
     @property
     def finished(self) -> bool:
@@ -109,6 +122,8 @@ class RunState:
             "session.state": Named(self.user, "session.state", self._check),
             "epoch_random": self.epoch_random,
         }
+        if record := self.training.owner.state():
+            small["experiment"] = record
         if kept := KEPT.state():
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
         if shapes := SHAPES.state():

@@ -42,6 +42,7 @@ from ftrain.runtime.state.overrides import (
     optimizer_overrides,
     steps_prevented,
 )
+from ftrain.runtime.state.owner import Owner
 from ftrain.runtime.state.places import Places
 from ftrain.runtime.state.replication import Unequal, own_holding, per_rank_optimizers
 from ftrain.runtime.state.sharding import (
@@ -81,6 +82,7 @@ class TrainingState:
     """
 
     derives_random_state = True  # a rank that a resize adds gets RNG state that no other has
+    owner = Owner()
 
     def __init__(
         self,
@@ -192,6 +194,21 @@ class TrainingState:
     def named_parameters(self) -> dict[str, torch.Tensor]:
         """All parameters, by their names in a snapshot."""
         return {self._names[id(parameter)]: parameter for parameter in self._parameters}
+
+    def local_parameters(self) -> Iterator[tuple[torch.Tensor, StateTensor]]:
+        """Each parameter with this rank's shard of it, or with each part of a quantized one."""
+        in_groups = self._trained() | self._also_trained
+        for parameter in self._parameters:
+            changes = Changes.ANYTIME if parameter.requires_grad else Changes.NEVER
+            if id(parameter) in in_groups:
+                changes = Changes.IN_STEP
+            name, holding = self._names[id(parameter)], self._holdings[id(parameter)]
+            if is_wrapper(parameter):
+                for part in state_tensors(name, parameter, holding, changes):
+                    yield parameter, part
+            else:
+                local = self._local(parameter)
+                yield parameter, StateTensor(name, local, holding.key, holding.place, changes)
 
     def attach(self, prefix: str, tensors: Sequence[StateTensor], signature: str) -> None:
         """Add ftrain's own tensors, named ``prefix/…``, to every snapshot.  They are restored only
@@ -413,22 +430,11 @@ class TrainingState:
         return frozenset(per_rank_optimizers(models, self._optimizers, others, self.unequal))
 
     def _lay_out(self) -> StateLayout:
-        tensors: list[StateTensor] = []
         owned = _owned(self._optimizers.values())
         if not self._names.keys() >= set(owned):  # optimizer.add_param_group
             self._take_parameters()
-        in_groups = self._trained() | self._also_trained
         live = _LiveTensors(self.named_parameters())
-        for parameter in self._parameters:
-            changes = Changes.ANYTIME if parameter.requires_grad else Changes.NEVER
-            if id(parameter) in in_groups:
-                changes = Changes.IN_STEP
-            name, holding = self._names[id(parameter)], self._holdings[id(parameter)]
-            if is_wrapper(parameter):
-                tensors += state_tensors(name, parameter, holding, changes)
-                continue
-            local = self._local(parameter)
-            tensors.append(StateTensor(name, local, holding.key, holding.place, changes))
+        tensors = [tensor for _, tensor in self.local_parameters()]
         skeleton: dict[str, Any] = {}
         per_rank = self._per_rank()
         for name, optimizer in self._optimizers.items():
@@ -506,7 +512,8 @@ class TrainingState:
                     f"{sorted(mine)}; use another run directory, or register the same objects"
                 )
         override = self._override and not from_peer
-        self.hyperparameters.reconcile(small, override=override, device=self.device)
+        by_key = self.owner.is_trainer  # under --attach, the program has no argument to pass
+        self.hyperparameters.reconcile(small, override=override, device=self.device, by_key=by_key)
         self.trainable.load(small.get("trainable"))
         nested = self._insertion()
         self._load_modules(small, nested)

@@ -49,6 +49,7 @@ class History:
         self._plan = plan
         self._place = _SET_UP
         self._stepped = False
+        self._trainer = 1
         self.discarding = False  # until the next generation, values are those of a discarded step
         self._opened: Counter[str] = Counter()
         self._logs: dict[str, LoggedValues] = {}
@@ -70,6 +71,14 @@ class History:
             for log in self._logs.values():
                 log.begin_generation(plan)
 
+    def trainer_began(self, number: int) -> None:
+        """What one of a program's later trainers opens is its own, whichever a restart skips."""
+        self._trainer = number
+
+    def trainer_ended(self, step: int) -> None:
+        """The script goes on as it did when this trainer had completed the run's ``step``."""
+        self._trainer, self._place, self._stepped = 1, 2 * step, True
+
     def step_began(self, step: int) -> None:
         """``step`` steps are complete, and the next one begins."""
         self._place, self._stepped = 2 * step + 1, True
@@ -85,6 +94,8 @@ class History:
 
     def next_name(self, kind: str) -> str:
         """A name for the run or folder that the script opens now, equal in every attempt."""
+        if self._trainer > 1:
+            kind = f"{kind} of trainer {self._trainer}"
         if self._stepped and self._opened[kind]:  # such as one run for each evaluation
             kind = f"{kind} at {self._place}"
         self._opened[kind] += 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ftrain.runtime.experiment.ownership import Experiment
 from ftrain.runtime.features.catalog import TRACKERS
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepView
@@ -20,6 +21,8 @@ class TrackerObserver(StepObserver):
         """Values up to here are not repeated."""
         if (context := self._generation.environment.context) is not None:
             self._history.restored(self._run.step, context.formation.restore)
+        if isinstance(owner := self._run.training.owner, Experiment) and owner.is_trainer:
+            self._history.trainer_began(owner.record.number)
 
     def step_began(self, now_ns: int) -> None:
         """Later values belong to this step."""
@@ -32,6 +35,12 @@ class TrackerObserver(StepObserver):
     def step_counted(self) -> None:
         """Later values belong to the time between two steps."""
         self._history.step_ended(self._run.step)
+
+    def close(self) -> None:
+        """The program may go on to another trainer."""
+        owner = self._run.training.owner
+        if isinstance(owner, Experiment) and owner.record.first_step and self._run.step:
+            self._history.trainer_ended(owner.last_step)
 
 
 @observer(Order.CHECKS + 6, TRACKERS)

@@ -122,13 +122,14 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     saved = re.search(r"with step (\d+) saved", launch.shown)
     assert saved
     assert read_status(launch.run_dir).past == PastStatus(75, int(saved[1]), int(saved[1]), "")
-    begin = f"resumes at step {saved[1]} from the checkpoint\n"
+    begin = f"found the checkpoint of step {saved[1]}\n"
     steps = int(saved[1]) + 5
     monkeypatch.setenv("STEPS", str(steps))
     again = run_launch(tmp_path)
     assert f"trained to step {steps}" in again.shown
     assert "(5 in this launch)" in again.shown
     assert f"run directory {again.run_dir}; {begin}" in again.shown
+    assert f"ftrain: resumes at step {saved[1]} from the checkpoint\n" in again.shown
     assert "arguments differ" not in again.shown
     third = run_launch(tmp_path, "seed=3", arguments=("--lr=2", "--hub-token=hush"))
     assert f"ftrain: already complete at step {steps} (total_steps); nothing to do;" in third.shown

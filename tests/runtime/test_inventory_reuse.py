@@ -101,6 +101,13 @@ CHANGES = [
     "build7 = build8",
     "NAMES9['a'][0] = -1",
     "DEFAULT3.__class__ = type('Other', (), {'level': 1})",
+    "held.n = 1",
+    "held.table['a'] = 1",
+    "held.table['b'] = torch.ones(1)",
+    "held.table['b'].data.add_(1)",
+    "held.inner.n = 1",
+    "held.inner = types.SimpleNamespace(n=2)",
+    "held.added = 1",
     "import late_helpers",
     "late_helpers.count += 1",
     "import ftrain; ftrain.keep(config, 'depth')",
@@ -111,6 +118,8 @@ SCRIPT = """
 import large_helpers
 def call(__method):
     return __method(session._lifecycle.run)
+held = large_helpers.held = model.layer.held = type("Held", (), {"__module__": "library"})()
+held.n, held.table, held.inner = 0, {}, types.SimpleNamespace(n=0)
 session, near = make(), None
 """
 

@@ -23,7 +23,7 @@ NOT_TORCH = ("config", "integrations", "libraries", "megatron", "trackers")
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_undone _get_layout
     _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module
-    _init_weights _send_bytes _abc_ _name_ _abc_impl _reset_state _resolvers"""
+    _init_weights _send_bytes _abc_ _name_ _abc_impl _reset_state _resolvers _is_hf_initialized"""
 OPTIONAL = (
     "_opt_called",  # only left out of a comparison
     "_dump_nccl_trace_json",  # of nccl_counts(), which is empty without it

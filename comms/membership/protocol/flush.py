@@ -165,6 +165,7 @@ class CheckpointCommit:
         self.round: FlushRound | None = None  # the first phase
         self.publishing: Publish | None = None  # the second phase
         self.request = CheckpointRequest()
+        self.awaited: VersionId | None = None  # the ranks take no step until it is checkpointed
         self.full_copies = False  # every node writes all of the replicated state
         self.error = ""  # why the last failed attempt failed
         self.timeout_ticks = timeout_ticks  # without progress
@@ -228,6 +229,8 @@ class CheckpointCommit:
         """The manifest was written."""
         self.publishing = None
         self.request.fulfil(version)
+        if self.awaited is not None and version.step >= self.awaited.step:
+            self.awaited = None
 
     def publish_failed(self, why: str, *, incomplete: bool = False) -> None:
         """The manifest was not written; ``incomplete``: the nodes' stripes did not fit together."""
@@ -244,7 +247,7 @@ class CheckpointCommit:
         if not training:
             return None
         if self._failures >= _TRIES:
-            self.request.written = None
+            self.request.written = self.awaited = None
             self._warn()
             return None
         margin, every = (failed.margin, failed.every) if failed else (self.margin, 0)
@@ -252,7 +255,7 @@ class CheckpointCommit:
 
     def abort(self) -> None:
         """Drop the round because the ranks are stopping. An open request stays open."""
-        self.round = None
+        self.round = self.awaited = None
         self.request.broken_off()
 
     def _warn(self) -> None:

@@ -247,6 +247,7 @@ class Membership:
         self._roster.tick()
         self._wait_ticks = max(0, self._wait_ticks - 1)
         self._checkpoint.tick(self._reached, self._all_done)
+        self._serve_awaited()
         if self._checkpoint.request.waits is not None and self._can_save(kept=True):
             self.request_flush(kept=True)
         self._outbox.tick()
@@ -371,6 +372,25 @@ class Membership:
             self._advance()
         elif kept:
             self._checkpoint.request.waits = VersionId(self._hard.epoch, self._reached)
+
+    def keep_snapshot(self, version: VersionId) -> None:
+        """Checkpoint this very snapshot, which the ranks wait for before they replace it."""
+        if self._phase in (Phase.RECOVERING, Phase.STARTING, Phase.RUNNING):
+            self._checkpoint.awaited = version
+            self._serve_awaited()
+
+    def _serve_awaited(self) -> None:
+        checkpoint, durable = self._checkpoint, self._hard.durable
+        if (version := checkpoint.awaited) is None:
+            return
+        replaced = (newest := self._committed.newest) is not None and newest.step > version.step
+        if replaced or (durable is not None and durable.step >= version.step):
+            checkpoint.awaited = None
+            return
+        if checkpoint.round is not None and checkpoint.round.target.step > version.step:
+            checkpoint.round = None  # that step can't come first
+        if self._can_save(kept=True):
+            self.request_flush(kept=True)
 
     def checkpoint_due(self) -> None:
         """The interval is over.  A recovery only delays the checkpoint; one under way counts."""
@@ -1047,7 +1067,9 @@ class Membership:
 
     def _aim_ahead(self, margin: int, every: int) -> None:
         hard, at = self._hard, VersionId(self._hard.epoch, self._reached)
-        self._aim_at(due(at, self._committed.newest, hard.durable, margin, every), margin, every)
+        ahead = due(at, self._committed.newest, hard.durable, margin, every)
+        awaited = self._checkpoint.awaited
+        self._aim_at(awaited or ahead, margin, 0 if awaited else every)
 
     def _aim_at(self, version: VersionId, margin: int = 0, every: int = 0) -> None:
         self._checkpoint.attempt(version, self._hard.epoch, self._writers, margin, every)

@@ -125,8 +125,9 @@ def _content(run: RunHistory) -> dict[str, Any]:
 
 
 def _notes(run: RunHistory, names: int, rows: int) -> Iterator[str]:
-    """Changes of the data, and what the page leaves out."""
+    """The program's trainers, changes of the data, and what the page leaves out."""
     for job in run.jobs:
+        yield from map(str, job.trainers)
         for number, launch in enumerate(job.summary.launches.values(), start=1):
             changes = [one.text for one in launch.problems if isinstance(one, DatasetEvent)]
             if changes:

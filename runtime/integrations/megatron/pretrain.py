@@ -189,7 +189,7 @@ class PretrainAdapter:
     def _count_skipped(self) -> None:
         """Megatron passes over ``--iterations-to-skip`` without calling a hook."""
         lifecycle, iteration = self._lifecycle, self._megatron.get_train_state().iteration
-        while lifecycle.in_step_body and lifecycle.run.step < iteration:
+        while lifecycle.in_step_body and lifecycle.run.own_step < iteration:
             lifecycle.skips.counted(lifecycle.run.step + 1, stepped=False, skipped=True)
             lifecycle.end_step()
             lifecycle.begin_step(lambda: None)

@@ -1,0 +1,1 @@
+"""What a run trains, and which saved state belongs to which Session or trainer."""

@@ -1,0 +1,124 @@
+"""Describes what a Session or trainer is about to train, and compares that with a record."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from numbers import Real
+from typing import Any
+
+from ftrain.comms.environment import RankEnvironment
+from ftrain.runtime.data.dataset_summary import datasets_of, describe_sources, summarize_datasets
+from ftrain.runtime.data.dataset_watch import difference
+from ftrain.runtime.experiment.place import is_same_output
+from ftrain.runtime.experiment.program import TrainerCall
+from ftrain.runtime.experiment.records import Identity
+from ftrain.runtime.experiment.rules import Changes
+from ftrain.runtime.experiment.weights import Weights
+from ftrain.runtime.features.catalog import FINGERPRINTS
+from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.state.run_state import RunState
+
+_SOURCES = "sources"
+_SETTINGS = ("lr", "weight_decay", "momentum", "betas")
+
+
+def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> dict[str, Any]:
+    """The fields of an :class:`Identity` that are known before the trainer is set up."""
+    is_local = call.output and "://" not in call.output
+    from_run = os.path.relpath(call.output, environment.run_dir) if is_local else call.output
+    return {
+        "trainer": call.name,
+        "loop": call.loop,
+        "position": position,
+        "output": call.output,
+        "output_from_run": from_run,
+        "limits": call.limits or [],
+        "seed": call.seed,
+        "batch": call.batch,
+        "world_size": environment.world_size,
+    }
+
+
+def identify(
+    run: RunState, call: TrainerCall, position: int, environment: RankEnvironment
+) -> tuple[Identity, Weights | None]:
+    """Before any restore.  The weights are None if they can't be compared."""
+    datasets = datasets_of(run.data.data) if call.datasets is None else call.datasets
+    weights = None if call.from_checkpoint else guarded(FINGERPRINTS)(Weights.of)(run.training)
+    fields = place_of(call, position, environment)
+    if call.limits is None:
+        fields["limits"] = [limit_of(run.total_steps), limit_of(run.total_updates)]
+    identity = Identity(
+        **fields,
+        settings=_settings(run),
+        data=_data(datasets) or {},
+        topology=run.training.topology(),
+        weights=weights.rows.tobytes() if weights else b"",
+    )
+    return identity, weights
+
+
+def limit_of(value: Any) -> float | None:
+    """None for the values with which trainers turn a limit off."""
+    return float(value) if value is not None and 0 <= value < math.inf else None
+
+
+@guarded(FINGERPRINTS)
+def _data(datasets: list[Any]) -> dict[str, Any]:
+    return {**summarize_datasets(datasets), _SOURCES: describe_sources(datasets)}
+
+
+def _settings(run: RunState) -> dict[str, str]:
+    """A scheduler may have scaled ``lr`` already."""
+    groups = [g for one in run.training.hookable() for g in getattr(one, "param_groups", ())]
+    groups = [{**group, "lr": group.get("initial_lr", group.get("lr"))} for group in groups]
+    values = {
+        key: {str(g[key]): None for g in groups if isinstance(g.get(key), Real | tuple)}
+        for key in _SETTINGS
+    }
+    return {key: " and ".join(found) for key, found in values.items() if found}
+
+
+def changes_of(saved: Identity, now: Identity) -> Changes:
+    """Without the weights.  Settings may follow the number of ranks."""
+    same_size, both_trainers = saved.world_size == now.world_size, saved.trainer and now.trainer
+    is_other_model = same_size and now.topology and saved.topology != now.topology
+    output = (
+        "" if is_same_output(saved, now) else _was("the output folder", saved.output, now.output)
+    )
+    return Changes(
+        loop=_first_change(saved.loop, now.loop),
+        trainer=_was("the trainer", saved.trainer, now.trainer) if both_trainers else "",
+        output=output,
+        model="the model's parameters or their shapes" if is_other_model else "",
+        data=_data_change(saved, now),
+        settings=_first_change(saved.settings, now.settings) if same_size else "",
+        seed=_was("the seed", saved.seed, now.seed),
+        batch=_was("the batch size", saved.batch, now.batch) if same_size else "",
+        limits="the limit" if same_size and now.limits and saved.limits != now.limits else "",
+    )
+
+
+def _was(what: str, before: str, after: str) -> str:
+    return f"{what} is {after}, and was {before}" if before and after and before != after else ""
+
+
+def _first_change(before: Mapping[str, str], after: Mapping[str, str]) -> str:
+    return next(
+        filter(None, (_was(key, one, after.get(key, "")) for key, one in before.items())), ""
+    )
+
+
+def _data_change(saved: Identity, now: Identity) -> str:
+    before, after = saved.data, now.data
+    if saved.world_size != now.world_size:
+        totals = (one.data.get("samples", 0) * one.world_size for one in (saved, now))
+        if abs(next(totals) - next(totals)) < max(saved.world_size, now.world_size):
+            return ""  # each rank has a part of the data, or a stream
+    if change := difference(before, after):
+        return f"the dataset {change}"
+    old, new = before.get(_SOURCES, {}), after.get(_SOURCES, {})
+    name = next((name for name, digest in old.items() if new.get(name, digest) != digest), "")
+    return name and f"the dataset's {name} has changed"

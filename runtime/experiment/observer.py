@@ -1,0 +1,171 @@
+"""Hands a run over from one trainer to the next, and keeps the records of both."""
+
+from __future__ import annotations
+
+import time
+from contextlib import nullcontext, suppress
+from itertools import islice
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from ftrain.checkpoint.storage.claim import claim_of
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.comms.errors import FtrainError, StateError
+from ftrain.comms.protocol.messages import RestoreLevel, VersionId
+from ftrain.comms.protocol.phases import Phase
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.backends.snapshots import SnapshotBackend
+from ftrain.runtime.experiment.ownership import Experiment, Source
+from ftrain.runtime.experiment.program import PROGRAM
+from ftrain.runtime.experiment.records import Record, write_trainers
+from ftrain.runtime.experiment.weights import thinned
+from ftrain.runtime.monitor.allow_idle import allow_idle
+from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.observers.views import StepControl
+from ftrain.runtime.restore.barrier import Point, RestoreBarrier
+
+_POLL_S_MIN, _POLL_S_MAX = 0.02, 1.0
+_FILES_WATCHED = 4096
+
+
+class ExperimentObserver(StepObserver):
+    """Lives for one generation, of which only the Session's first has a hand-over."""
+
+    _lifecycle: StepControl
+
+    def __init__(self, lifecycle: StepControl, experiment: Experiment) -> None:
+        super().__init__(lifecycle)
+        self._experiment, self._history = experiment, experiment.history
+        self._is_first, self._finished = experiment.choice is None, False
+        self._first_step = -1
+
+    def ready(self) -> None:
+        """The state is restored."""
+        experiment, history, choice = self._experiment, self._history, self._experiment.choice
+        assert choice is not None
+        self._first_step = self._run.step
+        if experiment.call is not None and self._generation.environment.context is not None:
+            PROGRAM.generation = self._generation
+        if experiment.call is None or not self._is_first:
+            return
+        if not history.has_trained:
+            history.snapshot = self._planned_snapshot()
+        history.count += 1
+        if experiment.only_restores:
+            self._lifecycle.captures = False
+        else:
+            if choice.source is not Source.NEWEST and history.step:
+                self._keep_previous()
+            history.has_trained = True
+            history.trained |= set() if choice.finished else {choice.number}
+            self._write(experiment.record)
+        self._generation.report_waiting(None)
+
+    def objection(self, *, regroup: bool) -> str:
+        """A new process would have to pass the earlier trainers without the other ranks."""
+        is_later = self._history.count > 1 or self._experiment.record.first_step
+        return "its program has several trainers" if is_later else ""
+
+    def before_finish(self) -> None:
+        """Raises StateError if a complete run would stand in for another experiment."""
+        if self._experiment.doubt and self._run.step == self._first_step:
+            raise StateError(self._experiment.doubt)
+        self._finished = True
+
+    def close(self) -> None:
+        """Leave what the next trainer needs."""
+        experiment, history, step = self._experiment, self._history, self._run.step
+        if self._first_step < 0 or experiment.call is None:
+            return
+        if self._run.finished:
+            experiment.end()
+        if experiment.record.ended or self._generation.environment.context is not None:
+            history.used.add(experiment.record.number)
+        if experiment.only_restores:
+            return
+        record = experiment.record
+        if self._finished and self._generation.environment.context is not None:
+            record = replace(record, ended=True)  # a pause is its end, if the program goes on
+        history.step, history.records = step, [*experiment.earlier, record]
+        captured = self._generation.backend.statistics().captured_step
+        if isinstance(self._generation.backend, SnapshotBackend) and captured >= 0:
+            history.snapshot = VersionId(self._generation.backend.epoch, captured)
+        self._write(experiment.record)
+
+    def _planned_snapshot(self) -> VersionId | None:
+        context = self._generation.environment.context
+        if context is None or (plan := context.formation.restore).level != RestoreLevel.MEMORY:
+            return None
+        held = all(place.node in plan.sources for place in context.formation.places)
+        return plan.version if held else None
+
+    def _write(self, newest: Record) -> None:
+        experiment, environment = self._experiment, self._generation.environment
+        if environment.rank == 0 and environment.config.checkpoint.enabled:
+            write_trainers(self._claimed_directory(), [*experiment.earlier, newest])
+
+    def _claimed_directory(self) -> Path:
+        """A path that fails once the directory is another job's."""
+        folder, context = self._experiment.directory, self._generation.environment.context
+        claim = context and claim_of(folder, context.formation.launch)
+        return claim.path if claim else Path(folder)
+
+    def _keep_previous(self) -> None:
+        """This trainer's snapshots will replace the previous one's, so that needs a checkpoint."""
+        experiment, environment = self._experiment, self._generation.environment
+        wanted, self._history.snapshot = self._history.snapshot, None
+        if not environment.config.checkpoint.enabled:
+            wanted = None
+        if wanted is not None:  # the coordinator orders checkpoints only once the job has started
+            self._page[Word.FIRST_STEP_NS] = self._page[Word.FIRST_STEP_NS] or time.monotonic_ns()
+            self._page[Word.KEEP_EPOCH], self._page[Word.KEEP_STEP] = wanted.epoch, wanted.step
+        self._generation.report_waiting(self._run.step)
+        barrier = self._generation.barrier(nullcontext)
+        with self._lifecycle.in_phase(Phase.UNTRACKED), allow_idle():
+            if environment.rank == 0:
+                if wanted is not None:
+                    self._await_checkpoint(wanted.step, barrier)
+                experiment.earlier = [*experiment.earlier[:-1], self._ended(experiment.earlier[-1])]
+            barrier.wait(Point.LOADED)
+
+    def _await_checkpoint(self, step: int, barrier: RestoreBarrier) -> None:
+        """For as long as its files grow.  A stop saves the same snapshot."""
+        folder, pause_s = Path(self._experiment.directory), _POLL_S_MIN
+        timeout_s = self._generation.environment.config.checkpoint.stall_timeout_s
+        changed_s, stamp = time.monotonic(), 0
+        while time.monotonic() < changed_s + timeout_s and not self._generation.pause_requested:
+            with suppress(OSError, FtrainError):
+                manifests = any(folder.glob(f"*/{step}.json"))  # some may be of another history
+                if manifests and any(one.step == step for one in DurableStore(folder).versions()):
+                    return
+                files = islice(folder.glob(f"*/{step}/*.*"), _FILES_WATCHED)
+                if (now := sum(one.stat().st_mtime_ns for one in files)) != stamp:
+                    changed_s, stamp = time.monotonic(), now
+            barrier.report_progress()
+            time.sleep(pause_s)  # a shared file system has no event to wait for
+            pause_s = min(1.2 * pause_s, _POLL_S_MAX)
+
+    def _ended(self, previous: Record) -> Record:
+        """Pin its newest checkpoint."""
+        identity = replace(previous.identity, weights=thinned(previous.identity.weights))
+        previous = replace(previous, identity=identity, last_step=self._history.step)
+        store, key = DurableStore(self._claimed_directory()), previous.checkpoint
+        with suppress(FtrainError):
+            key = next((one.key for one in store.versions() if previous.covers(one.step)), key)
+            if key is not None:
+                store.pin(key)
+        lacking = previous.last_step - (key[1] if key else previous.first_step)
+        is_saved = not lacking or (key is not None and not previous.covers(key[1]))
+        if not (is_saved or self._generation.pause_requested):
+            self._lifecycle.warn(
+                f"the last {lacking} steps of {previous.name} are in no checkpoint, so it trains "
+                "them again if the program runs it again"
+            )
+        return replace(previous, checkpoint=key, ended=previous.ended and is_saved)
+
+
+@observer(Order.PROGRESS + 3)
+def _observe(lifecycle: StepControl) -> StepObserver | None:
+    owner = lifecycle.run.training.owner
+    return ExperimentObserver(lifecycle, owner) if isinstance(owner, Experiment) else None

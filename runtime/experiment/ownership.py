@@ -1,0 +1,437 @@
+"""Gives a Session or trainer its own saved state or none, before anything is restored.
+
+A program's trainers share one run, whose step numbers count on from one trainer to the next.  Each
+snapshot is the newest trainer's, and has the records of all.  The earlier ones' states are in
+pinned checkpoints.  Rank 0 chooses for all ranks, and each rank checks what it is about to restore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import replace as changed
+from enum import StrEnum, auto
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from ftrain.checkpoint.formats.manifest import stated_version
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.lazy_files import LazyFiles
+from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.errors import CorruptionError, PeerLostError, RestoreError, StateError
+from ftrain.runtime.experiment import records
+from ftrain.runtime.experiment.changes import changes_of, identify, place_of
+from ftrain.runtime.experiment.program import PROGRAM, History, TrainerCall
+from ftrain.runtime.experiment.records import Identity, Record
+from ftrain.runtime.experiment.rules import (
+    Changes,
+    Match,
+    Situation,
+    Verdict,
+    best_match,
+    is_extended,
+    judge,
+    stands_in,
+)
+from ftrain.runtime.features.catalog import FINGERPRINTS
+from ftrain.runtime.features.switches import is_on
+from ftrain.runtime.generation import note
+from ftrain.runtime.integrations.pauses import is_later_launch, launch_of
+from ftrain.runtime.pipeline.stage import STAGE
+from ftrain.runtime.restore.barrier import RestoreBarrier
+from ftrain.runtime.restore.from_files import FileRestoration
+from ftrain.runtime.restore.progress import RestoreProgress
+from ftrain.runtime.restore.restorer import file_readers, restore
+from ftrain.runtime.state.owner import Owner, ReadSaved
+from ftrain.runtime.state.run_state import RunState
+
+_REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
+
+
+class Source(StrEnum):
+    """Where a trainer's state comes from."""
+
+    NEWEST = auto()  # the run's newest snapshot or checkpoint
+    CHECKPOINT = auto()  # its own, from before another trainer began
+    NONE = auto()
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """What rank 0 tells the others."""
+
+    source: Source = Source.NEWEST
+    number: int = 1
+    path: str = ""  # of the checkpoint's manifest
+    finished: bool = False  # it trains no more
+    refusal: str = ""
+
+
+class Experiment(Owner):
+    """Of one Session.  ``call``: the trainer that has created it; None if the script has."""
+
+    def __init__(
+        self, run: RunState, environment: RankEnvironment, directory: str, call: TrainerCall | None
+    ) -> None:
+        self.environment, self.directory, self.call = environment, directory, call
+        self.history = history = PROGRAM.history(directory) if call else History()
+        self.choice: Choice | None = None
+        self.earlier: list[Record] = []  # on rank 0
+        self.doubt = ""  # why the restored state can't be the result, if no step follows
+        self.is_trainer = call is not None
+        self.reads_plan = not (history.has_trained and environment.context is not None)
+        self._run, self._is_open, self._first_step = run, False, 0
+        self._now, self._weights = identify(run, call or TrainerCall(), history.count, environment)
+        attach = environment.context is not None and environment.config.launch.attach
+        self.record = Record(identity=self._now, launch=launch_of(environment), attach=attach)
+        self._saved: list[Record] = [] if self.reads_plan else history.records
+        self._own: Record | None = None  # as it was saved
+        self._own_last_step = 0
+        self._notes: list[str] = []
+        self._encoded: tuple[Record, bytes] | None = None
+
+    @property
+    def only_restores(self) -> bool:
+        """Whether it has finished before another trainer began, so that it leaves the run alone."""
+        return self.is_finished and bool(self.choice and self.choice.path)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether it had finished before this process, and its limits have not been raised."""
+        return bool(self.choice and self.choice.finished)
+
+    @property
+    def last_step(self) -> int:
+        """The run's step at which this trainer has trained last."""
+        return self._own_last_step if self.only_restores else self._run.step
+
+    def end(self) -> None:
+        """The trainer has finished.  If a lower limit has left it no step, it may yet go on."""
+        if self._run.step > self._first_step:
+            self.record = replace(self.record, ended=True)
+
+    def state(self) -> bytes:
+        """See :meth:`Owner.state`."""
+        if (
+            self._run.finished and self._run.step > self._first_step
+        ):  # a callback may still raise the limit
+            return records.encode([*self.earlier, replace(self.record, ended=True)])
+        if self._encoded is None or self._encoded[0] is not self.record:
+            self._encoded = self.record, records.encode([*self.earlier, self.record])
+        return self._encoded[1]
+
+    # ---- the restore
+
+    def admits(self, small: Mapping[str, Any], barrier: RestoreBarrier, read: ReadSaved) -> bool:
+        """See :meth:`Owner.admits`."""
+        saved = records.decode(small["experiment"]) if "experiment" in small else []
+        if self._is_open:  # a rollback in place
+            if saved and self.history.has_trained and saved[-1].number != self.record.number:
+                raise StateError(f"step {small['step']} is of {saved[-1].name}: launch again")
+            self.doubt = ""
+            return True
+        if self.choice is None or self.choice.source is not Source.CHECKPOINT:
+            if self.reads_plan:
+                known = self.history.records if self.history.step == small["step"] else []
+                self._saved = known or saved or [Record(identity=self._now)]
+                self.history.step = small["step"]
+            if self._choose(barrier, read) is not Source.NEWEST:
+                return False
+        self._own, self.doubt = saved[-1] if saved else None, ""
+        self._own_last_step = small["step"]
+        if self._own is not None:
+            self._check(self._own, small["step"] - self._own.offset, read)
+        return True
+
+    def restore_own(self, progress: RestoreProgress) -> dict[str, Any] | None:
+        """See :meth:`Owner.restore_own`."""
+        if self._is_open:
+            return None
+        if not self._saved:
+            self.history.used.clear()  # the directory may have been emptied
+            self.choice, self.history.step = Choice(Source.NONE), 0
+        elif self.choice is None and not self.reads_plan:
+            self._choose(progress.barrier, None)
+        if self.choice is None:
+            raise PeerLostError("rank 0 has ended before it chose the state to restore")
+        if not self.choice.path:
+            return None
+        training, path = self._run.training, Path(self.choice.path)
+        readers = file_readers(self.environment.local_world_size)
+        try:
+            with closing(LazyFiles(stated_version(path))) as files:
+                found = FileRestoration(files, training.rank, readers=readers, progress=progress)
+                return restore(training, found, training.rank, training.topology())
+        except (CorruptionError, RestoreError) as error:  # the planned state is not to blame
+            raise StateError(
+                f"the checkpoint of trainer {self.choice.number} can't be restored ({error}): "
+                f"delete {path} to have that trainer start over"
+            ) from None
+
+    def opened(self) -> None:
+        """See :meth:`Owner.opened`."""
+        if self._is_open:
+            return
+        run, history, own = self._run, self.history, self._own
+        choice = self.choice = self.choice or Choice(Source.NONE)
+        self._is_open = self.reads_plan = True
+        if own is not None:
+            self.record = self._continued(own)
+        if choice.source is Source.NEWEST:
+            self.earlier, offset = self._saved[:-1], self.record.offset
+        else:
+            self.earlier = self._saved
+            offset = history.step - (run.step - self.record.offset)
+            run.follow_trainer(history.step)
+            self.record = replace(
+                self.record, number=choice.number, offset=offset, first_step=history.step
+            )
+        if self.environment.rank:
+            self.earlier = []
+        run.step_offset, self._first_step = offset, run.step
+        if run.total_steps is not None:
+            run.total_steps += offset
+        if choice.finished:
+            run.total_steps = min(run.step, run.total_steps or run.step)
+        for text in self._notes:
+            note(text)
+
+    def _continued(self, own: Record) -> Record:
+        """The weights stay those that training began with."""
+        accepted = own.accepted
+        if self._weights and own.identity.weights != self._now.weights:
+            accepted = tuple(dict.fromkeys((self._weights.digest, *accepted)))[:_REPEATS_MAX]
+        data = self._now.data or own.identity.data
+        return replace(
+            own,
+            identity=replace(self._now, weights=own.identity.weights, data=data),
+            launch=self.record.launch,
+            attach=self.record.attach,
+            accepted=accepted,
+            ended=self.is_finished,
+        )
+
+    # ---- rank 0's choice
+
+    def _choose(self, barrier: RestoreBarrier, read: ReadSaved | None) -> Source | None:
+        """None: rank 0 has failed."""
+        self._notes = []
+        if self.call is None:
+            self.choice = Choice()
+            return Source.NEWEST
+        can_switch = barrier.connects(self.environment.world_size)
+        shared = barrier.share(
+            lambda: msgspec.json.encode(self._decide(read, can_switch=can_switch)),
+            first=self.environment.rank == 0,
+        )
+        self.choice = msgspec.json.decode(shared, type=Choice) if shared else None
+        if self.choice and self.choice.refusal:
+            raise StateError(self.choice.refusal)
+        return self.choice.source if self.choice else None
+
+    def _decide(self, read: ReadSaved | None, *, can_switch: bool) -> Choice:
+        assert self.call is not None
+        newest, now = self._saved[-1], self._now
+        match = _best(
+            self._saved,
+            now,
+            self.history,
+            self.environment,
+            lambda one, situation: self._changes(one, situation, read if one is newest else None),
+        )
+        if match is not None and match.verdict is Verdict.REFUSED:
+            return Choice(refusal=self._refusal(match.changes, complete=match.record.ended))
+        number = max(one.number for one in self._saved) + 1
+        choice, why = Choice(Source.NONE, number), "it has no state in this run yet"
+        if match is not None and match.verdict is Verdict.OWN:
+            own, path = match.record, _checkpoint_of(match.record, self.directory)
+            finished = own.ended and (match.situation.restart or not is_extended(own.identity, now))
+            finished &= not self.environment.config.fleet.coordinator  # the groups decide
+            has_loaded = self.call.expects_state is False and self.call.from_checkpoint
+            if own is newest and self.reads_plan and not has_loaded:
+                return Choice(Source.NEWEST, own.number, finished=finished)
+            if path and not has_loaded:
+                choice = Choice(Source.CHECKPOINT, own.number, path, finished)
+            else:
+                choice, why = Choice(Source.NONE, own.number), "it has no checkpoint"
+        elif match is not None and not match.changes.loop:
+            why = f"it differs from the saved {match.record.name}: {match.changes}"
+        if obstacle := self._obstacle(choice, can_switch=can_switch):
+            return Choice(refusal=f"{self._name(choice)} can't start: {why}, and {obstacle}")
+        self._notes.append(self._beginning(choice, why, match))
+        return choice
+
+    def _obstacle(self, choice: Choice, *, can_switch: bool) -> str:
+        assert self.call is not None
+        if self.environment.config.fleet.coordinator or not can_switch:
+            return f"this job can't change to another trainer: {self._new_run()}"
+        if choice.source is Source.CHECKPOINT:
+            return ""
+        if self.call.expects_state and self.call.skips_checkpoint:
+            return f"its own checkpoint was left out in favour of the run's: {self._new_run()}"
+        place = self._now.position, self._now.loop, self.record.launch
+        same = [r for r in self._saved if (r.identity.position, r.identity.loop, r.launch) == place]
+        if self.environment.context is not None and len(same) >= _REPEATS_MAX:
+            return (
+                f"that has happened in {len(same)} restarts in a row: give it the same output "
+                "folder and data in each start, or launch again"
+            )
+        return ""
+
+    def _name(self, choice: Choice) -> str:
+        return replace(self.record, number=choice.number).name
+
+    def _beginning(self, choice: Choice, why: str, match: Match | None) -> str:
+        name, step = self._name(choice), self.history.step
+        if choice.finished:
+            return f"{name} has finished before, and gets its final state from {choice.path}"
+        if choice.path:
+            return f"{name} continues from {choice.path}, as step {step} of the run"
+        text = f"{name} starts from its beginning, as step {step} of the run"
+        if match is None or (match.verdict is Verdict.OTHER and match.changes.loop):
+            return text
+        return f"{text}, because {why}. The saved state is kept"
+
+    # ---- each rank's check
+
+    def _changes(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Changes:
+        changes, weights = changes_of(saved.identity, self._now), self._weights
+        if weights is None:
+            return changes
+        frozen, trainable = weights.compare(saved.identity.weights, None)
+        decides = frozen or stands_in(Changes(trainable=trainable), situation)
+        if decides and read is not None and not changes.output:
+            frozen, trainable = weights.compare(saved.identity.weights, read)
+        if weights.digest in saved.accepted:  # the run has trained on under this very set-up
+            return changes
+        return changed(changes, frozen=frozen, trainable=trainable)
+
+    def _check(self, saved: Record, own_step: int, read: ReadSaved) -> None:
+        assert self.choice is not None
+        situation = _situation(saved, self.history, self.environment)
+        changes, total = self._changes(saved, situation, read), self._run.total_steps
+        if changes.model:
+            return  # the restore says which parameter differs
+        if stands_in(changes, situation):
+            self.doubt = self._refusal(changes, complete=True)
+        complete = self.choice.finished or (total is not None and total <= own_step)
+        if self.doubt and complete:
+            raise StateError(self.doubt)
+        if changes.frozen.loaded:
+            raise StateError(self._refusal(changes, complete=False))
+        if self.environment.rank == 0 or STAGE in self._run.training.objects:
+            self._notes += self._warnings(changes, situation, complete=complete)
+
+    def check_late(self, change: str) -> None:
+        """Raise StateError if a complete trainer's loader, which it creates only after the restore,
+        shows this ``change`` of its dataset."""
+        own, world_size = self._own, self.environment.world_size
+        if change and own and own.identity.world_size == world_size and is_on(FINGERPRINTS):
+            raise StateError(self._refusal(Changes(data=f"the dataset {change}"), complete=True))
+
+    def _warnings(self, changes: Changes, situation: Situation, *, complete: bool) -> list[str]:
+        found = []
+        if changes.frozen:
+            found.append(
+                f"the saved run's frozen weights replace other ones that the script has set up: "
+                f"{changes.frozen}. That is right if it leaves them random on a resume. To train "
+                f"with its own, {self._new_run()}"
+            )
+        # The restore reports other settings and other samples itself.
+        of_weights = stands_in(Changes(trainable=changes.trainable), situation)
+        of_weights |= complete and changes.trainable.meant
+        rest = Changes(
+            loop=changes.loop,
+            output=changes.output,
+            seed=changes.seed,
+            batch=changes.batch if complete else "",
+            data=changes.data if changes.data.startswith("the dataset's") else "",
+            trainable=changes.trainable if of_weights else Changes().trainable,
+        )
+        if rest.texts() and not situation.restart:
+            found.append(
+                f"this launch keeps the saved weights, optimizer state, random state and data "
+                f"position, although it differs from the saved run: {rest}. To start from the "
+                f"beginning, {self._new_run()}"
+            )
+        return found
+
+    def _refusal(self, changes: Changes, *, complete: bool) -> str:
+        harm = "The saved weights would replace the script's"
+        if complete:
+            harm = "The saved run is complete, so its result would pass for this one's"
+        return (
+            f"the run in {self.environment.run_dir} has trained something else: {changes}. {harm}. "
+            f"To start a new run, {self._new_run()}. To continue this one, set up the same weights "
+            f"and data as before, or launch with launch.disabled_features=[{FINGERPRINTS.key}]"
+        )
+
+    def _new_run(self) -> str:
+        config = self.environment.config.checkpoint
+        apart = config.dir and not Path(config.dir).is_relative_to(self.environment.run_dir)
+        if self.environment.context is None:
+            return f"give another {'checkpoint.dir' if apart else 'launch.run_dir'} in config="
+        places = ["--run-dir", *["checkpoint.dir"] * bool(apart)]
+        return f"give another {' and '.join(places + ['checkpoint.remote'] * bool(config.remote))}"
+
+
+def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) -> bool:
+    """Before the trainer is set up: False if it surely has no state in the run.
+
+    The differences that show later can only turn True into False.
+    """
+    history, context = PROGRAM.history(folder), environment.context
+    if is_outdated := context is not None and history.has_trained:
+        step = history.step
+    elif context is not None and context.smp_socket:
+        step = version.step if (version := context.formation.restore.version) else -1
+    else:
+        step = next((one.step for one in DurableStore(folder).versions()), -1)
+    saved = [one for one in records.read_trainers(folder) if one.first_step < step]
+    if not saved:
+        return step >= 0 and not is_outdated
+    if saved[-1].last_step > step:  # the run was rolled back
+        saved[-1] = replace(saved[-1], ended=False)
+    now = Identity(**place_of(call, history.count, environment))
+    match = _best(saved, now, history, environment, lambda one, _: changes_of(one.identity, now))
+    if match is None or match.verdict is Verdict.OTHER:
+        return False
+    is_planned = match.record is saved[-1] and not is_outdated
+    return is_planned or bool(_checkpoint_of(match.record, folder))
+
+
+def _situation(saved: Record, history: History, environment: RankEnvironment) -> Situation:
+    return Situation(
+        restart=not is_later_launch(environment, saved.launch),
+        seeded=environment.context is not None,
+        retrained=bool(history.trained - {saved.number}),
+    )
+
+
+def _best(
+    saved: list[Record],
+    now: Identity,
+    history: History,
+    environment: RankEnvironment,
+    compare: Callable[[Record, Situation], Changes],
+) -> Match | None:
+    matches = []
+    for record in {one.number: one for one in saved}.values():
+        situation = _situation(record, history, environment)
+        if record.number in history.used and environment.context is not None:
+            continue
+        changes = compare(record, situation)
+        verdict = judge(record, now, changes, situation)
+        # Under plain python, as in a notebook, the same call may be made again to continue.
+        again = not changes.texts() or is_extended(record.identity, now)
+        if record.number not in history.used or again:
+            matches.append(Match(record, changes, situation, verdict))
+    return best_match(matches, now)
+
+
+def _checkpoint_of(record: Record, directory: str) -> str:
+    """The manifest of a trainer that another one has followed; empty if there is none."""
+    found = DurableStore(directory).versions() if record.checkpoint else ()
+    return next((str(one.path) for one in found if one.key == record.checkpoint), "")

@@ -1,0 +1,120 @@
+"""A trainer's place in the program: the loops around its call, and its output folder."""
+
+from __future__ import annotations
+
+import dis
+import os
+import re
+import sys
+import tempfile
+import traceback
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
+from operator import attrgetter
+from types import FrameType
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from ftrain.runtime.experiment.records import Identity
+from ftrain.runtime.state.loop_variables import local_variables
+from ftrain.runtime.values.objects import is_scripts
+
+_OUTPUTS = (
+    *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),
+    *("config.dump_folder", "output_dir"),
+)
+# Dates and times, Unix times, random identifiers, and the version numbers in front of a date.
+_GENERATED = re.compile(
+    r"(v\d+[-_])?(?<!\d)20\d\d([-_.]?[01]\d[-_.]?[0-3]\d)([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
+    r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<!\d)1\d{9}(\.\d+|\d{3,9})?(?!\d)"
+    r"|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}"
+)
+_TARGET_OPCODES = ("UNPACK_SEQUENCE", "UNPACK_EX", "EXTENDED_ARG", "NOT_TAKEN", "STORE_")
+_ITEMS_MAX, _DEPTH_MAX, _CHARACTERS_MAX = 32, 3, 60
+
+
+def loop_variables() -> dict[str, str]:
+    """The plain values of the ``for`` loops that the script is in, outermost first."""
+    found: dict[str, str] = {}
+    for frame, _ in reversed(list(traceback.walk_stack(sys._getframe()))):
+        if not is_scripts(str(frame.f_globals.get("__name__"))) or _is_launcher(frame):
+            continue
+        variables = local_variables(frame)
+        values = {name: variables.get(name, frame.f_globals.get(name)) for name in _targets(frame)}
+        for name, value in variables.items():  # Optuna's loop is not the script's
+            if type(value).__module__.startswith("optuna.") and type(value).__name__ == "Trial":
+                values[name] = value.params
+        for name, value in values.items():
+            if text := without_generated(_text(value, 0)):
+                digest = xxhash.xxh3_64_hexdigest(ascii(text).encode())[:6]
+                long = len(text) > _CHARACTERS_MAX
+                found[name] = f"{text[:_CHARACTERS_MAX]}…{digest}" if long else text
+    return found
+
+
+def _is_launcher(frame: FrameType) -> bool:
+    """The fork server's main module is on a rank's stack too."""
+    return str(frame.f_globals.get("__package__")).startswith("ftrain.launch")
+
+
+def _targets(frame: FrameType) -> Iterator[str]:
+    """The names that the loops around the frame's current instruction assign."""
+    instructions = list(dis.get_instructions(frame.f_code))
+    for index, loop in enumerate(instructions):
+        if loop.opname != "FOR_ITER" or not loop.offset < frame.f_lasti < loop.argval:
+            continue
+        for one in instructions[index + 1 :]:
+            if not one.opname.startswith(_TARGET_OPCODES):
+                break
+            if one.opname.startswith("STORE_"):
+                names = one.argval if isinstance(one.argval, tuple) else (one.argval,)
+                yield from names[: one.opname.count("STORE_")]
+                if "LOAD" in one.opname:  # fused with the first instruction of the loop's body
+                    break
+
+
+def _text(value: Any, depth: int) -> str:
+    """Empty for a value that may be large, or differ between processes."""
+    if isinstance(value, str | int | float | np.number | os.PathLike):
+        return ascii(value) if isinstance(value, str) and not value.isprintable() else str(value)
+    if depth >= _DEPTH_MAX:
+        return ""
+    if isinstance(value, Mapping):
+        pairs = ((key, _text(one, depth + 1)) for key, one in islice(value.items(), _ITEMS_MAX))
+        inner = ", ".join(f"{key}: {text}" for key, text in pairs if text and type(key) is str)
+        return inner and f"{{{inner}}}"
+    if isinstance(value, list | tuple) and len(value) <= _ITEMS_MAX:
+        inner = ", ".join(filter(None, (_text(one, depth + 1) for one in value)))
+        return inner and f"({inner})"
+    return ""
+
+
+def without_generated(text: str) -> str:
+    """With ``*`` for what a program makes anew in each start, such as a time stamp."""
+    temporary = re.escape(tempfile.gettempdir())
+    return _GENERATED.sub("*", re.sub(rf"({temporary}/tmp)\w{{8}}\b", r"\1*", text))
+
+
+def output_of(trainer: object) -> str:
+    """The absolute path of its output folder, or a URL; empty if none is known."""
+    for path in _OUTPUTS:
+        with suppress(AttributeError):
+            if isinstance(folder := attrgetter(path)(trainer), str | os.PathLike):
+                folder = os.fsdecode(folder)
+                folder = folder if "://" in folder else os.path.abspath(folder)
+                return folder.encode(errors="replace").decode()
+    return ""
+
+
+def is_same_output(saved: Identity, now: Identity) -> bool:
+    """Also if the folder was moved, or copied together with the run directory."""
+    pairs = [(saved.output, now.output), (saved.output_from_run, now.output_from_run)]
+    if not (saved.output and now.output) or any(
+        without_generated(old) == without_generated(new) for old, new in pairs
+    ):
+        return True
+    moved = "://" not in saved.output and not os.path.exists(os.path.dirname(saved.output))
+    return moved and os.path.basename(saved.output) == os.path.basename(now.output)

@@ -1,0 +1,76 @@
+"""The trainers that this process has run so far, and the one that it is about to run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.telemetry import Word
+from ftrain.runtime.experiment.records import Record
+from ftrain.runtime.generation import Generation
+
+# The watchdog must take the next trainer for a process that is starting, and may compile.
+_OF_ONE_TRAINER = (
+    *(Word.GIL_BEAT, Word.STEPS_DONE, Word.STEP_MEDIAN_NS, Word.TRAINER_PAUSED),
+    *(Word.COLLECTIVES_RECORDED, Word.COLLECTIVES_COMPLETED, Word.GROUPS_RECORDED),
+)
+
+
+@dataclass(slots=True)
+class TrainerCall:
+    """One call of a training method or function.  Its adapter adds what it knows."""
+
+    name: str = ""
+    loop: dict[str, str] = field(default_factory=dict)
+    output: str = ""
+    limits: list[float | None] | None = None  # as the user has given them; None: total_steps
+    seed: str = ""
+    batch: str = ""
+    datasets: list[Any] | None = None  # None: those of the Session's data
+    expects_state: bool | None = None  # what the adapter was told before it set the trainer up
+    skips_checkpoint: bool = True  # if so, it has left out one of the framework's
+    from_checkpoint: bool = False  # the weights are those of such a checkpoint
+
+
+@dataclass(slots=True)
+class History:
+    """Of one checkpoint directory."""
+
+    records: list[Record] = field(default_factory=list)  # only rank 0 has all
+    used: set[int] = field(default_factory=set)  # the numbers of this process's trainers
+    count: int = 0  # of this process's trainers
+    has_trained: bool = False  # so that the restore plan is outdated
+    trained: set[int] = field(default_factory=set)  # the numbers of those that had steps left
+    step: int = 0  # the run's newest
+    snapshot: VersionId | None = None  # the newest, if all nodes hold it and can write it
+
+
+class Program:
+    """The state that outlives a trainer's Session."""
+
+    def __init__(self) -> None:
+        self.call: TrainerCall | None = None  # while its Session is being created
+        self.trainers_only = True  # the script has created no Session itself
+        self.generation: Generation | None = None  # of the newest trainer
+        self._histories: dict[str, History] = {}
+
+    def history(self, directory: str) -> History:
+        """Under plain python, each trainer may have a directory of its own."""
+        return self._histories.setdefault(directory, History())
+
+    def begin(self, *, is_trainer: bool) -> None:
+        """A Session follows: end the previous one's heartbeat and its snapshots' connection."""
+        self.trainers_only &= is_trainer
+        generation, self.generation = self.generation, None
+        if generation is not None:
+            generation.report_waiting(generation.page[Word.STEP])  # a stop needs no further step
+            generation.close(_OF_ONE_TRAINER)
+
+    def forget(self) -> None:
+        """The script is about to run again in this process, as if for the first time."""
+        self.generation, self.trainers_only = None, True
+        self._histories.clear()
+
+
+PROGRAM = Program()

@@ -1,0 +1,105 @@
+"""What a run records of each of its trainers.  Importing this loads no torch.
+
+The records are part of every snapshot, and those decide what is restored.  ``trainers.json`` in the
+checkpoint directory is a copy without the weights' fingerprints, for reports.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from ftrain.comms.atomic_file import write_atomically
+
+FILE = "trainers.json"
+
+
+class Identity(msgspec.Struct, frozen=True, kw_only=True):
+    """What a Session or a trainer is about to train.  An empty field is not known."""
+
+    trainer: str = ""  # its class or function; empty for the script's own Session
+    loop: dict[str, str] = {}  # the variables of the loops around its call
+    position: int = 0  # how many trainers the process had before
+    output: str = ""  # absolute
+    output_from_run: str = ""  # relative to the run directory, in case both are moved
+    limits: list[float | None] = []  # the settings that end training
+    settings: dict[str, str] = {}  # of the optimizer
+    seed: str = ""
+    batch: str = ""
+    data: dict[str, Any] = {}
+    topology: str = ""
+    world_size: int = 0
+    weights: bytes = b""  # before any restore
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """A trainer's steps ``first_step`` to ``last_step`` of the run.
+
+    One that continues after another trainer has a further record with the same number.
+    """
+
+    identity: Identity
+    number: int = 1
+    launch: str = ""  # in which it has trained last
+    attach: bool = False  # that launch had --attach
+    offset: int = 0  # the run's step minus the trainer's own
+    first_step: int = 0
+    last_step: int = -1  # -1: no other trainer has followed
+    ended: bool = False
+    checkpoint: tuple[int, int] | None = None  # fence and step of its state, once another follows
+    accepted: tuple[str, ...] = ()  # digests of other initial weights that it has resumed over
+
+    @property
+    def name(self) -> str:
+        """For messages, such as "trainer 2 (Trainer, fold=1, output out1)"."""
+        one = self.identity
+        parts = [one.trainer or "Session", *(f"{key}={value}" for key, value in one.loop.items())]
+        if one.output:
+            parts.append(f"output {os.path.basename(one.output)}")
+        text = f"trainer {self.number} ({', '.join(parts)})"
+        return "".join(character if character.isprintable() else "?" for character in text)
+
+    def covers(self, step: int) -> bool:
+        """Whether the run's checkpoint of ``step`` holds its state."""
+        return self.first_step < step and (self.last_step < 0 or step <= self.last_step)
+
+    def at(self, step: int) -> str:
+        """What the run's ``step`` is to this trainer."""
+        return f"step {step - self.offset} of {self.name}"
+
+
+def encode(records: Sequence[Record]) -> bytes:
+    """For a snapshot."""
+    return msgspec.msgpack.encode(records)
+
+
+def decode(encoded: bytes) -> list[Record]:
+    """What :func:`encode` was given."""
+    return msgspec.msgpack.decode(encoded, type=list[Record])
+
+
+def write_trainers(directory: Path, records: Sequence[Record]) -> None:
+    """Replace the copy in a checkpoint directory.  A failed checkpoint reports a full disk."""
+    light = [replace(one, identity=replace(one.identity, weights=b"")) for one in records]
+    with suppress(OSError):
+        write_atomically(directory / FILE, msgspec.json.encode(light))
+
+
+def read_trainers(directory: str | os.PathLike[str]) -> list[Record]:
+    """The copy in a checkpoint directory, oldest first; empty if there is none."""
+    try:
+        return msgspec.json.decode(Path(directory, FILE).read_bytes(), type=list[Record])
+    except (OSError, msgspec.DecodeError):
+        return []
+
+
+def several_trainers(directory: str | os.PathLike[str]) -> list[Record]:
+    """As :func:`read_trainers`, but empty for a run with one trainer, which needs no label."""
+    found = read_trainers(directory)
+    return found if len(found) > 1 else []

@@ -1,0 +1,36 @@
+"""What a restore asks before it gives saved state to the registered objects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ftrain.checkpoint.tensors import StateTensor
+from ftrain.runtime.restore.barrier import RestoreBarrier
+from ftrain.runtime.restore.progress import RestoreProgress
+
+ReadSaved = Callable[[StateTensor], bool]  # fills it from the saved state; False if it can't
+
+NOT_ADMITTED = "not admitted"  # the only key of the small state of a restore that was declined
+
+
+class Owner:
+    """Takes any saved state.  A Session's knows its own; see experiment/ownership.py."""
+
+    reads_plan = True  # False: this process has replaced the snapshot that its restore plan names
+    is_trainer = False
+
+    def admits(self, small: Mapping[str, Any], barrier: RestoreBarrier, read: ReadSaved) -> bool:
+        """Whether to restore this state; the same on all ranks.  Raises StateError to refuse it."""
+        return True
+
+    def restore_own(self, progress: RestoreProgress) -> dict[str, Any] | None:
+        """The run's newest state was not restored: restore another one, or return None."""
+        return None
+
+    def opened(self) -> None:
+        """The state is loaded, if there is any."""
+
+    def state(self) -> bytes:
+        """What a snapshot records of its owner."""
+        return b""

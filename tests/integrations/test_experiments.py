@@ -1,0 +1,228 @@
+"""Each trainer gets its own saved state or none: after an edit, and in a loop of folds."""
+
+import json
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack
+
+import pytest
+from framework_runs import FRAMEWORKS, HERE, libraries_for, start_python
+from launch_checks import ANY_CHECKS
+from launching import FTRAIN, Launch, launched
+from s3_server import free_port
+
+from ftrain.launch.reporting.status import read_status
+
+KEPT = "this launch keeps the saved weights, optimizer state, random state and data position"
+
+
+@pytest.mark.slow
+def test_one_change_between_two_launches(tmp_path, warm_imports):
+    shutil.copy(HERE / "changes_job.py", tmp_path / "train.py")
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with warm_imports(*FRAMEWORKS), start_python(tmp_path, **output) as job:
+        shown = job.communicate()[0]
+    assert job.returncode == 0, shown
+    outcomes = json.loads((tmp_path / "outcomes.json").read_text())
+    plain = {name: one["digest"] for name, one in outcomes["plain"].items()}
+    assert len(set(plain.values())) == len(plain) - 1  # only the output folder changes no weight
+    check_finished(outcomes["finished"], plain)
+    check_unfinished(outcomes["unfinished"], plain, outcomes["stopped"]["samples"])
+    assert outcomes["after all"]["steps"] == [9, 10, 11, 12]  # the remedy works after the warning
+    again = outcomes["back again"]  # the first experiment's result was kept beside the second's
+    assert (again["digest"], again["steps"]) == (plain["nothing"], [])
+
+
+def check_finished(runs, plain):
+    for name in ("base", "data", "rate", "seed", "output"):  # as from scratch
+        assert (runs[name]["digest"], runs[name]["steps"][0]) == (plain[name], 1), name
+        assert "starts from its beginning" in runs[name]["shown"]
+        assert "resumes" not in runs[name]["shown"]
+    for name in ("nothing", "random base", "base, unchecked", "batch", "smaller batch"):
+        assert (runs[name]["digest"], runs[name]["steps"]) == (plain["nothing"], []), name
+    assert "differs" not in runs["nothing"]["shown"]
+    assert "transformer.wte.weight" in runs["random base"]["shown"]
+    assert f"{KEPT}, although it differs from the saved run: the batch" in runs["batch"]["shown"]
+    assert (runs["epochs"]["digest"], runs["epochs"]["steps"][0]) == (plain["epochs"], 17)
+
+
+def check_unfinished(runs, plain, earlier_samples):
+    refused = runs.pop("base")
+    assert "the frozen weights model/base_model.model.transformer.wte.weight" in refused["refused"]
+    assert "launch.disabled_features=[fingerprints]" in refused["refused"]
+    assert not refused["steps"]
+    assert all(one["steps"][:1] == [9] for name, one in runs.items() if name != "batch")
+    for name in ("nothing", "random base", "base, unchecked", "rate", "output"):
+        assert runs[name]["digest"] == plain["nothing"], name
+    assert runs["epochs"]["digest"] == plain["epochs"]
+    named = {
+        "random base": "frozen weights replace other ones that the script has set up: model/",
+        "data": "the dataset has changed",
+        "rate": "with learning rate 0.01: set checkpoint.override_hyperparameters=true",
+        "seed": f"{KEPT}, although it differs from the saved run: the seed is 1, and was 0",
+        "output": f"{KEPT}, although it differs from the saved run: the output folder is",
+        "batch": "end at epoch 1.00 of 2, without the other samples: keep ranks × batch size × "
+        "accumulation at 4, or set max_steps=12",
+        "smaller batch": "will end at step 24, before the end of its schedule at step 32",
+    }
+    for name, text in named.items():
+        assert text in runs[name]["shown"], name
+    assert (runs["rate"]["rate"], runs["rate, overridden"]["rate"]) == (0.01, 0.001)
+    for name in ("nothing", "batch, accumulated", "batch, max_steps"):
+        assert Counter(earlier_samples + runs[name]["samples"]) == dict.fromkeys(range(32), 2)
+        assert not any(text in runs[name]["shown"] for text in ("warning", KEPT)), name
+
+
+def plain_folds(folder, *arguments):
+    folder.mkdir()
+    shutil.copy(HERE / "folds_job.py", folder / "train.py")
+    shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GROUP_RANK": "0"}
+    shared |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "TORCHELASTIC_RUN_ID": "plain"}
+    with ExitStack() as stack:
+        log, ranks = stack.enter_context((folder / "log").open("w")), []
+        for number in "01":
+            variables = shared | {"RANK": number, "LOCAL_RANK": number}
+            rank = start_python(folder, *arguments, variables=variables, stdout=log, stderr=log)
+            ranks.append(stack.enter_context(rank))
+            stack.callback(rank.kill)
+        assert [rank.wait(200) for rank in ranks] == [0, 0], (folder / "log").read_text()
+    return results(folder)
+
+
+def results(folder):
+    """Of each fold: the digest of its weights, and whether they were freed afterwards."""
+    return [json.loads((folder / f"fold{fold}.json").read_text()) for fold in range(3)]
+
+
+def ftrain(*arguments):
+    done = subprocess.run([*FTRAIN, *map(str, arguments)], capture_output=True, text=True)
+    assert not done.stderr
+    return done.stdout
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize(
+    ("framework", "skips", "layout"),
+    [
+        ("huggingface", "again", "--nproc-per-node=2"),
+        ("lightning", "skip", "--nproc-per-node=2"),
+        ("huggingface", "skip", "--local-nodes=2"),
+        ("lightning", "again", "--nproc-per-node=2"),
+    ],
+)
+def test_folds_end_as_without_ftrain(tmp_path, warm_imports, framework, skips, layout):
+    arguments = framework, skips, "kill:0:end", "kill:1:6", "stop:2:3"
+    source = (HERE / "folds_job.py").read_text()
+    with warm_imports(*libraries_for(framework)):
+        expected = plain_folds(tmp_path / "plain", framework, skips)
+        options = {"arguments": arguments, "checks": ["unchecked", "exact"]}
+        with launched(tmp_path, source, "--attach", layout, **options) as first:
+            assert first.wait(240) == 75
+        status = read_status(first.run_dir)
+        with Launch(tmp_path, "--attach", layout, arguments=arguments) as second:
+            assert second.wait(240) == 0
+    assert results(tmp_path) == expected
+    trained = Counter(one for one in (tmp_path / "steps").read_text().split() if "end" not in one)
+    assert len(trained) == 24
+    assert {step for step, count in trained.items() if count > 1} <= {"1:4", "1:5", "1:6"}
+    assert ("has finished before" in second.shown) == (skips == "again")
+    assert f"resumes at step {status.past.durable_step} from the checkpoint" in second.shown
+    assert "Check: exact" in second.shown
+    found = [(one.first_step, one.checkpoint_step, one.finished) for one in status.trainers]
+    assert found == [(0, 8, True), (8, 16, True), (16, -1, False)]
+    listed = ftrain("checkpoints", "list", first.run_dir)
+    for fold in range(3):
+        assert f"step 8 of trainer {fold + 1} (Trainer, fold={fold}, output " in listed
+    for command in ("status", "report"):
+        assert "finished, steps 8 to 16 of the run" in ftrain(command, first.run_dir)
+
+
+STAGES = """
+import os, signal, sys, time, torch, transformers
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.base, self.head = torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.Linear(4, 1)
+
+    def forward(self, x):
+        return {"loss": self.head(self.base(x)).square().mean()}
+
+class Stop(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        print("step", args.output_dir, state.global_step, flush=True)
+        if f"stop:{args.output_dir}:{state.global_step}" in sys.argv:
+            os.kill(os.getppid(), signal.SIGUSR1)
+            time.sleep(1)
+
+def train(model, out, steps):
+    arguments = transformers.TrainingArguments(
+        out, use_cpu=True, max_steps=steps, report_to="none", disable_tqdm=True,
+        save_strategy="no", lr_scheduler_type="constant", learning_rate=0.01,
+    )
+    rows = [{"x": x} for x in torch.arange(256.0).view(64, 4).sin() * len(out)]
+    transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[Stop()]).train()
+
+torch.manual_seed(0)
+model = Net()
+model.base.load_state_dict(torch.load(sys.argv[1], weights_only=True))
+train(model, "first", int(sys.argv[2]))
+train(model, "second", 6)
+print("WEIGHTS", model.head.weight.tolist())
+"""
+
+
+@pytest.fixture
+def stages(tmp_path, warm_imports):
+    import torch
+
+    for name in "ab":
+        torch.save(torch.nn.Linear(4, 4).state_dict(), tmp_path / name)
+    (tmp_path / "train.py").write_text(STAGES)
+
+    def launch(*arguments, code=0, attach=("--attach",)):
+        with Launch(tmp_path, *attach, arguments=arguments, checks=ANY_CHECKS) as found:
+            assert found.wait() == code
+        return found.shown
+
+    with warm_imports(*FRAMEWORKS):
+        yield launch
+
+
+def weights(shown):
+    return shown.partition("WEIGHTS")[2].splitlines()[0]
+
+
+@pytest.mark.end_to_end
+def test_a_launch_that_would_not_use_the_saved_state_says_so(stages):
+    stages("a", "6", "stop:first:3", code=75)
+    refused = stages("b", "6", code=2)
+    assert "has trained something else: the frozen weights model/base.weight" in refused
+    assert "step first" not in refused
+    unattached = stages("a", "6", attach=())
+    warning = unattached.index("The run had --attach: stop this launch, and add that to resume")
+    assert warning < unattached.index("step first 2")
+    assert "resumes at" not in refused + unattached
+
+
+@pytest.mark.end_to_end
+def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
+    def plain(*arguments):
+        return weights(subprocess.check_output([sys.executable, "train.py", *arguments], **run))
+
+    run = {"cwd": tmp_path, "text": True, "stderr": subprocess.DEVNULL}
+    stages("a", "6", "stop:second:3", code=75)
+    for manifest in (tmp_path / "run" / "checkpoints").glob("*/6.json"):
+        manifest.unlink()
+    lost = stages("a", "6")  # the first stage trains again, and the second one continues
+    assert "because it has no checkpoint" in lost
+    assert ("step first 1" in lost, "step second 1" in lost) == (True, False)
+    assert weights(lost) == plain("a", "6")
+    longer = stages("a", "8")  # now the second one's result is outdated
+    assert ("step first 6" in longer, "step second 1" in longer) == (False, True)
+    assert weights(longer) == plain("a", "8")
+    again = stages("a", "8")
+    assert ("step first" in again, "step second" in again) == (False, False)
+    assert weights(again) == weights(longer)
