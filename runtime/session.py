@@ -134,16 +134,12 @@ class Session:
         call, PROGRAM.call = PROGRAM.call, None
         _refuse_second_session(environment, is_trainer=call is not None)
         disable(environment.config.launch.disabled_features)
-        rank, world_size = environment.rank, environment.world_size
         saving, directory = environment.config.checkpoint, checkpoint_directory(environment)
         _check_total_updates(total_updates, replicas)
         passes = accumulation_of(environment, accumulate)
         models = _unwrapped_models(model, objects)
         use_devices_of(_named_tensors(models))
-        used = features_of(
-            models.values(), environment, has_data=data is not None, has_replicas=bool(replicas)
-        )
-        check(filter(is_on, used), note if rank == 0 else lambda _: None)
+        _check_features(models, environment, data, replicas)
         optimizers, scaler = _unwrapped(optimizer, scaler)
         _prepare_shards(models, replicas if environment.config.fleet.coordinator else None)
         stage = find_stage(models, environment, scaler)
@@ -153,8 +149,8 @@ class Session:
             models,
             optimizers,
             _others(models, others),
-            rank,
-            world_size,
+            environment.rank,
+            environment.world_size,
             override_hyperparameters=override_hyperparameters or saving.override_hyperparameters,
         )
         rank, world_size = training.data_place
@@ -163,15 +159,11 @@ class Session:
         wrapped = first(one.open_data(data, seed, rank, world_size) for one in adapters())
         position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)
-        self._run = RunState(
-            training, position, total_steps, None, saving.data_stage, total_updates
-        )
-        training.owner = Experiment(self._run, environment, directory, call)
+        run = RunState(training, position, total_steps, None, saving.data_stage, total_updates)
+        self._run, training.owner = run, Experiment(run, environment, directory, call)
         PROGRAM.begin(is_trainer=call is not None)
         batch = Batch.of(batch_policy, accumulate)
-        self._lifecycle = StepLifecycle(
-            environment, self._run, batch, replicas, scaler, installed()
-        )
+        self._lifecycle = StepLifecycle(environment, run, batch, replicas, scaler, installed())
         self._accumulate = accumulate
         self._batches = StepBatches(self._lifecycle, passes) if passes else None
         self._iterating = False  # steps() is running
@@ -521,6 +513,15 @@ class Session:
                 "for several epochs write `for epoch in session.epochs(n):` around "
                 "`for step, batch in session.steps():`, and use a new run directory"
             )
+
+
+def _check_features(
+    models: Mapping[str, Any], environment: RankEnvironment, data: Any, replicas: str | None
+) -> None:
+    used = features_of(
+        models.values(), environment, has_data=data is not None, has_replicas=bool(replicas)
+    )
+    check(filter(is_on, used), note if environment.rank == 0 else lambda _: None)
 
 
 def _check_total_updates(total: Any, replicas: str | None) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import signal
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -267,9 +268,10 @@ class LightningAdapter:
         if self._driver.position is not None:  # the loader is reloaded: end the old one's workers
             self._driver.position.next_epoch()
         self._driver.position = None
+        adapter = weakref.proxy(self)  # a cache may keep the class, but must not keep the model
         methods = {
-            "__iter__": lambda fetcher: self._iterate(fetcher, base),
-            "__next__": lambda _: self._next_batch(),
+            "__iter__": lambda fetcher: adapter._iterate(fetcher, base),
+            "__next__": lambda _: adapter._next_batch(),
         }
         fetcher.__class__ = type(base.__name__, (base,), methods)
         return fetcher
