@@ -563,6 +563,34 @@ def test_a_users_wish_comes_before_a_boundary_far_ahead() -> None:
     assert job.directives[0].flush == VersionId(epoch, 1000)
 
 
+def test_a_kept_snapshot_is_written_in_place_of_one_that_lies_ahead() -> None:
+    job, epoch = running(flush_margin=2)
+    job.say(step_max=10)
+    job.machine.checkpoint_due()  # no step 12 follows until step 10 is saved
+    job.machine.keep_snapshot(kept := VersionId(epoch, 10))
+    job.take()
+    assert job.directives[0].flush == kept
+    attempt = job.directives[0].flush_attempt
+    job.say(flush=kept, fence=epoch, flush_attempt=attempt, refused="not committed yet")
+    assert job.directives[0].flush == kept
+    assert job.directives[0].flush_attempt > attempt
+    written(job, epoch, kept)
+    job.machine.keep_snapshot(kept)  # another node's ranks
+    job.tick()
+    assert job.directives[0].flush is None
+    job.machine.checkpoint_due()
+    job.take()
+    assert job.directives[0].flush == VersionId(epoch, 12)
+
+
+def test_a_kept_snapshot_is_given_up_once_a_newer_one_is_committed() -> None:
+    job, epoch = running(flush_margin=2)
+    job.say(step_max=14, committed=VersionId(epoch, 14))
+    job.machine.keep_snapshot(VersionId(epoch, 10))
+    job.tick()
+    assert job.directives[0].flush is None
+
+
 def test_writing_is_late_only_once_its_boundary_came() -> None:
     job, _ = running(flush_ticks=5)
     job.say(step_max=10)

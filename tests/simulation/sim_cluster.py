@@ -623,6 +623,9 @@ class Cluster:
         if self.membership is not None:
             self.delivered["flush asked"] += 1
             self.membership.request_flush(kept=True)
+            newest = [one.committed for one in self.membership.reports if one.committed]
+            if fault.other % 3 == 0 and newest:  # late, since these ranks don't wait for it
+                self.membership.keep_snapshot(max(newest))
             self._guarded(self.coordinator.pump)
 
     def _fault_stop(self, fault: Fault, node: SimNode) -> None:
