@@ -81,7 +81,7 @@ class Kept:
         self.before_start: Callable[[], None] = lambda: None  # may keep further values
         self.device: torch.device | None = None
         self.reenters = True  # the start of the restored epoch runs a second time
-        self.in_step = False
+        self.in_step: Callable[[], bool] = lambda: False
         self._variables: dict[str, Place] = {}
         self._cells: dict[str, Reference] = {}  # of local variables that were kept during training
         self._objects: dict[str, Instances] = defaultdict(Instances)  # by the name of their class
@@ -104,7 +104,7 @@ class Kept:
                 )
         self._drop_unused()
         batch = self._batches if self._started else None
-        instance = self._objects[kind].add(owner, batch, in_step=self.in_step)
+        instance = self._objects[kind].add(owner, batch, in_step=self.in_step())
         instance.names += (name for name in names if name not in instance.names)
         for one in {instance, *self._match(kind)}:
             for key, place in _places_of(kind, one):

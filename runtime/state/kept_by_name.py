@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import inspect
 import sys
+import weakref
 from collections import deque
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any
@@ -17,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset
 from ftrain.comms.errors import ConfigError
 from ftrain.runtime.config.keys import nearest
 from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT, Place
 from ftrain.runtime.state.kept_objects import is_set_by_class
@@ -35,15 +37,16 @@ _NOT_SEARCHED = (type, ModuleType, FunctionType, str, bytes, int, float)
 class KeptByName(StepObserver):
     """Looks twice: start-up hooks must see restored values, and may create further attributes."""
 
-    def __init__(self, lifecycle: StepView) -> None:
+    def __init__(self, lifecycle: StepControl) -> None:
         super().__init__(lifecycle)
+        self._control = weakref.ref(lifecycle)  # a Session that is never closed may be freed
         self._entries = self._generation.environment.config.recovery.keep
 
     def restored(self) -> None:
         """Keep what exists already."""
         run = self._run
         KEPT.reenters = run.epoch_random is not None or run.data.index > 0 or not run.data.epoch
-        KEPT.in_step = False
+        KEPT.in_step = partial(_is_in_step, self._control)
         if self._entries:
             self._keep(_reachable(_roots(run)), Look())
             KEPT.before_start = self._require_all
@@ -51,14 +54,6 @@ class KeptByName(StepObserver):
     def before_batch(self) -> None:
         """The code before the step has run."""
         KEPT.before_batch()
-
-    def step_began(self, now_ns: int) -> None:
-        """The loop's body follows."""
-        KEPT.in_step = True
-
-    def body_ended(self) -> None:
-        """The loop's body has run."""
-        KEPT.in_step = False
 
     def close(self) -> None:
         """Stop looking, unless a later Session has begun to."""
@@ -87,6 +82,10 @@ class KeptByName(StepObserver):
                 problem = _keep_attribute(kind, attribute, objects)
             problems += [f"'{entry}' {problem}"] if problem else []
         return problems
+
+
+def _is_in_step(control: weakref.ref[StepControl]) -> bool:
+    return (lifecycle := control()) is not None and lifecycle.in_step_body
 
 
 def _keep_variable(name: str, variable: str, objects: list[Any], look: Look) -> str:

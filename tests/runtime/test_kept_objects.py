@@ -19,11 +19,14 @@ def kept():
 def train(meter, *others):
     global saved
     for step, batch in session.steps():
+        if leaves_early and session.batch_index == 4:
+            break
         update(loss := model(batch) / (1 + sum(one.mean for one in (meter, *others))))
         for number, one in enumerate((meter, *others)):
             one.update(loss.item() + number)
         saved = [key for key in KEPT.state() if key.endswith("total")]
         {end}
+leaves_early = False
 {before}
 session = make()
 for epoch in session.epochs():
@@ -54,6 +57,7 @@ SHAPES = {
         4,
     ),
     "all of which stay in a list": ("old.append(kept()); train(old[-1])", "old = []", "", None),
+    "with a break before the update": ("train(kept())", "leaves_early = True", "", 1),
     "with a break after the update": ("train(kept())", "", LEAVES, 1),
 }
 
