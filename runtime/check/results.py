@@ -52,7 +52,9 @@ class ValuesResult:
         if lost:
             reason = f"{_names(lost)} on rank {self.rank}"
             reason += f", and {steps.reason}" if steps.outcome is CheckOutcome.DIFFERS else ""
-            return _conclusive(steps, CheckOutcome.DIFFERS, reason, self._remedy([*lost, *doubts]))
+            # Keeping a prefetched batch would not help without the iterator that it comes from.
+            edits = [one for one in doubts if isinstance(one, UnsavedNote) and one.saving.other]
+            return _conclusive(steps, CheckOutcome.DIFFERS, reason, self._remedy([*lost, *edits]))
         if steps.outcome is CheckOutcome.DIFFERS:
             also = f"; not as before either: {_names(doubts)}" if doubts else ""
             also += f"; {remedy}" if (remedy := self._remedy(doubts)) else ""

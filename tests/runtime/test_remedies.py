@@ -282,6 +282,14 @@ def test_a_training_mode_is_in_doubt_until_every_step_sets_it(run, script):
     assert weights(run(fixed)[0]) == weights(run(source, run_dir="whole")[0])
 
 
+def test_the_remedy_for_a_prefetched_batch_names_an_iterator_without_a_readable_position(run):
+    before = "stream = itertools.cycle(data)\nahead = next(stream)"
+    source = HEAD + loop(before, "batch = ahead", "ahead = next(stream)")
+    run(source.replace("session = make()", NO_DATA), steps=9)
+    shown = run(source.replace("session = make()", NO_DATA))[2]
+    assert "data=stream" in shown.partition("Remedy:")[2].partition("\n")[0]
+
+
 def test_the_early_warning_names_a_librarys_object_and_adds_to_the_kept_names(run, script):
     body = loop("model.layer.scores = library.Scores()", "scale = model.layer.scores.weigh(batch)")
     _, names, shown = run(script(body).replace('"keep": []', '"keep": ["Net.calls"]'))
