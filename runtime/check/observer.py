@@ -96,7 +96,8 @@ class RestartCheckObserver(ResumeObserver):
         unchecked = plan.unchecked
         if run.inherited_step >= 0:  # the plan is another trainer's, which may still report
             unchecked = "the program has gone on to another trainer"
-            is_due = not self._run.finished and not read_result(context.telemetry_fd, context.epoch)
+            is_due = bool(context.formation.restarts) and not run.finished  # else nothing resumed
+            is_due = is_due and not read_result(context.telemetry_fd, context.epoch)
             self._reports = self._result_due = self._reports and is_due
         if unchecked:
             nothing = RestartCheck(context.epoch, CheckOutcome.UNCHECKED, unchecked)
