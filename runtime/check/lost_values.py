@@ -30,7 +30,7 @@ from ftrain.runtime.check.results import UnsavedNote
 from ftrain.runtime.state.kept_objects import is_kept_in_parts, kept_parts
 from ftrain.runtime.state.resume_notes import Note, Severity
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.unsaved.advice import Remedy, name_of, remedy_for
+from ftrain.runtime.unsaved.advice import Remedy, advice_for, name_of
 from ftrain.runtime.unsaved.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.unsaved.findings import Finding
 from ftrain.runtime.unsaved.influence import names_time
@@ -144,7 +144,7 @@ class Suspects:
             yield suspect
 
     def _note(self, severity: Severity, finding: Finding, item: str = "", other: str = "") -> Note:
-        saving = remedy_for(finding, self._script)
+        saving = advice_for(finding, self._script)
         return UnsavedNote(severity, saving.subject + item, other, saving=saving)
 
     def _is_declared_harmless(self, key: Key) -> bool:
@@ -223,7 +223,7 @@ class Suspects:
         subject, (home, _, name) = f"the random generator in {root}", root.rpartition(".")
         for key, value in look.values.items():
             if key[1] == root and _is_kept_with(entry.value, value):
-                saving = remedy_for(self._finding(key), self._script)
+                saving = advice_for(self._finding(key), self._script)
                 return UnsavedNote(Severity.LOST, subject, saving=saving)
         holders: list[tuple[str, object]] = [(f"{home}:{name}", sys.modules.get(home))]
         holders += ((f"{type(one).__name__}.{name}", one) for one in look.layers)

@@ -7,7 +7,7 @@ import inspect
 import sys
 import weakref
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
 from types import FunctionType, ModuleType
@@ -48,7 +48,7 @@ class KeptByName(StepObserver):
         KEPT.reenters = run.epoch_random is not None or run.data.index > 0 or not run.data.epoch
         KEPT.in_step = partial(_is_in_step, self._control)
         if self._entries:
-            self._keep(_reachable(_roots(run)), Look())
+            keep_by_name(self._entries, _roots(run))
             KEPT.before_start = self._require_all
 
     def before_batch(self) -> None:
@@ -65,23 +65,34 @@ class KeptByName(StepObserver):
         run = self._run
         reach = Reach(look := look_at(run, instances=INSTANCES_MAX))
         reach.search({**run.training.objects, **run.training.optimizers})
-        found = [*_reachable(_roots(run)), *(o.value for o in look.owners.values()), *reach.objects]
-        if problems := self._keep(list({id(one): one for one in found}.values()), look):
+        further = [*(one.value for one in look.owners.values()), *reach.objects]
+        if problems := keep_by_name(self._entries, _roots(run), further, look):
             rank = self._generation.environment.rank
             raise ConfigError(f"recovery.keep, on rank {rank}: {'; '.join(problems)}")
 
-    def _keep(self, objects: list[Any], look: Look) -> list[str]:
-        """Returns a message for each entry that matches nothing."""
-        problems = []
-        for entry in self._entries:
-            if ":" in entry:
-                module, variable = entry.split(":")
-                problem = _keep_variable(module, variable, objects, look)
-            else:
-                kind, attribute = entry.split(".")
-                problem = _keep_attribute(kind, attribute, objects)
-            problems += [f"'{entry}' {problem}"] if problem else []
-        return problems
+
+def keep_by_name(
+    entries: Sequence[str],
+    roots: Iterable[Any],
+    further: Iterable[Any] = (),
+    look: Look | None = None,
+) -> list[str]:
+    """Keep what the entries name; returns a message for each entry that matches nothing.
+
+    Args:
+        further: objects besides those that ``roots`` lead to.
+        look: has the variables of the functions on the stack.
+    """
+    objects, problems = list({id(o): o for o in (*_reachable(roots), *further)}.values()), []
+    for entry in entries:
+        if ":" in entry:
+            module, variable = entry.split(":")
+            problem = _keep_variable(module, variable, objects, look or Look())
+        else:
+            kind, attribute = entry.split(".")
+            problem = _keep_attribute(kind, attribute, objects)
+        problems += [f"'{entry}' {problem}"] if problem else []
+    return problems
 
 
 def _is_in_step(control: weakref.ref[StepControl]) -> bool:

@@ -47,7 +47,7 @@ def name_of(finding: Finding) -> str:
     return f"{owner.path if named else type(owner.value).__name__}.{finding.name}"
 
 
-def remedy_for(finding: Finding, script: ScriptAnalysis) -> Remedy:
+def advice_for(finding: Finding, script: ScriptAnalysis) -> Remedy:
     """How to save one value."""
     look, subject = script.look, name_of(finding)
     if finding.held is not None:

@@ -19,7 +19,7 @@ from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.replicas.identity import group_of
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensor_parts import storage_of
-from ftrain.runtime.unsaved.advice import remedy_for, warning
+from ftrain.runtime.unsaved.advice import advice_for, warning
 from ftrain.runtime.unsaved.analysis import ScriptAnalysis
 from ftrain.runtime.unsaved.findings import Findings, Sample, differs
 from ftrain.runtime.unsaved.library_objects import LibraryObjects, modules_to_read
@@ -88,7 +88,7 @@ class UnsavedObserver(StepObserver):
         _looked.add(self._run)
         changed = (key for key in look.held if differs(key, samples[1], samples[-1]))
         script = ScriptAnalysis(look, look.modules | modules_to_read(look, changed))
-        found = [remedy_for(one, script) for one in Findings(script, samples)]
+        found = [advice_for(one, script) for one in Findings(script, samples)]
         names = sorted({one.subject for one in found})
         self._add_names(names)
         if self._is_first(names) and found and not group_of(self._environment):
