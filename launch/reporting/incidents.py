@@ -148,8 +148,10 @@ class ResumeRecord:
     @property
     def line(self) -> str:
         """For the terminal."""
-        check = f" Check: {self.check.outcome} ({self.check.reason})." if self.check else ""
-        return f"step {self.step}: resumed.{check}"
+        if (check := self.check) is None:
+            return f"step {self.step}: resumed."
+        caveat = f" {check.remedy}." * bool(check.remedy and check.outcome != CheckOutcome.DIFFERS)
+        return f"step {self.step}: resumed. Check: {check.outcome} ({check.reason}).{caveat}"
 
     @property
     def warning(self) -> str:

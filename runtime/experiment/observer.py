@@ -84,14 +84,12 @@ class ExperimentObserver(StepObserver):
             history.used.add(experiment.record.number)
         if experiment.only_restores:
             return
-        record = experiment.record
-        if self._finished and self._generation.environment.context is not None:
-            record = replace(record, ended=True)  # a pause is its end, if the program goes on
+        record = replace(experiment.record, returned=self._finished)
         history.step, history.records = step, [*experiment.earlier, record]
         captured = self._generation.backend.statistics().captured_step
         if isinstance(self._generation.backend, SnapshotBackend) and captured >= 0:
             history.snapshot = VersionId(self._generation.backend.epoch, captured)
-        self._write(experiment.record)
+        self._write(record)
 
     def _planned_snapshot(self) -> VersionId | None:
         context = self._generation.environment.context
@@ -162,7 +160,8 @@ class ExperimentObserver(StepObserver):
                 f"the last {lacking} steps of {previous.name} are in no checkpoint, so it trains "
                 "them again if the program runs it again"
             )
-        return replace(previous, checkpoint=key, ended=previous.ended and is_saved)
+        ended = (previous.ended or previous.returned) and is_saved  # the program goes on after it
+        return replace(previous, checkpoint=key, ended=ended)
 
 
 @observer(Order.PROGRESS + 3)

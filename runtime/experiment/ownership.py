@@ -114,9 +114,7 @@ class Experiment(Owner):
 
     def state(self) -> bytes:
         """See :meth:`Owner.state`."""
-        if (
-            self._run.finished and self._run.step > self._first_step
-        ):  # a callback may still raise the limit
+        if self._run.finished and self._run.step > self._first_step:  # the limit may yet be raised
             return records.encode([*self.earlier, replace(self.record, ended=True)])
         if self._encoded is None or self._encoded[0] is not self.record:
             self._encoded = self.record, records.encode([*self.earlier, self.record])
@@ -195,6 +193,7 @@ class Experiment(Owner):
             run.total_steps += offset
         if choice.finished:
             run.total_steps = min(run.step, run.total_steps or run.step)
+        self._weights = None  # its views would keep GPU memory allocated
         for text in self._notes:
             note(text)
 
@@ -211,6 +210,7 @@ class Experiment(Owner):
             attach=self.record.attach,
             accepted=accepted,
             ended=self.is_finished,
+            returned=False,
         )
 
     # ---- rank 0's choice
@@ -234,6 +234,9 @@ class Experiment(Owner):
     def _decide(self, read: ReadSaved | None, *, can_switch: bool) -> Choice:
         assert self.call is not None
         newest, now = self._saved[-1], self._now
+        copies = () if newest.ended else records.read_trainers(self.directory)
+        if any(one.returned and one.number == newest.number for one in copies):
+            newest = self._saved[-1] = replace(newest, returned=True)
         match = _best(
             self._saved,
             now,

@@ -51,7 +51,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     offset: int = 0  # the run's step minus the trainer's own
     first_step: int = 0
     last_step: int = -1  # -1: no other trainer has followed
-    ended: bool = False
+    ended: bool = False  # this is its final state
+    returned: bool = False  # its call has returned, if only after a pause or beyond this state
     checkpoint: tuple[int, int] | None = None  # fence and step of its state, once another follows
     accepted: tuple[str, ...] = ()  # digests of other initial weights that it has resumed over
 

@@ -106,9 +106,9 @@ def judge(saved: Record, now: Identity, changes: Changes, situation: Situation) 
     state is used only if nothing speaks against it, since no step would show a mistake."""
     if situation.retrained and (changes.frozen.meant or changes.trainable.meant):
         return Verdict.OTHER
-    if not saved.ended:
-        return _judge_unfinished(saved.identity, now, changes, situation)
     elsewhere = changes.loop or changes.trainer or (changes.output and len(changes.texts()) > 1)
+    if not (saved.ended or (saved.returned and elsewhere)):
+        return _judge_unfinished(saved.identity, now, changes, situation)
     if is_extended(saved.identity, now) and not (situation.restart or elsewhere):
         return _judge_unfinished(saved.identity, now, changes, situation)
     edited = changes.limits if situation.restart else changes.seed  # a seed may be the time
@@ -130,10 +130,14 @@ def _judge_unfinished(
         trial = situation.restart and changes.settings
         if changes.trainer or changes.output or changes.model or changes.data or trial:
             return Verdict.OTHER
-    other_weights = changes.frozen.meant or changes.trainable.meant
-    if changes.frozen.loaded or (changes.output and other_weights and not situation.restart):
-        return Verdict.REFUSED
-    return Verdict.OWN
+    # Data may change on purpose between launches, and random weights between restarts.
+    by_launch = (
+        changes.data if situation.restart else changes.frozen.meant or changes.trainable.meant
+    )
+    is_other = changes.trainer or changes.trainable.loaded or by_launch
+    return (
+        Verdict.REFUSED if changes.frozen.loaded or (changes.output and is_other) else Verdict.OWN
+    )
 
 
 @dataclass(frozen=True, slots=True)

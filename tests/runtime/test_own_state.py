@@ -1,6 +1,7 @@
 """Saved state goes only to the experiment that saved it.  Each call of ``train`` is a launch."""
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -143,8 +144,9 @@ def test_a_complete_run_is_not_the_result_of_another_experiment(limit, head, dat
 
 
 class Trainer:
-    def __init__(self, model, data, output_dir, steps=4):
+    def __init__(self, model, data, output_dir, steps=4, stop_at=-1):
         self.model, self.data, self.output_dir, self.steps = model, data, output_dir, steps
+        self.stop_at = stop_at
 
     def fit(self, attachment):
         optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
@@ -157,6 +159,10 @@ class Trainer:
             optimizer.step()
             optimizer.zero_grad()
             seen.append(step)
+            if step == self.stop_at:
+                session.save()
+            if step > self.stop_at >= 0:
+                raise SystemExit(1)
         return seen
 
     def run(self):
@@ -194,6 +200,18 @@ def test_the_records_in_the_state_decide_without_their_copy():
     first = folds([0, 1])
     Path("run/checkpoints/trainers.json").write_text("[{")
     assert folds([0, 1]) == {fold: ([], first[fold][1], True) for fold in (0, 1)}
+
+
+def test_a_stage_does_not_get_the_state_of_one_whose_last_snapshot_is_lost():
+    Trainer(build(head=1.0), 0, "first").run()
+    copy = Path("run/checkpoints/trainers.json").read_text()
+    shutil.rmtree("run")
+    forget_session()
+    with pytest.raises(SystemExit):
+        Trainer(build(head=1.0), 0, "first", stop_at=1).run()
+    Path("run/checkpoints/trainers.json").write_text(copy)
+    forget_session()
+    assert Trainer(build(head=1.0), 1, "second").run() == [0, 1, 2, 3]
 
 
 def test_a_damaged_checkpoint_of_an_earlier_trainer_names_its_remedy():
@@ -235,6 +253,8 @@ LATER = Situation()
         ({"data": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
         ({"output": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
         ({"output": "x", "data": "x"}, {"limits": [20.0]}, LATER, OWN, OTHER),  # a next stage
+        ({"output": "x", "data": "x"}, {}, RESTART, REFUSED, OTHER),
+        ({"output": "x", "trainable": UNKNOWN}, {}, RESTART, OWN, OTHER),
         ({"settings": "x"}, {}, RESTART, OWN, OTHER),  # a file was edited while the job ran
         ({"settings": "x"}, {"loop": {}, "position": 0}, RESTART, OTHER, OTHER),
         ({"seed": "x", "trainable": UNKNOWN}, {}, RESTART, OWN, OWN),  # the seed is the time
