@@ -316,7 +316,7 @@ class StepLifecycle:
         self.run.hooks.start(self.warn)
         if notice := self.run.training.replication_notice():
             self.warn(notice)
-        if not self.captures or self.discarding:
+        if self.discarding or (self.run.random is None and not self.captures):
             return
         if self.run.random is None:
             self._capture()

@@ -18,16 +18,16 @@ class TrainerStatus:
     name: str
     output: str  # its folder
     first_step: int  # that the run had completed when it began
-    last_step: int  # -1: no other trainer has followed
+    last_step: int  # -1: it may go on
     finished: bool
     checkpoint_step: int  # of its pinned checkpoint; -1: none
 
     def __str__(self) -> str:
         steps = f"from step {self.first_step} of the run"
         if self.last_step >= 0:
-            kept = self.checkpoint_step >= 0
-            saved = f"checkpoint at step {self.checkpoint_step}" if kept else "no checkpoint"
-            steps = f"steps {self.first_step} to {self.last_step} of the run, {saved}"
+            steps = f"steps {self.first_step} to {self.last_step} of the run"
+        if self.checkpoint_step >= 0:
+            steps += f", pinned checkpoint at step {self.checkpoint_step}"
         return f"{self.name}: {'finished' if self.finished else 'unfinished'}, {steps}"
 
 

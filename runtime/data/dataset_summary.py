@@ -170,7 +170,7 @@ class _SourceSampler(_Sampler):
             value = list(islice(value.values(), _ENTRIES))
         elif isinstance(value, np.ndarray) and value.dtype.kind in "OU":
             value = [value.flat[index] for index in _places(value.size)]
-        elif type(value).__module__.startswith("pandas.") and hasattr(value, "iloc"):
+        elif type(value).__module__.partition(".")[0] == "pandas" and hasattr(value, "iloc"):
             value = value.iloc[_places(len(value))].to_numpy().tolist()
         elif isinstance(value, Dataset):  # one of several, as in ConcatDataset
             value = [one for _, one in islice(_sources(value, "", depth), _ENTRIES)]

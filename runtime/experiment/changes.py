@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Mapping
 from numbers import Real
 from typing import Any
@@ -22,6 +23,8 @@ from ftrain.runtime.state.run_state import RunState
 
 _SOURCES = "sources"
 _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
+_NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
+_PERIODS = re.compile("steps|epochs|eval|delay|time|interval|every")
 
 
 def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> dict[str, Any]:
@@ -52,7 +55,7 @@ def identify(
         fields["limits"] = [limit_of(run.total_steps), limit_of(run.total_updates)]
     identity = Identity(
         **fields,
-        settings=_settings(run),
+        settings=_settings(run) | _hyperparameters(call.settings),
         data=_data(datasets) or {},
         topology=run.training.topology(),
         weights=weights.rows.tobytes() if weights else b"",
@@ -79,6 +82,15 @@ def _settings(run: RunState) -> dict[str, str]:
         for key in _SETTINGS
     }
     return {key: " and ".join(found) for key, found in values.items() if found}
+
+
+def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Other settings, such as integers, mostly say how to log, evaluate or load the data."""
+    return {
+        name: str(getattr(value, "value", value))
+        for name, value in settings.items()
+        if name in _NAMED or (type(value) is float and not _PERIODS.search(str(name)))
+    }
 
 
 def changes_of(saved: Identity, now: Identity) -> Changes:

@@ -89,7 +89,7 @@ class ExperimentObserver(StepObserver):
         captured = self._generation.backend.statistics().captured_step
         if isinstance(self._generation.backend, SnapshotBackend) and captured >= 0:
             history.snapshot = VersionId(self._generation.backend.epoch, captured)
-        self._write(record)
+        self._write(replace(record, last_step=step) if record.ended else record)
 
     def _planned_snapshot(self) -> VersionId | None:
         context = self._generation.environment.context

@@ -245,7 +245,9 @@ class Experiment(Owner):
             lambda one, situation: self._changes(one, situation, read if one is newest else None),
         )
         if match is not None and match.verdict is Verdict.REFUSED:
-            return Choice(refusal=self._refusal(match.changes, complete=match.record.ended))
+            return Choice(
+                refusal=self._refusal(match.record, match.changes, complete=match.record.ended)
+            )
         number = max(one.number for one in self._saved) + 1
         choice, why = Choice(Source.NONE, number), "it has no state in this run yet"
         if match is not None and match.verdict is Verdict.OWN:
@@ -318,12 +320,12 @@ class Experiment(Owner):
         if changes.model:
             return  # the restore says which parameter differs
         if stands_in(changes, situation):
-            self.doubt = self._refusal(changes, complete=True)
+            self.doubt = self._refusal(saved, changes, complete=True)
         complete = self.choice.finished or (total is not None and total <= own_step)
         if self.doubt and complete:
             raise StateError(self.doubt)
         if changes.frozen.loaded:
-            raise StateError(self._refusal(changes, complete=False))
+            raise StateError(self._refusal(saved, changes, complete=False))
         if self.environment.rank == 0 or STAGE in self._run.training.objects:
             self._notes += self._warnings(changes, situation, complete=complete)
 
@@ -332,7 +334,9 @@ class Experiment(Owner):
         shows this ``change`` of its dataset."""
         own, world_size = self._own, self.environment.world_size
         if change and own and own.identity.world_size == world_size and is_on(FINGERPRINTS):
-            raise StateError(self._refusal(Changes(data=f"the dataset {change}"), complete=True))
+            raise StateError(
+                self._refusal(own, Changes(data=f"the dataset {change}"), complete=True)
+            )
 
     def _warnings(self, changes: Changes, situation: Situation, *, complete: bool) -> list[str]:
         found = []
@@ -361,14 +365,17 @@ class Experiment(Owner):
             )
         return found
 
-    def _refusal(self, changes: Changes, *, complete: bool) -> str:
+    def _refusal(self, saved: Record | None, changes: Changes, *, complete: bool) -> str:
         harm = "The saved weights would replace the script's"
         if complete:
-            harm = "The saved run is complete, so its result would pass for this one's"
+            harm = "Its training is complete, so its result would pass for this one's"
+        run = f"the run in {self.environment.run_dir}"
+        if saved is not None and saved.identity.trainer:
+            run = f"{saved.name} of {run}"
         return (
-            f"the run in {self.environment.run_dir} has trained something else: {changes}. {harm}. "
+            f"{run} has trained something else: {changes}. {harm}. "
             f"To start a new run, {self._new_run()}. To continue this one, set up the same weights "
-            f"and data as before, or launch with launch.disabled_features=[{FINGERPRINTS.key}]"
+            f"and data as before, or add launch.disabled_features=[{FINGERPRINTS.key}] each time"
         )
 
     def _new_run(self) -> str:

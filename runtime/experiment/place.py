@@ -28,8 +28,8 @@ _OUTPUTS = (
 )
 # Dates and times, Unix times, random identifiers, and the version numbers in front of a date.
 _GENERATED = re.compile(
-    r"(v\d+[-_])?(?<!\d)20\d\d([-_.]?[01]\d[-_.]?[0-3]\d)([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
-    r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<!\d)1\d{9}(\.\d+|\d{3,9})?(?!\d)"
+    r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?[01]\d[-_.]?[0-3]\d)([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
+    r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<!\d)(?<!\d\.)1\d{9}(\.\d+|\d{3,9})?(?!\d)"
     r"|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}"
 )
 _TARGET_OPCODES = ("UNPACK_SEQUENCE", "UNPACK_EX", "EXTENDED_ARG", "NOT_TAKEN", "STORE_")
@@ -39,16 +39,20 @@ _ITEMS_MAX, _DEPTH_MAX, _CHARACTERS_MAX = 32, 3, 60
 def loop_variables() -> dict[str, str]:
     """The plain values of the ``for`` loops that the script is in, outermost first."""
     found: dict[str, str] = {}
+    trial: object = None
     for frame, _ in reversed(list(traceback.walk_stack(sys._getframe()))):
         if not is_scripts(str(frame.f_globals.get("__name__"))) or _is_launcher(frame):
             continue
         variables = local_variables(frame)
         values = {name: variables.get(name, frame.f_globals.get(name)) for name in _targets(frame)}
         for name, value in variables.items():  # Optuna's loop is not the script's
-            if type(value).__module__.startswith("optuna.") and type(value).__name__ == "Trial":
-                values[name] = value.params
+            is_trial = type(value).__module__.startswith("optuna.") and hasattr(
+                value, "suggest_int"
+            )
+            if is_trial and value is not trial:
+                trial, values[name] = value, value.params
         for name, value in values.items():
-            if text := without_generated(_text(value, 0)):
+            if text := _text(value, 0):
                 digest = xxhash.xxh3_64_hexdigest(ascii(text).encode())[:6]
                 long = len(text) > _CHARACTERS_MAX
                 found[name] = f"{text[:_CHARACTERS_MAX]}…{digest}" if long else text
@@ -78,8 +82,10 @@ def _targets(frame: FrameType) -> Iterator[str]:
 
 def _text(value: Any, depth: int) -> str:
     """Empty for a value that may be large, or differ between processes."""
-    if isinstance(value, str | int | float | np.number | os.PathLike):
-        return ascii(value) if isinstance(value, str) and not value.isprintable() else str(value)
+    if isinstance(value, int | float | np.number):
+        return str(value)
+    if isinstance(value, str | os.PathLike):
+        return without_generated(text if (text := str(value)).isprintable() else ascii(text))
     if depth >= _DEPTH_MAX:
         return ""
     if isinstance(value, Mapping):

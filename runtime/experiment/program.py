@@ -25,6 +25,7 @@ class TrainerCall:
     loop: dict[str, str] = field(default_factory=dict)
     output: str = ""
     limits: list[float | None] | None = None  # as the user has given them; None: total_steps
+    settings: dict[str, Any] = field(default_factory=dict)  # its hyperparameters among others
     seed: str = ""
     batch: str = ""
     datasets: list[Any] | None = None  # None: those of the Session's data

@@ -29,7 +29,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     output: str = ""  # absolute
     output_from_run: str = ""  # relative to the run directory, in case both are moved
     limits: list[float | None] = []  # the settings that end training
-    settings: dict[str, str] = {}  # of the optimizer
+    settings: dict[str, str] = {}  # hyperparameters
     seed: str = ""
     batch: str = ""
     data: dict[str, Any] = {}
@@ -50,7 +50,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     attach: bool = False  # that launch had --attach
     offset: int = 0  # the run's step minus the trainer's own
     first_step: int = 0
-    last_step: int = -1  # -1: no other trainer has followed
+    last_step: int = -1  # -1: it may go on
     ended: bool = False  # this is its final state
     returned: bool = False  # its call has returned, if only after a pause or beyond this state
     checkpoint: tuple[int, int] | None = None  # fence and step of its state, once another follows

@@ -371,8 +371,9 @@ class StepDriver:
         if complete:
             self._experiment.check_late(change)
             if not self._experiment.only_restores:
-                step = self.lifecycle.run.own_step
-                self.lifecycle.warn(f"training has already ended, at step {step}")
+                record, step = self._experiment.record, self.lifecycle.run.step
+                where = record.at(step) if record.first_step else f"step {step}"
+                self.lifecycle.warn(f"training has already ended, at {where}")
         else:
             assert self.position is not None
             if change:

@@ -105,6 +105,7 @@ class HuggingFaceAdapter:
             [args.max_steps, None] if args.max_steps > 0 else [None, args.num_train_epochs]
         )
         call.seed, call.batch = str(args.seed), str(args.per_device_train_batch_size)
+        call.settings = dict(vars(args))
         call.datasets, call.skips_checkpoint = [self._trainer.train_dataset], False
 
     def _without_checkpoint(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:

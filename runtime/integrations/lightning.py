@@ -135,6 +135,7 @@ class LightningAdapter:
             total_steps = prepare_fit(trainer, driver.group, self._patches)
         else:
             driver.files.follow_lightning(callbacks_of(trainer, "ModelCheckpoint"), self._patches)
+        driver.call.settings = dict(getattr(trainer.lightning_module, "hparams", {}))
         driver.call.datasets = _training_datasets(trainer.fit_loop._data_source.instance)
         driver.open(
             self._progress,

@@ -29,6 +29,7 @@ CHANGES = {
     "data": {"data": 1},
     "rate": {"rate": 0.001},
     "rate, overridden": {"rate": 0.001, "config": ["checkpoint.override_hyperparameters=true"]},
+    "clipping": {"clipping": 0.01},
     "seed": {"seed": 1},
     "output": {"out": "b"},
     "batch": {"batch": 8},
@@ -74,6 +75,7 @@ def train(base, data, rate, seed, out, batch, epochs, attach=True, stop_at=0, co
         gradient_accumulation_steps=more.get("accumulation", 1),
         learning_rate=rate,
         lr_scheduler_type="constant",
+        max_grad_norm=more.get("clipping", 1.0),
         seed=seed,
         use_cpu=True,
         report_to="none",
@@ -124,6 +126,6 @@ outcomes = {"stopped": run(Path("unfinished"), stop_at=8), "plain": {}}
 outcomes |= {"finished": all_changes("finished"), "unfinished": all_changes("unfinished")}
 outcomes["after all"] = run(Path("unfinished, batch"), **CHANGES["batch, max_steps"])
 outcomes["back again"] = run(Path("finished, data"))
-for name in ("nothing", "base", "data", "rate", "seed", "output", "epochs"):
+for name in ("nothing", "base", "data", "rate", "clipping", "seed", "output", "epochs"):
     outcomes["plain"][name] = run(Path("plain"), attach=False, **CHANGES[name])
 Path("outcomes.json").write_text(json.dumps(outcomes))

@@ -36,7 +36,7 @@ def test_one_change_between_two_launches(tmp_path, warm_imports):
 
 
 def check_finished(runs, plain):
-    for name in ("base", "data", "rate", "seed", "output"):  # as from scratch
+    for name in ("base", "data", "rate", "clipping", "seed", "output"):  # as from scratch
         assert (runs[name]["digest"], runs[name]["steps"][0]) == (plain[name], 1), name
         assert "starts from its beginning" in runs[name]["shown"]
         assert "resumes" not in runs[name]["shown"]

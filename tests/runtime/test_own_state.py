@@ -196,6 +196,21 @@ def test_each_trainer_counts_its_own_steps_and_gets_its_own_state():
     assert folds([0], steps=6)[0][1] == longer[0][1]
 
 
+def test_the_script_draws_the_same_numbers_after_a_trainer_that_is_only_restored():
+    def program():
+        forget_session()
+        torch.manual_seed(0)
+        states = []
+        for fold in range(3):
+            trainer = Trainer(torch.nn.Sequential(torch.nn.Linear(40, 1)), fold, f"out{fold}")
+            trainer.model.register_forward_hook(lambda _, __, out: out * torch.rand(()))
+            trainer.run()
+            states.append(torch.get_rng_state().tolist())
+        return states
+
+    assert program() == program()
+
+
 def test_the_records_in_the_state_decide_without_their_copy():
     first = folds([0, 1])
     Path("run/checkpoints/trainers.json").write_text("[{")
@@ -296,6 +311,7 @@ def test_a_dataset_that_the_ranks_divide_is_the_same_on_more_ranks():
         ("/runs/1769903941.25", "/runs/1769903949.5", True),
         ("/runs/20260131/fold1", "/runs/20260131/fold2", False),
         ("/runs/20260131_235901_1", "/runs/20260131_235901_2", False),
+        ("/runs/p0.1727803635215", "/runs/p0.1727803635216", False),
         ("/runs/seed2025", "/runs/seed2026", False),
         ("/moved/away/out", "/tmp/out", True),
         ("/tmp/out", "/runs/out", False),
@@ -316,8 +332,8 @@ def test_loop_variables_are_those_of_the_enclosing_loops():
 
     for path in [Path("a\nb")]:
         found = inner()[0], path
-    assert found[0] == {"path": "a\nb", "number": "0", "config": "{lr: 0.1}"}
-    assert "\n" not in Record(identity=Identity(loop=found[0])).name
+    assert found[0] == {"path": r"'a\nb'", "number": "0", "config": "{lr: 0.1}"}
+    assert "\n" not in Record(identity=Identity(output="/a\nb")).name
 
 
 # ---- data
@@ -355,6 +371,7 @@ def file_with(name, text):
         lambda n, _: Subset(Lazy(split=f"part{n}"), range(10)),
         lambda n, _: ConcatDataset([Lazy(seed=0), Lazy(seed=n)]),
         lambda n, _: Lazy(encodings={"ids": [[n, 1]] * 1000}),
+        lambda n, _: Lazy(frame=pytest.importorskip("pandas").DataFrame({"x": [n / 2] * 1000})),
         lambda n, _: Lazy(texts=np.array([f"text {n}"] * 1000)),
         lambda n, folder: Lazy(path=file_with(f"{folder}/train.json", n)),
         lambda n, folder: Stream([str(file_with(f"{folder}/train.json", n))]),
