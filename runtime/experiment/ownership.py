@@ -303,7 +303,7 @@ class Experiment(Owner):
 
     def _changes(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Changes:
         changes, weights = changes_of(saved.identity, self._now), self._weights
-        if weights is None:
+        if weights is None or saved.identity.weights == self._now.weights:
             return changes
         frozen, trainable = weights.compare(saved.identity.weights, None)
         decides = frozen or stands_in(Changes(trainable=trainable), situation)
@@ -402,8 +402,6 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
     saved = [one for one in records.read_trainers(folder) if one.first_step < step]
     if not saved:
         return step >= 0 and not is_outdated
-    if saved[-1].last_step > step:  # the run was rolled back
-        saved[-1] = replace(saved[-1], ended=False)
     now = Identity(**place_of(call, history.count, environment))
     match = _best(saved, now, history, environment, lambda one, _: changes_of(one.identity, now))
     if match is None or match.verdict is Verdict.OTHER:

@@ -28,7 +28,8 @@ _OUTPUTS = (
 )
 # Dates and times, Unix times, random identifiers, and the version numbers in front of a date.
 _GENERATED = re.compile(
-    r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?[01]\d[-_.]?[0-3]\d)([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
+    r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?[01]\d[-_.]?[0-3]\d)"
+    r"([-_.:T/ ]?\d\d){0,3}([._]\d{3,6})?(?!\d)"
     r"|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<!\d)(?<!\d\.)1\d{9}(\.\d+|\d{3,9})?(?!\d)"
     r"|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}"
 )

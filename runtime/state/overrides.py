@@ -20,6 +20,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.sharding import local_part
 from ftrain.runtime.state.tensor_parts import is_wrapper
@@ -72,6 +73,8 @@ def _is_foreign(function: Any) -> bool:
     function = getattr(function, "func", function)  # of a functools.partial
     module = getattr(function, "__module__", None) or ""
     defined_in = getattr(function, "__globals__", {}).get("__name__", module)  # despite @wraps
+    if defined_in == Patches.__module__:  # ftrain's wrapper only watches
+        return _is_foreign(function.__wrapped__)
     return not (module.startswith("torch.") and defined_in.startswith("torch."))
 
 

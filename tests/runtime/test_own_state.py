@@ -21,6 +21,7 @@ from ftrain.runtime.experiment.rules import Changes, Origin, OtherWeights, Situa
 from ftrain.runtime.integrations.attach import connect, forget_attached
 from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
 from ftrain.runtime.session import forget_session
+from ftrain.runtime.state.overrides import module_overrides
 
 OWN, OTHER, REFUSED = Verdict
 
@@ -74,6 +75,10 @@ def train(model, data=0, steps=4, epochs=None, each_step=lambda step: None, conf
 
 def equal(first, second):
     return all(map(torch.equal, first.parameters(), second.parameters()))
+
+
+def test_watching_loads_makes_no_module_one_with_a_state_dict_of_its_own():
+    assert not module_overrides(build())
 
 
 def test_other_frozen_weights_are_refused_before_anything_is_restored():
