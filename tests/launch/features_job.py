@@ -71,6 +71,8 @@ def break_the_set_up():
     plant("runtime.monitor.step_counter:_turn")
     torch.optim.SGD([torch.zeros(1)]).step()
     break_a_trainers_save()
+    plant("runtime.experiment.weights:_note_loaded")
+    assert not torch.nn.Identity().load_state_dict({}).missing_keys
     plant("runtime.data.worker_signals:_block")
     plant("runtime.initial_weights.record:Record.add")
 

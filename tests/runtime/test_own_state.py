@@ -4,6 +4,7 @@ import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -12,6 +13,8 @@ import torch
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Subset
 
 import ftrain
+from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.tensors import StateTensor
 from ftrain.runtime.data.dataset_summary import describe_sources
 from ftrain.runtime.experiment import weights
 from ftrain.runtime.experiment.changes import changes_of
@@ -143,6 +146,22 @@ def test_a_complete_run_is_not_the_result_of_another_experiment(limit, head, dat
     assert equal(train(build(head=1.0), **limit), first)
     longer = train(build(head=head), data, steps=8, epochs=2)  # a deliberate change
     assert equal(train(build(head=head), data, steps=8, epochs=2), longer)
+
+
+def test_weights_are_compared_on_another_number_of_ranks():
+    def shard(weight, first, rows):
+        place = Placement((8, 40), (first, 0))
+        return StateTensor("model/weight", weight[first : first + rows], "0", place)
+
+    def fingerprint(*where):
+        parameter = torch.nn.Parameter(where[0], requires_grad=False)
+        training = SimpleNamespace(models={}, local_parameters=lambda: [(parameter, shard(*where))])
+        return weights.Weights.of(training)
+
+    first, other = torch.randn(2, 8, 40)
+    saved = fingerprint(first, 0, 4).rows.tobytes()
+    resumed = (first, 0, 2), (first, 4, 2), (other, 0, 2)
+    assert [bool(fingerprint(*one).compare(saved, None)[0]) for one in resumed] == [0, 0, 1]
 
 
 # ---- a trainer with an adapter of its own
