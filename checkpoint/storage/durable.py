@@ -449,6 +449,9 @@ class DurableStore:
         path = manifest_path(self._folder(*key)).with_suffix(PIN_SUFFIX)
         with explained(path, 0):
             if pinned:
+                with suppress(FileNotFoundError):  # a running sweep has taken the temporary file
+                    put_once(path, b"")
+                    return
                 put_once(path, b"")
             else:
                 path.unlink(missing_ok=True)

@@ -149,10 +149,12 @@ class ExperimentObserver(StepObserver):
         identity = replace(previous.identity, weights=thinned(previous.identity.weights))
         previous = replace(previous, identity=identity, last_step=self._history.step)
         store, key = DurableStore(self._claimed_directory()), previous.checkpoint
-        with suppress(FtrainError):
+        try:
             key = next((one.key for one in store.versions() if previous.covers(one.step)), key)
             if key is not None:
                 store.pin(key)
+        except FtrainError as error:
+            self._lifecycle.warn(f"the checkpoint of {previous.name} can't be pinned: {error}")
         lacking = previous.last_step - (key[1] if key else previous.first_step)
         is_saved = not lacking or (key is not None and not previous.covers(key[1]))
         if not (is_saved or self._generation.pause_requested):

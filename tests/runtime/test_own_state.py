@@ -14,6 +14,9 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 
 import ftrain
 from ftrain.checkpoint.boxes import Placement
+from ftrain.checkpoint.storage import directory
+from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.runtime.data.dataset_summary import describe_sources
 from ftrain.runtime.experiment import weights
@@ -233,6 +236,19 @@ def test_the_script_draws_the_same_numbers_after_a_trainer_that_is_only_restored
         return states
 
     assert program() == program()
+
+
+def test_a_sweep_while_a_checkpoint_is_being_pinned_does_not_undo_that(monkeypatch):
+    def sweep_first(temporary, path):
+        if path.suffix == ".pin" and not swept:
+            swept.extend(DurableStore("run/checkpoints").sweep(Retention(1), "alone"))
+        name_once(temporary, path)
+
+    name_once, swept = directory._name_once, []
+    monkeypatch.setattr(directory, "_name_once", sweep_first)
+    first = folds([0, 1, 2])
+    assert [".pin." in path.name for path in swept] == [True]
+    assert folds([0])[0][:2] == ([], first[0][1])
 
 
 def test_the_records_in_the_state_decide_without_their_copy():
