@@ -82,6 +82,8 @@ class ExperimentObserver(StepObserver):
             experiment.end()
         if experiment.record.ended or self._generation.environment.context is not None:
             history.used.add(experiment.record.number)
+        else:  # without a launcher, a further call continues it
+            history.used.discard(experiment.record.number)
         if experiment.only_restores:
             return
         record = replace(experiment.record, returned=self._finished)

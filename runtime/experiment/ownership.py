@@ -181,7 +181,7 @@ class Experiment(Owner):
             self.earlier, offset = self._saved[:-1], self.record.offset
         else:
             self.earlier = self._saved
-            offset = history.step - (run.step - self.record.offset)
+            offset = history.step - (run.step - own.offset if own else 0)
             run.follow_trainer(history.step)
             self.record = replace(
                 self.record, number=choice.number, offset=offset, first_step=history.step

@@ -107,6 +107,8 @@ def judge(saved: Record, now: Identity, changes: Changes, situation: Situation) 
     if situation.retrained and (changes.frozen.meant or changes.trainable.meant):
         return Verdict.OTHER
     elsewhere = changes.loop or changes.trainer or (changes.output and len(changes.texts()) > 1)
+    if not (saved.ended or situation.seeded) and changes.texts() == [changes.loop]:
+        return Verdict.OWN  # without a launcher, a script's own loop may continue a paused run
     if not (saved.ended or (saved.returned and elsewhere)):
         return _judge_unfinished(saved.identity, now, changes, situation)
     if is_extended(saved.identity, now) and not (situation.restart or elsewhere):

@@ -303,6 +303,7 @@ LATER = Situation()
         ({}, {"position": 0}, RESTART, OWN, OWN),  # the program has skipped a trainer
         ({"loop": "x"}, {"loop": {"i": "2", "fold": "2"}}, RESTART, OTHER, OTHER),
         ({"loop": "x"}, {"loop": {"i": "0", "fold": "1"}}, RESTART, OWN, OTHER),
+        ({"loop": "x"}, {"loop": {"i": "2", "fold": "2"}}, Situation(seeded=False), OWN, OTHER),
         ({"data": "x"}, {}, RESTART, OWN, OTHER),
         ({"data": "x"}, {"loop": {}, "position": 0}, LATER, OTHER, OTHER),
         ({"data": "x"}, {"limits": [20.0]}, LATER, OWN, OWN),
