@@ -53,7 +53,7 @@ def loop_variables() -> dict[str, str]:
             if is_trial and value is not trial:
                 trial, values[name] = value, value.params
         for name, value in values.items():
-            if text := _text(value, 0):
+            if name != "_" and (text := _text(value, 0)):
                 digest = xxhash.xxh3_64_hexdigest(ascii(text).encode())[:6]
                 long = len(text) > _CHARACTERS_MAX
                 found[name] = f"{text[:_CHARACTERS_MAX]}…{digest}" if long else text
