@@ -80,11 +80,11 @@ from pathlib import Path
 from ftrain.runtime.backends import standalone
 
 # On the backend's clock, a step takes 100 s and a write 60 s.
-clock, write = [0.0], standalone.StandaloneBackend._write_file
-standalone.time = types.SimpleNamespace(monotonic=lambda: clock[0])
+_clock, write = [0.0], standalone.StandaloneBackend._write_file
+standalone.time = types.SimpleNamespace(monotonic=lambda: _clock[0])
 
 def slow_write(*arguments):
-    clock[0] += 60
+    _clock[0] += 60
     return write(*arguments)
 
 standalone.StandaloneBackend._write_file = slow_write
@@ -96,7 +96,7 @@ for step, _ in session.steps():
     session.log(loss=loss)
     optimizer.step()
     optimizer.zero_grad()
-    clock[0] += 100
+    _clock[0] += 100
     if step == 6 and os.path.exists("kill"):
         os.unlink("kill")
         while "checkpoint_interval" not in Path("run/events.jsonl").read_text():
