@@ -36,6 +36,8 @@ A message says what is wrong, where, and what to do, in one sentence that a user
 
 from __future__ import annotations
 
+import re
+
 
 class FtrainError(Exception):
     """Root of all deliberate errors; ``exit_code`` is what the command line returns."""
@@ -65,6 +67,10 @@ class RunDirectoryError(FtrainError, OSError):
     """The run directory can't be used: read-only, locked, or of another run."""
 
     exit_code = 2
+
+    def __str__(self) -> str:
+        """Paths as the user knows them, without the detour through a job's claim."""
+        return re.sub(r"/[^/\s]+\.claim/\.\.", "", super().__str__())
 
 
 class MemoryShortError(FtrainError, MemoryError):
