@@ -21,6 +21,7 @@ from ftrain.runtime.features.catalog import FINGERPRINTS
 from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.state.run_state import RunState
 
+SOURCE_CHANGED = "the dataset's"  # begins a data change that the restore does not report itself
 _SOURCES = "sources"
 _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
@@ -133,4 +134,4 @@ def _data_change(saved: Identity, now: Identity) -> str:
         return f"the dataset {change}"
     old, new = before.get(_SOURCES, {}), after.get(_SOURCES, {})
     name = next((name for name, digest in old.items() if new.get(name, digest) != digest), "")
-    return name and f"the dataset's {name} has changed"
+    return name and f"{SOURCE_CHANGED} {name} has changed"

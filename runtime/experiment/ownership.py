@@ -23,7 +23,7 @@ from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import CorruptionError, PeerLostError, RestoreError, StateError
 from ftrain.runtime.experiment import records
-from ftrain.runtime.experiment.changes import changes_of, identify, place_of
+from ftrain.runtime.experiment.changes import SOURCE_CHANGED, changes_of, identify, place_of
 from ftrain.runtime.experiment.program import PROGRAM, History, TrainerCall
 from ftrain.runtime.experiment.records import Identity, Record
 from ftrain.runtime.experiment.rules import (
@@ -49,6 +49,7 @@ from ftrain.runtime.state.owner import Owner, ReadSaved
 from ftrain.runtime.state.run_state import RunState
 
 _REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
+_ACCEPTED_MAX = 3  # digests in Record.accepted, newest first
 
 
 class Source(StrEnum):
@@ -201,7 +202,7 @@ class Experiment(Owner):
         """The weights stay those that training began with."""
         accepted = own.accepted
         if self._weights and own.identity.weights != self._now.weights:
-            accepted = tuple(dict.fromkeys((self._weights.digest, *accepted)))[:_REPEATS_MAX]
+            accepted = tuple(dict.fromkeys((self._weights.digest, *accepted)))[:_ACCEPTED_MAX]
         data = self._now.data or own.identity.data
         return replace(
             own,
@@ -354,7 +355,7 @@ class Experiment(Owner):
             output=changes.output,
             seed=changes.seed,
             batch=changes.batch if complete else "",
-            data=changes.data if changes.data.startswith("the dataset's") else "",
+            data=changes.data if changes.data.startswith(SOURCE_CHANGED) else "",
             trainable=changes.trainable if of_weights else Changes().trainable,
         )
         if rest.texts() and not situation.restart:
