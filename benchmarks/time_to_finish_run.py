@@ -26,7 +26,7 @@ from statistics import median
 from common import FTRAIN, TORCHRUN, Launch, LaunchError, Record, StepFiles
 
 from ftrain.comms.events import read_events
-from ftrain.launch.reporting.status import read_nodes
+from ftrain.launch.reporting.local_nodes import read_nodes
 from ftrain.recovery.process_usage import usage_of
 
 JOB = Path(__file__).with_name("time_to_finish_job.py")

@@ -7,6 +7,7 @@ import errno
 import os
 import resource
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -133,6 +134,24 @@ def start_ticks(pid: int) -> int:
         return int(stat_fields(pid)[19])
     except (FileNotFoundError, ProcessLookupError):
         raise ProcessLookupError(f"there is no process {pid}") from None
+
+
+def is_alive(pid: int, started_ticks: int | None) -> bool:
+    """Whether the process with that :func:`start_ticks` still runs; a zombie does not."""
+    try:
+        return start_ticks(pid) == started_ticks and stat_fields(pid)[0] not in "ZX"
+    except OSError:
+        return False
+
+
+def pid_namespace() -> str:
+    """Identifies this host, boot and container.  A pid means nothing where this differs."""
+    parts = [socket.gethostname()]
+    with suppress(OSError):  # a sandbox may hide them
+        parts.append(os.readlink("/proc/self/ns/pid"))
+    with suppress(OSError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+    return " ".join(parts)
 
 
 def allow_many_descriptors() -> None:

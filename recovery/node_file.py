@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.process import start_ticks
+from ftrain.comms.process import pid_namespace, start_ticks
 from ftrain.comms.wire import BAD_INPUT
 
 
@@ -42,6 +42,13 @@ class NodeFile:
     # pid -> start time in clock ticks since boot, filled in when the file is written, so that a
     # reader never takes a later process of the same number for the one that was meant.
     starts: dict[int, int] = field(default_factory=dict)
+    namespace: str = ""  # of the pids, filled in likewise; earlier releases have none
+    rescue: str = ""  # the result of the save without a coordinator, for the supervisor
+
+    @property
+    def is_local(self) -> bool:
+        """Whether its pids are those of this host."""
+        return self.namespace in ("", pid_namespace())
 
     @property
     def pids(self) -> tuple[int, ...]:
@@ -65,7 +72,8 @@ def write_node_file(run_dir: str | os.PathLike[str], file: NodeFile) -> None:
             starts[pid] = start_ticks(pid)
         except ProcessLookupError:
             continue  # gone already: a reader finds no start time and leaves the number alone
-    write_atomically(path, msgspec.json.encode(dataclasses.replace(file, starts=starts)))
+    file = dataclasses.replace(file, starts=starts, namespace=pid_namespace())
+    write_atomically(path, msgspec.json.encode(file))
 
 
 def read_node_file(path: str | os.PathLike[str]) -> NodeFile | None:

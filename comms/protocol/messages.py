@@ -79,6 +79,7 @@ class FailureKind(StrEnum):
     CUDA_OOM = "cuda_oom"
     NON_FINITE = "non_finite"  # an update made weights or optimizer state NaN or infinite
     SPIKE = "spike"  # a lasting loss spike
+    OVERFLOW = "overflow"  # the loss scaler skips every update
     CORRUPTION = "corruption"  # replicas, or two runs of a step, differ
 
     __repr__ = str.__repr__
@@ -639,6 +640,8 @@ class JoinRequest:
     host: str = ""  # its address, to tell apart two launches with the same node rank
     returning: bool = False  # an earlier coordinator has admitted it
     arguments: str = ""  # digest of the script's arguments, which may differ
+    # Node and host name: its own, and the previous coordinator's, whose host may be lost.
+    host_names: tuple[tuple[int, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -648,6 +651,7 @@ class JoinAnswer:
     refused: str = ""  # what differs, as a sentence; empty: welcome
     mark: str = ""  # name of a file that must be seen in the checkpoint directory; "": none
     incarnation: int = 0  # newest of the node's agents that the coordinator knows
+    host_names: tuple[tuple[int, str], ...] = ()  # the coordinator's node and host name
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,7 @@ class GroupStores:
         self._notify = notify
         self._wanted = 0  # epoch that waits for its store
         self._ready_timeout = ForkServerTimeout(
-            self._give_up, server.kill, notify, "the group waits"
+            self._give_up, server.kill, notify, "the rendezvous waits"
         )
         self._told: StoreOpened | None = None
         self._present = 0  # process of the store that was told

@@ -51,6 +51,7 @@ from ftrain.launch.agent.snapshots import NodeSnapshots
 from ftrain.launch.agent.uploader import Uploader
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.heartbeat import answer_heartbeats
+from ftrain.launch.common.host_names import own_name, with_hosts
 from ftrain.launch.common.parity_groups import rack_of
 from ftrain.launch.common.shared_segments import remove_segments
 from ftrain.recovery.node_file import NodeFile, write_node_file
@@ -66,6 +67,7 @@ class Agent:
         self._job = job
         self._node = node
         self._incarnation = incarnation
+        self._rescue_text = ""
         self._machine = _member(job, node, incarnation)
         self._coordinator = CoordinatorClient(
             job,
@@ -154,8 +156,11 @@ class Agent:
             await self._clean_up()
 
     async def _give_up(self) -> None:
-        """The supervisor expects no coordinator any more: save with the other survivors."""
-        code = EXIT_FAILED
+        """The supervisor expects no coordinator any more: save with the other survivors.
+
+        A spare that learns of no save exits with 0, because it can't tell how the job ends.
+        """
+        code = 0 if self._machine.is_spare else EXIT_FAILED
         try:
             self._machine.abandon()
             self._driver.pump()
@@ -165,7 +170,9 @@ class Agent:
             if (formation := self._machine.formation) is not None:
                 result = await Rescue(self._job, self._machine.report, formation).run()
                 print(f"ftrain: {result.text}", file=sys.stderr, flush=True)
-                code = EXIT_SAVED if result.saved else EXIT_FAILED
+                code = EXIT_SAVED if result.saved else code
+                self._rescue_text = result.text
+                self._write_node_file()
         finally:
             self._leave(code)
 
@@ -175,7 +182,8 @@ class Agent:
         if self._manager is not None:
             self._manager.close()
         if not await self._reaper.kill_all():
-            print(f"ftrain: node {self._node}: a process can't be killed", file=sys.stderr)
+            node = with_hosts(f"node {self._node}", own_name(self._job))
+            print(f"ftrain: {node}: a process can't be killed", file=sys.stderr)
         remove_segments()
         self._ranks.close()
 
@@ -256,6 +264,7 @@ class Agent:
             smp_pid=self._manager.pid if self._manager is not None else 0,
             worker_server_pid=self._ranks.fork_server.pid,
             ranks=group.listing() if group is not None else (),
+            rescue=self._rescue_text,
         )
 
         def write() -> None:
@@ -289,8 +298,10 @@ def main() -> int:
     parser.add_argument("--incarnation", type=int, required=True)
     parser.add_argument("--pulse-fd", type=int, required=True)
     options = parser.parse_args()
+    node = f"node {options.node}"
     try:
         job = read_job(options.job)
+        node = with_hosts(node, own_name(job))
         die_with_parent(job.front_pid)
         allow_many_descriptors()
 
@@ -301,8 +312,8 @@ def main() -> int:
 
         return asyncio.run(serve())
     except FtrainError as error:
-        print(f"ftrain: node {options.node}: {error}", file=sys.stderr)
+        print(f"ftrain: {node}: {error}", file=sys.stderr)
         return error.exit_code
     except OSError as error:
-        print(f"ftrain: node {options.node}: the agent can't work: {error}", file=sys.stderr)
+        print(f"ftrain: {node}: the agent can't work: {error}", file=sys.stderr)
         return 1

@@ -93,7 +93,7 @@ class ForkServerTimeout:
             self._give_up(f"the fork server ended: {how}")
 
     def _slow(self) -> None:
-        self._notify("info", f"{self._who} for the fork server, which is not ready yet")
+        self._notify("info", f"{self._who} until torch and other libraries are imported")
         self._timer = self._loop.call_later(_READY_S_MAX - _SLOW_S, self._late)
 
     def _late(self) -> None:

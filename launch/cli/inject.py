@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.membership.protocol.roster import name_some
 from ftrain.configs.schema import public_name
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.status import read_status
@@ -26,12 +27,22 @@ def inject(run_dir: str, words: Sequence[str]) -> int:
     if group_directories(path):
         path = _group(path, fault.group)
     read_run_record(path)
+    _require_local(path, fault.node)
     with _interrupted_by(signal.SIGTERM), _interrupted_by(signal.SIGHUP):
         done = inject_now(path, fault, lambda text: print(f"ftrain: {text}", file=sys.stderr))
     keys = [key for key in ("group", "rank", "node", "peer", "pid") if done.get(key, -1) >= 0]
     target = ", ".join(f"{key} {done[key]}" for key in keys)
     print(f"{public_name(done['fault'])} ({target}): {done['outcome']}")
     return 0
+
+
+def _require_local(run_dir: Path, node: int) -> None:
+    """Faults are signals, which reach only this host's processes."""
+    alive = [one for one in read_status(run_dir).nodes if one.agent_pid and node in (-1, one.node)]
+    if alive and all(one.age_s is not None for one in alive):
+        hosts = name_some(list(dict.fromkeys(one.host for one in alive)), ", ")
+        what = f"the job in {run_dir}" if node < 0 else f"node {node}"
+        raise RunDirectoryError(f"{what} runs on {hosts}: inject the fault there, as its user")
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from ftrain.comms.protocol.messages import Notice
+from ftrain.launch.common.host_names import with_hosts
 from ftrain.launch.common.terminal import (
     BARS_RECORD,
     BARS_SEPARATOR,
@@ -27,7 +28,16 @@ from ftrain.launch.common.terminal import (
 from ftrain.recovery.protocol.lapses import FINAL
 
 _ERASE = "\r\x1b[K"
-_WARNINGS = ("incident", "warning", "repair", "verdict", "quarantine", "numerics", "spike")
+_WARNINGS = (
+    "incident",
+    "warning",
+    "repair",
+    "verdict",
+    "quarantine",
+    "numerics",
+    "spike",
+    "spares",
+)
 _STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31", "lapse": "31"}
 
 
@@ -48,6 +58,7 @@ class Console:
         self._bars: dict[bytes, list[str]] = {}  # the unfinished lines of each output of each rank
         self._partial_records: dict[int, bytes] = {}
         self.newest: dict[str, str] = {}  # line of each kind
+        self.hosts: dict[int, str] = {}  # by node, for this host's own lines
         self._every_s = progress_piped_every_s
         self._next_s = 0.0
         self._progress = ""
@@ -63,16 +74,19 @@ class Console:
         elif notice.kind == "summary":
             self._over = True
             self.close()
-            self.line(summary_text(notice.text, notice.data))
+            self._print(summary_text(notice.text, notice.data), "summary")
         elif notice.kind == "lapse" and notice.data.get("tier") == FINAL:
             self.unsaved = notice.text
         elif notice.kind == "lapse" and notice.data.get("ended"):
-            self.line(notice.text, "lapse_ended")
+            self._print(notice.text, "lapse_ended")
         elif notice.kind != "end":
-            self.line(notice.text, notice.kind)
+            self._print(notice.text, notice.kind)
 
     def line(self, text: str, kind: str = "info") -> None:
         """Print a line (or several) above the progress line."""
+        self._print(with_hosts(text, self.hosts), kind)
+
+    def _print(self, text: str, kind: str) -> None:
         self.newest[kind] = text
         style = _STYLES.get(kind) if self.in_place else None
         shown = f"\x1b[{style}m{text}\x1b[0m" if style else text

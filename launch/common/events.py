@@ -98,6 +98,7 @@ class WaitData(Struct, frozen=True, kw_only=True):
     ended: bool = False
     transfer: Transfer | None = None  # the one that will end last
     node: int = -1  # of that transfer
+    host: str = ""  # of that node, in a job on several hosts
 
 
 class WaitEvent(TextEvent, frozen=True, kw_only=True, tag="wait"):
@@ -110,6 +111,32 @@ class FormationEvent(Event, frozen=True, kw_only=True, tag="formation"):
     """A rendezvous completed: which nodes train, and what they restore."""
 
     formation: Formation
+
+
+class NodesData(Struct, frozen=True):
+    """Payload of :class:`NodesEvent`."""
+
+    hosts: tuple[tuple[int, str], ...] = ()  # node and host name, of those that are new
+    lost: tuple[int, ...] = ()  # all that are lost now
+
+
+class NodesEvent(TextEvent, frozen=True, kw_only=True, tag="nodes"):
+    """Hosts have joined, or nodes were lost or are back."""
+
+    data: NodesData
+
+
+class SparesData(Struct, frozen=True):
+    """Payload of :class:`SparesEvent`."""
+
+    nodes: tuple[int, ...] = ()  # all that could replace a node now
+    lost: tuple[int, ...] = ()  # since the previous such event
+
+
+class SparesEvent(TextEvent, frozen=True, kw_only=True, tag="spares"):
+    """The idle spares have changed.  It has a text if one is lost, none is left, or one is back."""
+
+    data: SparesData
 
 
 class ResizeData(Struct, frozen=True):
@@ -166,7 +193,7 @@ class EndData(Struct, frozen=True):
 
 
 class EndEvent(TextEvent, frozen=True, kw_only=True, tag="end"):
-    """The launch ended."""
+    """The launch ended; the text says why."""
 
     data: EndData
 

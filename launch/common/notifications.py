@@ -26,6 +26,7 @@ from ftrain.recovery.protocol.lapses import FINAL
 MESSAGE_BYTES_MAX = 64 * 1024
 _TEXT_CHARACTERS_MAX = 2000  # Slack shows 3,000
 _EVENT_KINDS = ("incident", "failed_start", "verdict", "quarantine", "spike")
+_LEARNING_ACTIONS = ("learning_stopped", "learning_resumed")  # the others come with an incident
 _EVENT_FIELDS = ("step", "restart_s", "steps_recomputed", "samples_lost", "check", "syndrome")
 LONG_WAIT_S, LONG_ROUTINE_WAIT_S = 60.0, 900.0
 
@@ -112,8 +113,13 @@ class EventNotifications:
             self._loop.call_soon_threadsafe(self._follow_wait, fields.get("data", fields))
         elif kind == "fleet" and set(fields.get("lost") or ()).difference(self._own_groups):
             self._send(notification(self._run, "group_lost", fields["text"]))
+        elif kind == "spares" and fields["text"]:
+            self._send(notification(self._run, kind, fields["text"], **fields["data"]))
         elif kind == "lapse":
             self._send_lapse(fields["text"], dict(fields["data"]))
+        elif kind == "numerics" and (data := fields["data"])["action"] in _LEARNING_ACTIONS:
+            action = str(data["action"])
+            self._send(notification(self._run, action, fields["text"], step=data["step"]))
         elif kind in _EVENT_KINDS:
             data = {name: fields[name] for name in _EVENT_FIELDS if name in fields}
             self._send(notification(self._run, kind, fields.get("text", ""), **data))

@@ -7,11 +7,13 @@ from collections.abc import Iterable, Sequence
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodePlace
 from ftrain.configs.schema import SnapshotConfig
+from ftrain.launch.common.formatting import count_text
 from ftrain.snapshot.parity.loss_probability import loss_per_day, racks_that_may_fail
 from ftrain.snapshot.protocol.placement import ParityGroup, groups_of
 
 _WINDOW_S = 60.0  # from the loss of a node until what it held is protected again
 _HOUR_S = 3600.0
+_YEAR_DAYS = 365
 
 
 def guard_groups(places: Iterable[NodePlace], config: SnapshotConfig) -> tuple[ParityGroup, ...]:
@@ -52,12 +54,18 @@ def protection_text(places: Sequence[NodePlace], config: SnapshotConfig) -> str:
     text = f"parity: {stands} may be lost at once"
     if whole := racks_that_may_fail(groups, racks):
         text += f", as may any one of the racks {', '.join(whole)}"
-    losses = f"a node is lost every {config.node_mtbf_s / _HOUR_S:,.0f} h"
+    text += f"; snapshots and parity together take {dear:.2f} times the memory of the snapshots"
+    if not (per_day := float(risk.probability)):
+        return text
+    losses = f"each node fails every {config.node_mtbf_s / _HOUR_S:,.0f} h"
     if config.rack_mtbf_s:
-        losses += f", a rack every {config.rack_mtbf_s / _HOUR_S:,.0f} h"
-    least = "" if risk.exact else "at most "
-    return (
-        f"{text}; snapshots and parity together take {dear:.2f} times the memory of the snapshots; "
-        f"the probability of losing more nodes within {_WINDOW_S:g} s is "
-        f"{least}{float(risk.probability):.1g} per day, if {losses}"
-    )
+        losses += f" and each rack every {config.rack_mtbf_s / _HOUR_S:,.0f} h"
+    return f"{text}. If {losses}, a larger loss {_frequency_text(per_day, exact=risk.exact)}"
+
+
+def _frequency_text(per_day: float, *, exact: bool) -> str:
+    days, about = 1 / per_day, "about" if exact else "at most"
+    if days > 1000 * _YEAR_DAYS:
+        return "is expected less than once in 1,000 years"
+    count, unit = (days / _YEAR_DAYS, "year") if days > 2 * _YEAR_DAYS else (days, "day")
+    return f"is expected {about} once in {count_text(round(count), unit)}"

@@ -7,6 +7,7 @@ import os
 import re
 import secrets
 from dataclasses import dataclass, replace
+from glob import escape
 from pathlib import Path
 
 import msgspec
@@ -136,9 +137,14 @@ def group_directories(path: Path) -> list[Path]:
 
 def read_run_record(path: Path) -> RunRecord:
     """The record of an existing run; :class:`RunDirectoryError` when there is none."""
+    record = _read(path)
+    if record is None and (rescued := sorted(path.parent.glob(f"{escape(path.name)}.rescued-*"))):
+        raise RunDirectoryError(
+            f"the run directory {path} was deleted or moved under a running job, which then saves"
+            f" to {rescued[-1]} and stops: see `ftrain checkpoints list {rescued[-1]}`"
+        )
     if not path.is_dir():
         raise RunDirectoryError(f"there is no run directory {path}")
-    record = _read(path)
     if record is None:
         why = f"{path} is not a run directory: it has no run.json"
         if groups := group_directories(path):

@@ -2,7 +2,6 @@
 
 A process gives :class:`WaitTracker` all of its current waits, again and again.  Each launch keeps
 those that its terminal has shown in a :class:`WaitFile`, which counts while the process lives.
-A transfer is reported regularly, so other hosts can tell from its age that it is still under way.
 """
 
 from __future__ import annotations
@@ -10,24 +9,21 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import socket
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
-from ftrain.comms.atomic_file import write_atomically
-from ftrain.comms.background import BRIEF_S, FileQueue
+from ftrain.comms.background import BRIEF_S
 from ftrain.comms.process import start_ticks
 from ftrain.comms.protocol.waits import Wait
-from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.events import WaitData, WaitEvent
 from ftrain.launch.common.formatting import age_text, size_text
+from ftrain.launch.common.host_names import host_name, node_text
+from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
 
 POLL_S = 0.25
 _QUIET_S, _ROUTINE_QUIET_S = 2.0, 10.0  # shorter waits are not reported
@@ -35,7 +31,6 @@ _CHANGE_S = 5.0  # between two reports of a wait whose subject changes
 _REMINDER_S = 60.0  # the first; the interval then doubles
 _REMINDER_INTERVAL_S_MAX = 3600.0
 _TRANSFER_INTERVAL_S_MAX = 30.0  # between two reports of a transfer; at first it is _CHANGE_S
-_TRANSFER_STALE_S = 2 * _TRANSFER_INTERVAL_S_MAX
 
 
 def wait_text(wait: WaitData, now_s: float) -> str:
@@ -57,7 +52,8 @@ def transfer_text(wait: WaitData) -> str:
     """The bytes, rate and remaining time of the wait's transfer; "" without one."""
     if (one := wait.transfer) is None:
         return ""
-    text = f"node {wait.node}: {size_text(one.done_bytes)} of {size_text(one.total_bytes)}"
+    node = node_text(wait.node, wait.host)
+    text = f"{node}: {size_text(one.done_bytes)} of {size_text(one.total_bytes)}"
     if not one.bytes_per_s:
         return f"{text}, no recent progress"
     return f"{text} at {size_text(round(one.bytes_per_s))}/s, about {age_text(one.left_s)} left"
@@ -159,16 +155,14 @@ class WaitFile:
 
     def __init__(self, run_dir: Path) -> None:
         pid = os.getpid()
-        self._path = (
-            run_dir / "state" / f"waits-{pid}-{start_ticks(pid)}-{socket.gethostname()}.json"
-        )
-        self._files = FileQueue("ftrain-waits")
+        path = run_dir / "state" / f"waits-{pid}-{start_ticks(pid)}-{host_name()}.json"
+        self._file = StatusFile(path, lambda: list(self.open.values()) or None)
         self.open: dict[str, WaitData] = {}
 
     def record(self, wait: WaitData) -> None:
         """Add, change or end a wait."""
         self.open = {n: one for n, one in (self.open | {wait.name: wait}).items() if not one.ended}
-        self._files.submit(partial(self._write, list(self.open.values())))
+        self._file.changed()
 
     def end(self, waits: Iterable[WaitData]) -> None:
         """End waits whose end nobody will report."""
@@ -178,15 +172,7 @@ class WaitFile:
     def close(self) -> None:
         """Remove the file."""
         self.end(self.open.values())
-        self._files.close(BRIEF_S)
-
-    def _write(self, waits: list[WaitData]) -> None:
-        with suppress(OSError):  # on a full disk the terminal still has it
-            if waits:
-                self._path.parent.mkdir(parents=True, exist_ok=True)
-                write_atomically(self._path, msgspec.json.encode(waits))
-            else:
-                self._path.unlink()
+        self._file.close(BRIEF_S)
 
 
 @contextmanager
@@ -201,22 +187,9 @@ def recorded(run_dir: Path, wait: Wait) -> Iterator[None]:
 
 
 def read_waits(run_dir: Path) -> tuple[WaitData, ...]:
-    """The waits of the processes that are alive on this host, oldest first.
-
-    Transfers that other hosts have reported recently count too, for a login host.
-    """
-    found: dict[str, WaitData] = {}
-    here, stale_s = socket.gethostname(), time.time() - _TRANSFER_STALE_S
-    for path in run_dir.glob("state/waits-*-*.json"):
-        with suppress(OSError, *BAD_INPUT):
-            _, pid, ticks, *host = path.stem.split("-", 3)
-            alive = False
-            with suppress(ProcessLookupError):
-                alive = start_ticks(int(pid)) == int(ticks)
-            if alive or host not in ([], [here]):
-                for wait in msgspec.json.decode(path.read_bytes(), type=list[WaitData]):
-                    if alive:
-                        found[wait.name] = wait
-                    elif wait.transfer and wait.since_s + wait.waited_s > stale_s:
-                        found.setdefault(wait.name, wait)
+    """The waits of the processes that are alive on any host, oldest first."""
+    files = (read_status_file(p, list[WaitData]) for p in run_dir.glob("state/waits-*.json"))
+    alive = [file for file in files if file and file.presence is Presence.ALIVE]
+    alive.sort(key=lambda file: (file.local, file.written_s))
+    found = {wait.name: wait for file in alive for wait in file.content}
     return tuple(sorted(found.values(), key=lambda wait: wait.since_s))

@@ -14,7 +14,7 @@ from ftrain.launch.reporting.incidents import Tracebacks
 _GATHER_S = 0.3  # after the first failure, for the other ranks that raise the same
 # These have messages of their own, as verdicts do.
 _ANNOUNCED = (
-    *(FailureKind.NON_FINITE, FailureKind.SPIKE, FailureKind.CORRUPTION),
+    *(FailureKind.NON_FINITE, FailureKind.SPIKE, FailureKind.OVERFLOW, FailureKind.CORRUPTION),
     *(FailureKind.LOSS, FailureKind.MEMORY),
 )
 

@@ -41,6 +41,7 @@ from ftrain.launch.common.fleet_job import END_SIGNAL, FleetJob, read_fleet_job
 from ftrain.launch.common.fleet_store import open_store
 from ftrain.launch.common.heartbeat import answer_heartbeats
 from ftrain.launch.common.notifications import EventNotifications, Run
+from ftrain.launch.common.status_file import FLEET_STATUS_FILE, StatusFile
 from ftrain.launch.common.waits import WaitFile, WaitTracker
 from ftrain.launch.coordinator.election import ElectionCandidate
 from ftrain.recovery.injection.coordinator_hold import write_pid
@@ -140,7 +141,8 @@ async def coordinate(job: FleetJob, listener: socket.socket, address: str, pulse
     events.on_write = EventNotifications(run, own_groups=job.config.numbers).hear
     store = open_store(job)
     write_pid(Path(job.directory))
-
+    status = StatusFile(Path(job.directory, FLEET_STATUS_FILE), lambda: address)
+    status.changed()
     wait_file = WaitFile(Path(job.directory))
 
     def say(text: str) -> None:
@@ -167,6 +169,7 @@ async def coordinate(job: FleetJob, listener: socket.socket, address: str, pulse
     finally:
         waits.cancel()
         wait_file.close()
+        status.close(BRIEF_S)
         store.close()  # others need not wait for the end of a lease
         events.close()
         files.close(BRIEF_S)

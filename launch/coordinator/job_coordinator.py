@@ -82,6 +82,7 @@ from ftrain.launch.common.events import (
     RunningEvent,
     SaveEvent,
     SpikeEvent,
+    TextEvent,
     TotalStepsEvent,
     UnrecoveredEvent,
     WarningEvent,
@@ -91,6 +92,7 @@ from ftrain.launch.common.events import (
     write_event,
 )
 from ftrain.launch.common.heartbeat import answer_heartbeats
+from ftrain.launch.common.host_names import own_name
 from ftrain.launch.common.joining import arguments_warning, join_request, leave_mark
 from ftrain.launch.common.notifications import EventNotifications, Run
 from ftrain.launch.common.remote_copies import RemoteCopies
@@ -107,6 +109,7 @@ from ftrain.launch.coordinator.hardware import JobHardware
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.lapses import JobLapses
+from ftrain.launch.coordinator.nodes import HostNames, NodeChanges
 from ftrain.launch.coordinator.notifier import Notifier
 from ftrain.launch.coordinator.ownership import JobOwnership
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
@@ -123,6 +126,7 @@ from ftrain.launch.coordinator.steering import (
     quarantine_policy,
 )
 from ftrain.launch.coordinator.store_requests import StoreRequests
+from ftrain.launch.coordinator.time_limit import TimeLimit
 from ftrain.launch.coordinator.upload_dispatch import UploadDispatcher
 from ftrain.launch.coordinator.waits import JobWaits
 from ftrain.launch.reporting.diagnosis import hardware_text
@@ -166,7 +170,6 @@ class Coordinator:
         self._state, self._checkpoint_store = self._owner.run_dir / "state", self._owner.store
         self._store = HardStore(self._state)
         config, self._loop = job.config, asyncio.get_running_loop()
-        self._told_lost = False
         self._rendezvous_task: asyncio.Task[None] | None = None
         self._fence_recorded = asyncio.Event()  # also set if recording the newest fence failed
         self._fence_recorded.set()
@@ -191,8 +194,8 @@ class Coordinator:
         )
         self._first_fence = self._machine.hard.epoch + (formation is None)  # that ranks may write
         summary = self._events.summary.enter_launch(self._launch, time.time())
-        self._account = summary.account
-        self._notifier = Notifier(self._events, self._launch)
+        self._account, self._names = summary.account, HostNames(job, summary)
+        self._notifier = Notifier(self._events, self._launch, self._names.name_notice)
         self._incidents = self._make_incidents(summary)
         self._checkpoints = CheckpointAccess(
             job,
@@ -215,7 +218,7 @@ class Coordinator:
         self._first_cause = FirstCause(self._machine, self._notifier)
         self._failed_starts = FailedStarts(config.launch.max_restarts)
         self._grace = GraceCheck(config, self._checkpoint_store.directory, self._warn)
-        self._phase, self._disk_failing = self._machine.phase, False
+        self._phase, self._disk_failing, self._told_lost = self._machine.phase, False, False
         self._incident_reported_ns = 0  # when the open incident was heard of
         self._progress, self._last_step = Progress(self._account), LastStep()
         self._parity_coverage = ParityCoverage(job, told=summary.parity_reported)
@@ -224,6 +227,7 @@ class Coordinator:
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._effects, self._waits = self._effect_handlers(), self._make_waits(may_act)
         self._lapses, self._failure_rate = self._make_lapses(), self._make_failure_rate(summary)
+        self._time_limit = self._make_time_limit()
         self._rates = JobRates(config, self._machine.hard.rates, self._warn)
         self._interval = JobInterval(config.checkpoint, summary, self._notifier.announce)
 
@@ -285,6 +289,18 @@ class Coordinator:
         queue, announce = self._driver.queue, self._notifier.announce
         return JobWaits(self._job, self._machine, TICK_S, queue, may_act, announce)
 
+    def _make_time_limit(self) -> TimeLimit:
+        return TimeLimit(
+            self._job,
+            self._machine,
+            self._events.summary,
+            estimate_s=lambda: self._interval.current.write_s or self._grace.estimate_s,
+            total_steps=lambda: self._progress.total_steps,
+            announce=self._notifier.announce,
+            stop=partial(self._input, self._machine.receive),
+            extend=lambda left_s: self._notifier.show(self._waits.extend_stop(left_s)),
+        )
+
     def _make_lapses(self) -> JobLapses:
         return JobLapses(
             self._job.config,
@@ -345,12 +361,17 @@ class Coordinator:
         self._spawn(self._retry_persist())
         self._spawn(self._owner.watch(self._follow_claims))
         self._spawn(self._waits.run())
+        summary, announce = self._events.summary.launches[self._launch], self._notifier.announce
+        self._spawn(NodeChanges(job, self._machine, self._names, summary, announce).run())
         self._spawn(self._lapses.run())
+        self._spawn(self._time_limit.run())
         self._spawn(self._failure_rate.run())
         self._spawn(report_stalls(self._job, self._files, self._notifier.announce))
         if self._term is not None:
             self._notifier.announce(self._term.notice)
             self._spawn(self._term.watch_reach(self._machine, self._agents))
+            hear = partial(self._input, self._machine.receive)
+            self._spawn(self._term.contact_predecessor(TICK_S, hear))
         self._spawn(self._discover_checkpoints())
         if self._uploads is not None:
             copied = self._events.summary.copied
@@ -516,7 +537,7 @@ class Coordinator:
         if problem:
             text = (
                 f"the coordinator's state can't be written to {folder} ({problem}): training"
-                " continues, but make room there before this launch ends"
+                " continues, but free space or restore access there before this launch ends"
             )
         else:
             text = f"the coordinator's state is written to {folder} again"
@@ -772,7 +793,7 @@ class Coordinator:
         self._notifier.watch(channel)
         try:
             for notice in self._waits.notices() if channel.peer.role == "front" else ():
-                channel.post(notice)
+                channel.post(self._names.name_notice(notice))
             while True:
                 message = await channel.receive()
                 if isinstance(message, StopRequest):
@@ -789,12 +810,17 @@ class Coordinator:
 
     async def _admit(self, request: JoinRequest, channel: Channel) -> JoinAnswer:
         refused = await self._hosts.admit(request, channel)
+        member = request.node in self._machine.members
+        if not refused and (text := self._names.joined(request, member=member)):
+            self._notifier.announce(Notice("info", text, {}), request.node)
         if not refused and (text := arguments_warning(request, join_request(self._job))):
             self._notifier.announce(Notice("warning", text, {}), request.node)
         known = [r.incarnation for r in self._machine.reports if r.node == request.node]
-        return JoinAnswer(refused, self._mark, max(known, default=0))
+        names = tuple(own_name(self._job).items())
+        return JoinAnswer(refused, self._mark, max(known, default=0), names)
 
     def _on_report(self, report: NodeReport) -> None:
+        self._names.hear(report)
         self._incidents.hear(report)
         self._hardware.hear(report, in_incident=self._machine.hard.incident is not None)
         self._costs.hear(report)
@@ -864,6 +890,7 @@ class Coordinator:
             case WrittenEvent(data=written):
                 self._grace.measured(written.seconds)
                 self._interval.hear(written)
+                self._time_limit.hear(written)
                 if written_before is None or not written_before.data.cost_s:
                     self._advise_interval()  # the cost was unknown when the launch began
             case SaveEvent(data=save) if save.epoch:
@@ -875,6 +902,8 @@ class Coordinator:
     # ------------------------------------------------------------------ events
 
     def _log(self, event: Event) -> None:
+        if isinstance(event, TextEvent):
+            event = msgspec.structs.replace(event, text=self._names.name(event.text))
         write_event(self._events, event)
 
     def _advise_interval(self) -> None:
@@ -902,7 +931,8 @@ class Coordinator:
             rebuilt=self._policy.rebuilds.take(incident.restore),
             rebuild=self._job.config.recovery.rebuild,
         )
-        record = replace(record, hardware=self._hardware.close_incident())
+        cause = self._names.close_incident(record.cause)
+        record = replace(record, cause=cause, hardware=self._hardware.close_incident())
         self._incident_reported_ns = 0
         nodes = [place.node for place in incident.formation.places]
         self._incidents.add(self._last_step.annotate(record), nodes)
@@ -999,7 +1029,8 @@ class Coordinator:
         helped = self._job.asks_for_help and not (effect.exit_code or self._account.step)
         if not (complete or helped):
             self._notifier.announce(Notice("summary", "summary", {"rows": rows}))
-        await self._notifier.announce_last(Notice("end", "", {"exit_code": code}), self._files)
+        end = Notice("end", text.removeprefix("ftrain: "), {"exit_code": code})
+        await self._notifier.announce_last(end, self._files)
 
 
 def main() -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -23,6 +24,7 @@ _LOG_ONLY_KINDS = (
     "audit",
     "dataset",
     "memory",
+    "nodes",
     "phase",
     "total_steps",
     "save",
@@ -36,7 +38,11 @@ _LOG_ONLY_KINDS = (
 class Notifier:
     """Logs notices and forwards them; buffers them while no supervisor is connected."""
 
-    def __init__(self, events: EventLog, launch: str) -> None:
+    def __init__(
+        self, events: EventLog, launch: str, name: Callable[[Notice], Notice] = replace
+    ) -> None:
+        """``name`` adds the nodes' hosts to a notice."""
+        self._name = name
         self._events = events
         self._launch = launch
         self._watchers: list[Channel] = []
@@ -45,19 +51,19 @@ class Notifier:
 
     def announce(self, notice: Notice, node: int | None = None) -> None:
         """Into the event log, and to all hosts; of a large job, only to node 0 and ``node``."""
-        write_notice(self._events, notice, self._launch)
-        if notice.kind not in _LOG_ONLY_KINDS:
+        write_notice(self._events, self._name(notice), self._launch)
+        if notice.kind not in _LOG_ONLY_KINDS and (notice.text or notice.kind != "spares"):
             self.show(notice, node)
 
     async def announce_last(self, notice: Notice, queue: FileQueue) -> None:
         """Announce what ends this process, once the log's ``queue`` is written."""
-        write_notice(self._events, notice, self._launch)
+        write_notice(self._events, self._name(notice), self._launch)
         await off_loop(queue.flush, _FLUSH_S)
-        self.show(replace(notice, data={**notice.data, "launch": self._launch}))
+        self.show(replace(notice, text="", data={**notice.data, "launch": self._launch}))
 
     def show(self, notice: Notice, node: int | None = None) -> None:
         """Only to those who watch: the event log has it in another form, or not at all."""
-        watchers = self._watchers
+        notice, watchers = self._name(notice), self._watchers
         if notice.kind == "end":
             self._end = notice
         if node is not None and len(watchers) > _BROADCAST_HOSTS_MAX:

@@ -50,7 +50,10 @@ class ParityCoverage:
                     self._exposed_since[1],
                 )
                 self._exposed_since = None
-                text = f"step {protected.step} is protected: {exposed_s:.2f} s without parity"
+                text = (
+                    f"parity is complete again at step {protected.step}, {exposed_s:.2f} s after"
+                    " the node was lost"
+                )
                 data: dict[str, object] = {"step": protected.step, "exposed_s": exposed_s}
                 notices.append(Notice("protected", text, data))
         return notices

@@ -16,6 +16,7 @@ from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.events import WaitData
+from ftrain.launch.common.slurm import STOP_DEADLINE
 from ftrain.launch.common.waits import WaitTracker, wait_text
 
 _SLOW_WRITE_S = 1.0
@@ -43,6 +44,7 @@ class JobWaits:
         self._state_writes, self._may_act = state_writes, may_act
         self._tracker = WaitTracker(lambda event: announce(_notice(event.data)))
         self._stop_deadline_s: float | None = None
+        self._extended_s = 0.0
 
     async def run(self) -> None:
         """Report until cancelled."""
@@ -61,6 +63,11 @@ class JobWaits:
         if self._stop_deadline_s is None:
             self._stop_deadline_s = time.monotonic() + self._job.config.launch.stop_grace_s
 
+    def extend_stop(self, left_s: float) -> Notice:
+        """Slurm leaves a stop this much time; returns the notice that tells the supervisors."""
+        self._extended_s = time.monotonic() + left_s
+        return Notice(STOP_DEADLINE, "", {"left_s": left_s})
+
     def _current(self) -> Iterator[Wait]:
         if self._machine.phase is Phase.FINISHED:
             return
@@ -68,8 +75,9 @@ class JobWaits:
             if self._stop_deadline_s is None:
                 yield wait
             else:
-                left_s = self._stop_deadline_s - time.monotonic()
-                stop = replace(wait, left_s=left_s, key="launch.stop_grace_s", limit="")
+                left_s = max(self._stop_deadline_s, self._extended_s) - time.monotonic()
+                key = "" if self._extended_s > self._stop_deadline_s else "launch.stop_grace_s"
+                stop = replace(wait, left_s=left_s, key=key, limit="")
                 yield stop if left_s < wait.left_s else wait
 
     def _waits(self) -> Iterator[Wait]:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
-from ftrain.comms.process import die_with_parent, python_command, start_ticks, stat_fields
+from ftrain.comms.process import die_with_parent, is_alive, python_command
 from ftrain.launch.common.events import EVENTS_FILE
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.recovery.injection.injector import FAULTS_FILE
@@ -212,7 +212,7 @@ class TrialRun:
         # The others die with their parents, except a rank that was stopped before it arranged that.
         starts = [one for file in read_node_files(self._run_dir) for one in file.starts.items()]
         limit_s = self._now_s() + _GONE_S
-        while (left := [pid for pid, at in starts if _runs(pid, at)]) and self._now_s() < limit_s:
+        while (left := [p for p, at in starts if is_alive(p, at)]) and self._now_s() < limit_s:
             for pid in left:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
@@ -220,10 +220,3 @@ class TrialRun:
         for log in self._logs:
             log.close()
         shutil.rmtree(self._run_dir / "checkpoints", ignore_errors=True)
-
-
-def _runs(pid: int, started_ticks: int) -> bool:
-    try:
-        return start_ticks(pid) == started_ticks and stat_fields(pid)[0] not in "ZX"
-    except OSError:
-        return False

@@ -16,6 +16,8 @@ HELP = {
     "coordinator_up": "Whether the job's coordinator process is running.",
     "coordinator_restarts_total": "Restarts of the job's coordinator.",
     "job_phase": "1 for the phase that the job is in.",
+    "node_info": "Always 1; the labels give the host of each node.",
+    "spares": "Idle spares that could replace a node now.",
     "world_size": "Ranks of an elastic job now.",
     "resizes_total": "Changes of an elastic job's number of nodes.",
     "elapsed_seconds": "Time since the launch began.",

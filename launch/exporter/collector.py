@@ -38,15 +38,12 @@ from ftrain.launch.exporter.catalog import Sample, families
 from ftrain.launch.reporting.diagnosis import SYNDROMES, DiagnosisSummary
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES
+from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus, coordinator_up, read_nodes
 from ftrain.launch.reporting.risk import ProtectionStatus
 from ftrain.launch.reporting.status import (
-    NodeStatus,
-    RankStatus,
     SavedStatus,
-    coordinator_up,
     open_lapses,
     protection_status,
-    read_nodes,
 )
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.recovery.protocol.hardware import KINDS as HARDWARE_KINDS
@@ -253,6 +250,10 @@ def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
     for phase in Phase:
         yield "job_phase", {"phase": phase.value}, phase == launch.phase
     yield "coordinator_restarts_total", {}, max(0, launch.coordinators - 1)
+    if launch.spares is not None:
+        yield "spares", {}, len(launch.spares.data.nodes)
+    for node, host in launch.hosts.items():
+        yield "node_info", {"node": str(node), "host": host}, 1
     if launch.sizes:
         yield "world_size", {}, launch.sizes[-1].data.world_size
         yield "resizes_total", {}, sum(event.data.nodes_before > 0 for event in launch.sizes)

@@ -18,6 +18,7 @@ from ftrain.launch.common.events import (
     FormationEvent,
     HardwareEvent,
     LaunchEvent,
+    NodesEvent,
     NumericsEvent,
     ProbeEvent,
     QuarantineEvent,
@@ -25,6 +26,7 @@ from ftrain.launch.common.events import (
     SpikeEvent,
     VerdictEvent,
 )
+from ftrain.launch.common.host_names import node_text, with_hosts
 from ftrain.recovery.protocol.audit import Outcome
 
 SYNDROMES = {
@@ -52,6 +54,15 @@ class Finding:
     event: VerdictEvent
     lost_s: float = 0.0
     ended_s: float | None = None  # Unix time; None while a slow verdict holds, and for the others
+    hosts: dict[int, str] = field(default_factory=dict)  # of its nodes at the time
+
+    @property
+    def culprit(self) -> str:
+        """The rank, link or node that it names, with their hosts."""
+        text = culprit_text(self.event)
+        if "node" in text or not self.hosts:
+            return with_hosts(text, self.hosts)
+        return f"{text} on {_listed(list(self.hosts.values()))}"
 
     @property
     def is_slow(self) -> bool:
@@ -67,6 +78,7 @@ class Quarantine:
     cause: str
     began_s: float
     released_s: float | None = None
+    host: str = ""  # in a job on several hosts
 
 
 @dataclass(slots=True)
@@ -86,6 +98,8 @@ class DiagnosisSummary:
     audit_s: float = 0.0
     hardware: dict[int, tuple[HardwareFinding, ...]] = field(default_factory=dict)  # by node, now
     hardware_counts: Counter[tuple[int, HardwareFinding]] = field(default_factory=Counter)
+    hosts: dict[int, str] = field(default_factory=dict)  # the newest of each node
+    hardware_hosts: dict[tuple[int, HardwareFinding], str] = field(default_factory=dict)
     _slow: dict[_Key, Finding] = field(default_factory=dict)  # the newest for each culprit
 
     @property
@@ -103,6 +117,11 @@ class DiagnosisSummary:
         """Whether an audit has turned the later ones off."""
         return any(event.data.outcome.ends_audits for event in self.audit_findings)
 
+    def host_of(self, node: int) -> str:
+        """The node's host; "" if it is unknown, or the job's only one."""
+        host = self.hosts.get(node, "")
+        return host if any(other != host for other in self.hosts.values()) else ""
+
     def add(self, event: Event) -> None:
         """Fold in the next event of the launch."""
         if isinstance(event, FormationEvent) and self.planned is None:
@@ -112,6 +131,8 @@ class DiagnosisSummary:
         match event:
             case VerdictEvent():
                 self._add_verdict(event)
+            case NodesEvent():
+                self.hosts.update(event.data.hosts)
             case SlowdownEvent():
                 self._add_slowdown(event)
             case ProbeEvent():
@@ -134,6 +155,8 @@ class DiagnosisSummary:
                 new = (f for f in data.findings if f not in self.hardware.get(data.node, ()))
                 self.hardware_counts.update((data.node, finding) for finding in new)
                 self.hardware[data.node] = data.findings
+                for finding in data.findings:
+                    self.hardware_hosts[data.node, finding] = self.host_of(data.node)
             case QuarantineEvent():
                 self._add_quarantine(event)
             case FormationEvent() | LaunchEvent() | EndEvent():
@@ -146,14 +169,15 @@ class DiagnosisSummary:
         rows = {}
         if self.findings:
             counts = Counter(
-                f"{syndrome_text(one.event.syndrome)} ({culprit_text(one.event)})"
-                for one in self.findings
+                f"{syndrome_text(one.event.syndrome)} ({one.culprit})" for one in self.findings
             )
             parts = [f"{count} × {name}" if count > 1 else name for name, count in counts.items()]
             rows["verdicts"] = _listed(parts)
         if self.quarantines:
-            released = {stay.node: stay.released_s is not None for stay in self.quarantines}
-            nodes = [f"node {n}{' (released)' if over else ''}" for n, over in released.items()]
+            released = {
+                node_text(q.node, q.host): q.released_s is not None for q in self.quarantines
+            }
+            nodes = [f"{node}{' (released)' if over else ''}" for node, over in released.items()]
             rows["quarantined"] = _listed(nodes)
         if self.spikes:
             rows["spikes"] = _named("step", [event.data.step for event in self.spikes])
@@ -179,7 +203,9 @@ class DiagnosisSummary:
             earlier.ended_s = event.wall_s
         if self.findings and _restarts_reported_hang(event, self.findings[-1].event):
             self.findings.pop()
-        self.findings.append(finding := Finding(event))
+        nodes = [node for link in event.links for node in link] or event.nodes
+        hosts = {node: host for node in nodes if (host := self.host_of(node))}
+        self.findings.append(finding := Finding(event, hosts=hosts))
         if finding.is_slow:
             self._slow[_key(event)] = finding
 
@@ -197,7 +223,8 @@ class DiagnosisSummary:
         data = event.data
         stay = next((one for one in self.quarantined if one.node == data.node), None)
         if stay is None and not data.released:
-            self.quarantines.append(Quarantine(data.node, data.cause, event.wall_s))
+            host = self.host_of(data.node)
+            self.quarantines.append(Quarantine(data.node, data.cause, event.wall_s, host=host))
         elif stay is not None and data.released:
             stay.released_s = event.wall_s
 
@@ -284,10 +311,11 @@ def report_lines(diagnosis: DiagnosisSummary) -> Iterator[str]:
         yield one_line(audit.text)
     for (node, found), count in diagnosis.hardware_counts.items():
         times = f" ({count} times)" if count > 1 else ""
-        yield f"hardware: node {node}: {one_line(str(found))}{times}"
+        where = node_text(node, diagnosis.hardware_hosts.get((node, found), ""))
+        yield f"hardware: {where}: {one_line(str(found))}{times}"
     for stay in diagnosis.quarantines:
         released = "" if stay.released_s is None else " (released since)"
-        yield f"node {stay.node} was quarantined: {one_line(stay.cause)}{released}"
+        yield f"{node_text(stay.node, stay.host)} was quarantined: {one_line(stay.cause)}{released}"
     if diagnosis.probe is not None:
         yield f"last link probe: {probe_text(diagnosis.probe)}"
 

@@ -31,12 +31,12 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.formatting import end_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
-from ftrain.launch.reporting.diagnosis import Finding, Link, culprit_text
+from ftrain.launch.reporting.diagnosis import Finding, Link
+from ftrain.launch.reporting.hosts import JobHosts
 from ftrain.launch.reporting.incidents import RECOVERY_PHASES, SOURCE_NAMES
 from ftrain.launch.reporting.injected import InjectedFaults
 from ftrain.launch.reporting.pauses import detected_at, pause_parts
 from ftrain.launch.reporting.protection import read_samples
-from ftrain.launch.reporting.status import is_running
 from ftrain.launch.reporting.steps import Floats, Ints, JobSteps, find_superseded
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import trainers_of
@@ -53,6 +53,7 @@ class Launch:
     coordinator_restarts: int
     time_s: dict[str, float]  # by use; adds up to ended_s - began_s
     command: str | None = None  # the script and its arguments
+    end_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,9 +143,11 @@ class JobHistory:
         self.path, self.group = path, group
         self.name = "" if group is None else f"group {group}"
         self.record = read_run_record(path)
-        alive, now_s = is_running(path), time.time()
         self.events = [event for event in read_log(path / EVENTS_FILE) if event.wall_s]
         self.summary = RunSummary.of(self.events)
+        hosts = JobHosts(path, self.summary)
+        hosts.add_ends()
+        alive, now_s = hosts.alive, time.time()
         self.steps, self.trainers = JobSteps(path), trainers_of(path)
         fields = map(msgspec.structs.astuple, read_samples(path))
         self._samples: Floats = np.fromiter(fields, "4f8")  # a row per sample
@@ -228,6 +231,7 @@ class JobHistory:
             max(0, launch.coordinators - 1),
             {"training": split.goodput_s - unsaved_s, **split.lost_s, "unsaved": unsaved_s},
             launch.command or None,
+            launch.end_reason,
         )
 
     def _verdict(self, number: int, launch: int, finding: Finding) -> Verdict:
@@ -246,7 +250,7 @@ class JobHistory:
             ended_s=ended_s,
             syndrome=event.syndrome,
             location=event.location,
-            culprit=culprit_text(event),
+            culprit=finding.culprit,
             ranks=event.ranks,
             nodes=event.nodes,
             links=event.links,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
@@ -18,6 +18,7 @@ from ftrain.launch.common.events import (
     PhaseEvent,
     ProblemEvent,
     QuarantineEvent,
+    SparesEvent,
     TextEvent,
     UnrecoveredEvent,
     VerdictEvent,
@@ -26,6 +27,7 @@ from ftrain.launch.common.events import (
 from ftrain.launch.common.formatting import count_text, end_text, table_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
+from ftrain.launch.reporting.hosts import JobHosts
 from ftrain.launch.reporting.incidents import PHASE_NAMES, RECOVERY_PHASES, SOURCE_NAMES
 from ftrain.launch.reporting.injected import InjectedFaults
 from ftrain.launch.reporting.pauses import PART_NAMES, pause_parts
@@ -35,6 +37,7 @@ from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import trainers_of
 
 _GROUP_COLUMNS = ("group", "end", "step", "incidents", "restarting", "launches")
+_Finding = VerdictEvent | QuarantineEvent | HardwareEvent | SparesEvent
 _Details = Callable[[IncidentEvent], Iterator[str]]
 
 
@@ -50,6 +53,8 @@ def show_report(run_dir: str) -> int:
     record = read_run_record(path)
     events, injected = list(read_log(path / EVENTS_FILE)), InjectedFaults(path)
     summary, details = RunSummary.of(events), _incident_details(events, injected)
+    hosts = JobHosts(path, summary)
+    hosts.add_ends()
     launches, dropped = summary.launches.values(), summary.dropped_events
     faults = len(injected.faults)
     ranks = count_text(summary.world_size or record.world_size, "rank")
@@ -61,7 +66,7 @@ def show_report(run_dir: str) -> int:
         print(f"({count_text(dropped, 'older event')} dropped to stay within events.bytes_max)")
     for number, launch in enumerate(launches, start=1):
         print()
-        _show_launch(number, launch, details)
+        _show_launch(number, launch, details, running=hosts.alive and launch is summary.latest)
     if trainers := trainers_of(path):
         print("", *trainers, sep="\n")
     if marked := marked_checkpoints(path):
@@ -114,7 +119,7 @@ def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
                 lines.append((began_s, f"{group.name}: {event.text}"))
             elif isinstance(event, ProblemEvent):
                 lines.append((event.wall_s, f"{group.name}: {event.text}"))
-            elif isinstance(event, VerdictEvent | QuarantineEvent | HardwareEvent) and event.text:
+            elif isinstance(event, _Finding) and event.text:
                 lines.append((event.wall_s, f"{group.name}: {one_line(event.text)}"))
     print(f"{count_text(len(groups), 'replica group')} of {read_run_record(groups[0]).script}\n")
     for wall_s, text in sorted(lines):
@@ -143,14 +148,19 @@ def _incident_details(events: Sequence[Event], injected: InjectedFaults) -> _Det
     return details
 
 
-def _show_launch(number: int, launch: LaunchSummary, details: _Details) -> None:
-    code = launch.exit_code
-    end = "no end recorded" if code is None else f"exit code {code}"
+def _show_launch(number: int, launch: LaunchSummary, details: _Details, *, running: bool) -> None:
+    end = "running" if running else "no end recorded"
+    if launch.exit_code is not None:
+        end = f"exit code {launch.exit_code}"
     restarts = max(0, launch.coordinators - 1)
     extra = f", {count_text(restarts, 'coordinator restart')}" if restarts else ""
     print(f"launch {number}, {_date(launch.account.began_s)}: {end}{extra}")
     if launch.command:
         print(f"  command: {one_line(launch.command)}")
+    if launch.hosts:
+        print(f"  {_hosts_text(launch.hosts)}")
+    if (reason := launch.end_reason) and not any(reason in one.text for one in launch.problems):
+        print(f"  end: {one_line(reason)}")
     for problem in launch.problems:
         print(f"  {problem.text}")
     for resume in launch.resumes:
@@ -172,6 +182,12 @@ def _show_launch(number: int, launch: LaunchSummary, details: _Details) -> None:
             print(f"    {line}")
     if launch.incidents:
         _show_phases(launch.incidents)
+
+
+def _hosts_text(hosts: Mapping[int, str]) -> str:
+    if len(names := set(hosts.values())) == 1:
+        return one_line(f"host: {names.pop()}")
+    return one_line(f"nodes: {', '.join(f'{n} ({host})' for n, host in sorted(hosts.items()))}")
 
 
 def _show_phases(incidents: Sequence[IncidentEvent]) -> None:

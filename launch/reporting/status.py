@@ -1,8 +1,6 @@
 """``ftrain status``: the state of a run, read without contacting its processes.
 
-The agents' node files name the processes, and each rank's telemetry page is mapped through its
-agent.  A finished run is described by its summary and checkpoints.  So the command works while the
-coordinator is down, and does not disturb training.
+``hosts.py`` finds out what is alive.  A finished run is described by its summary and checkpoints.
 """
 
 from __future__ import annotations
@@ -11,17 +9,16 @@ import json
 import os
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 import msgspec
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.comms.errors import FtrainError
-from ftrain.comms.process import start_ticks, stat_fields
+from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.messages import Mtbf, Repair
-from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.launch.common.checkpoint_location import versions_folder
 from ftrain.launch.common.events import (
     EVENTS_FILE,
@@ -31,6 +28,7 @@ from ftrain.launch.common.events import (
     read_records,
 )
 from ftrain.launch.common.formatting import age_text, count_text, end_text, table_text
+from ftrain.launch.common.host_names import node_text
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.common.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import (
@@ -40,14 +38,14 @@ from ftrain.launch.reporting.diagnosis import (
     one_line,
     verdict_text,
 )
+from ftrain.launch.reporting.hosts import JobHosts, RunState, with_spares
 from ftrain.launch.reporting.lapses import lapse_text
+from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
 from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.rounds import DilocoStatus, diloco_text, read_diloco
 from ftrain.launch.reporting.schedule import schedule_of
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.launch.reporting.trainers import TrainerStatus, trainers_of
-from ftrain.recovery.injection.coordinator_hold import PID_FILE
-from ftrain.recovery.node_file import NodeFile, NodeRank, read_node_files
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
 
 _COLUMNS = ("node", "rank", "pid", "doing", "for", "step", "loss", "step time", "snapshot")
@@ -55,53 +53,10 @@ _VERDICTS_SHOWN = 3
 
 
 @dataclass(frozen=True, slots=True)
-class RankStatus:
-    """One rank, as its telemetry page shows it."""
-
-    rank: int
-    pid: int  # 0: not running
-    phase: str
-    phase_s: float  # for how long
-    step: int
-    total_steps: int  # 0 unknown
-    loss: float | None
-    step_s: float  # median
-    snapshot_step: int  # newest version in memory, -1 none
-    captures_skipped: int = 0  # versions that could not be captured
-    snapshot_wait_s: float = 0.0  # total that the optimizer waited for snapshots
-    committed_step: int = -1  # newest snapshot that all ranks have completed
-    committed_age_s: float = 0.0
-    parity_step: int = -1  # newest snapshot with complete parity
-    parity_age_s: float = 0.0
-    fleet_sent_bytes: int = 0
-    replicated: bool = False  # the committed snapshot survives the loss of a node without parity
-    snapshot_every_steps: int = 0  # 0: only for checkpoints, or no snapshots
-    parity_every_steps: int = 0  # 0: no parity
-    overhead: float = 0.0  # share of the time that protection takes; 0: not measured yet
-    step_overhead: float = 0.0  # the part of it that longer intervals would not save
-    mtbf_s: float = 0.0  # that the intervals assume; 0: they don't follow the failure rate
-    node_mtbf_s: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
-    """One node of this host. Pids are 0 for processes that do not run."""
-
-    node: int
-    incarnation: int
-    epoch: int
-    agent_pid: int
-    smp_pid: int
-    worker_server_pid: int
-    ranks: tuple[RankStatus, ...]
-    waits: bool = False  # as a spare: other nodes have all the ranks
-
-
-@dataclass(frozen=True, slots=True)
 class PastStatus:
     """The final state of a run that is not running."""
 
-    exit_code: int | None  # of the newest launch; None: it was killed before it could say
+    exit_code: int | None  # of the newest launch; None: none is recorded
     step: int  # steps completed
     durable_step: int  # -1 none
     damage: str  # why there is none, if there were some
@@ -161,6 +116,7 @@ class DiagnosisStatus:
     quarantined: dict[int, str] = field(default_factory=dict)  # the cause, by node
     numerics: tuple[str, ...] = ()  # the newest decisions about failed steps
     samples_lost: int = 0
+    hosts: dict[int, str] = field(default_factory=dict)  # of the quarantined nodes
 
     @classmethod
     def of(cls, found: DiagnosisSummary, now_s: float, *, running: bool) -> DiagnosisStatus:
@@ -176,6 +132,7 @@ class DiagnosisStatus:
             {stay.node: stay.cause for stay in found.quarantined},
             tuple(one_line(event.text) for event in numerics[-_VERDICTS_SHOWN:]),
             sum(found.skipped.values()),
+            {stay.node: stay.host for stay in found.quarantined if stay.host},
         )
 
     def lines(self) -> list[str]:
@@ -185,7 +142,10 @@ class DiagnosisStatus:
             *([f"earlier verdicts: {earlier}; ftrain report lists them"] if earlier > 0 else []),
             *(f"verdict {age_text(one.age_s)} ago: {one.text}" for one in self.recent),
             *(f"straggler: {one.text}" for one in self.stragglers),
-            *(f"quarantined: node {n}: {one_line(why)}" for n, why in self.quarantined.items()),
+            *(
+                f"quarantined: {node_text(n, self.hosts.get(n, ''))}: {one_line(why)}"
+                for n, why in self.quarantined.items()
+            ),
             *(f"numerics: {text}" for text in self.numerics),
             *([f"samples lost: {self.samples_lost}"] if self.samples_lost else []),
         ]
@@ -200,7 +160,7 @@ class RunStatus:
     world_size: int
     running: bool
     nodes: tuple[NodeStatus, ...] = field(default=())
-    past: PastStatus | None = None  # when it does not run
+    past: PastStatus | None = None  # when it is not known to run
     saved: SavedStatus = field(default_factory=SavedStatus)  # while it runs
     diagnosis: DiagnosisStatus = field(default_factory=DiagnosisStatus)
     protection: ProtectionStatus = field(default_factory=ProtectionStatus)  # while it runs
@@ -208,30 +168,41 @@ class RunStatus:
     lapses: tuple[Lapse, ...] = ()  # the open ones; of a run that is over, its unsaved end
     diloco: DilocoStatus | None = None  # of all replica groups
     trainers: tuple[TrainerStatus, ...] = ()  # if the program has several
+    state: RunState = RunState.NOT_RUNNING
+    reason: str = ""  # why it has ended, or why its state is unknown
+    coordinator_up: bool | None = None  # None: unknown
+    spares: tuple[int, ...] | None = None  # the idle ones, of a running job that was given some
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
-    """The state of a run on this host; ``summary`` saves reading its event log.
+    """The state of a run, from any host; ``summary`` saves reading its event log.
 
     Raises :class:`RunDirectoryError` when the directory holds no run.
     """
     path = Path(run_dir)
     waits = read_waits(path)
-    if waits and not (path / "run.json").exists():  # the hosts have not met yet
-        return RunStatus("", "", 0, running=False, waits=waits)
-    record = read_run_record(path)
     summary = summary or RunSummary.read(path / EVENTS_FILE)
+    hosts, launch = JobHosts(path, summary), summary.latest
+    recorded = (path / "run.json").exists()  # only by the first host
+    if waits and not (recorded or hosts.run):  # the hosts have not met yet
+        return RunStatus("", "", 0, running=False, waits=waits, state=RunState.WAITING)
+    record = hosts.run if hosts.run and not recorded else read_run_record(path)
     world_size = summary.world_size or record.world_size
-    nodes = _with_spares(read_nodes(path), world_size)
-    running = any(node.agent_pid for node in nodes)
-    found = summary.latest.account.diagnosis if summary.latest else DiagnosisSummary()
+    running = hosts.state is RunState.RUNNING
+    spares = launch.spares.data.nodes if running and launch and launch.spares else None
+    nodes = with_spares(hosts.nodes, world_size, spares or ())
+    found = launch.account.diagnosis if launch else DiagnosisSummary()
+    code, reason = (launch.exit_code, launch.end_reason) if launch else (None, "")
+    if hosts.end is not None:
+        code, reason = hosts.end.exit_code, hosts.end.reason
+    over = not (hosts.alive or waits)
     return RunStatus(
         run_id=record.run_id,
         script=record.script,
         world_size=world_size,
         running=running,
         nodes=nodes,
-        past=None if running or waits else _past(path, summary),
+        past=_past(path, code) if over else None,
         saved=SavedStatus.of(summary, time.time()) if running else SavedStatus(),
         diagnosis=DiagnosisStatus.of(found, time.time(), running=running),
         protection=protection_status(nodes, summary) if running else ProtectionStatus(),
@@ -239,6 +210,10 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         lapses=open_lapses(nodes, summary),
         diloco=read_diloco([path]),
         trainers=trainers_of(path),
+        state=hosts.state if running or over else RunState.WAITING,
+        reason=hosts.doubt or reason if over else "",
+        coordinator_up=hosts.coordinator_up,
+        spares=spares,
     )
 
 
@@ -256,7 +231,7 @@ def open_lapses(nodes: Sequence[NodeStatus], summary: RunSummary) -> tuple[Lapse
 
 
 def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> ProtectionStatus:
-    """From the ranks of this host; only the coordinator's ``summary`` knows the checkpoints."""
+    """From the ranks of ``nodes``; only the coordinator's ``summary`` knows the checkpoints."""
     interval = summary.latest.interval if summary.latest else None
     every_s = interval.data.every_s if interval else None
     lost_s = sum(summary.latest.account.protection_s.values()) if summary.latest else None
@@ -284,28 +259,13 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
 
 
 def is_running(run_dir: Path) -> bool:
-    """Whether an agent of the run is alive on this host.  Reads no logs."""
-    return any(_is_alive(file, file.agent_pid) for file in read_node_files(run_dir))
-
-
-def read_nodes(run_dir: Path, node: int | None = None) -> list[NodeStatus]:
-    """The nodes that have written a node file; those of other hosts have no live process."""
-    return [_node(file) for file in read_node_files(run_dir, node)]
-
-
-def coordinator_up(directory: Path) -> bool:
-    """Whether the coordinator with a pid file in ``directory`` runs here and is not stopped."""
-    try:
-        pid = int((directory / PID_FILE).read_text())
-        command = Path(f"/proc/{pid}/cmdline")
-        return stat_fields(pid)[0] != "T" and b"ftrain.launch.coordinator" in command.read_bytes()
-    except (OSError, ValueError):
-        return False
+    """Whether an agent of the run is known to be alive, on any host.  Reads no logs."""
+    return JobHosts(run_dir, RunSummary()).state is RunState.RUNNING
 
 
 def show_status(run_dir: str, *, as_json: bool) -> int:
     """Print the state of a run, or of each replica group of a fleet; returns the exit code: 0
-    something runs, 1 nothing does."""
+    something runs, 1 nothing is known to."""
     groups = group_directories(Path(run_dir))
     found = {path.name: read_status(path) for path in groups or [Path(run_dir)]}
     if as_json:
@@ -334,9 +294,9 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
             have = [n for n, past in zip(found, pasts, strict=True) if past.durable_step == step]
             if 0 < len(have) < len(found):
                 print(f"(if it launches {' or '.join(have)})")
-            if any(past.exit_code is None for past in pasts):
-                print("(a group with no end recorded may still run on another host)")
-    return 0 if any(status.running or status.waits for status in found.values()) else 1
+            if any(status.state is RunState.UNKNOWN for status in found.values()):
+                print("(a group whose state is unknown may still run on another host)")
+    return 0 if any(status.past is None for status in found.values()) else 1
 
 
 def left_behind_text(run_dir: Path, launched: Collection[Path]) -> str:
@@ -375,98 +335,8 @@ def saved_text(saved: SavedStatus) -> str:
     return "; ".join(parts)
 
 
-def _node(file: NodeFile) -> NodeStatus:
-    def alive(pid: int) -> int:
-        return pid if pid and _is_alive(file, pid) else 0
-
-    agent_pid = alive(file.agent_pid)
-    return NodeStatus(
-        node=file.node,
-        incarnation=file.incarnation,
-        epoch=file.epoch,
-        agent_pid=agent_pid,
-        smp_pid=alive(file.smp_pid),
-        worker_server_pid=alive(file.worker_server_pid),
-        ranks=tuple(_rank(agent_pid, rank, alive(rank.pid)) for rank in file.ranks),
-    )
-
-
-def _with_spares(nodes: Sequence[NodeStatus], world_size: int) -> tuple[NodeStatus, ...]:
-    """The nodes, and which of them wait while the newest formation has all its ranks elsewhere."""
-    newest = max((node.epoch for node in nodes if node.ranks), default=0)
-    whole = sum(len(node.ranks) for node in nodes if node.epoch == newest) >= world_size
-    return tuple(
-        replace(node, waits=True, ranks=())  # what it had in an earlier epoch is gone
-        if whole and node.agent_pid and (node.epoch < newest or not node.ranks)
-        else node
-        for node in nodes
-    )
-
-
-def _is_alive(file: NodeFile, pid: int) -> bool:
-    """Whether the process that the file means still runs (a zombie does not)."""
-    try:
-        same = start_ticks(pid) == file.starts.get(pid)
-        state = stat_fields(pid)[0]
-    except (ProcessLookupError, FileNotFoundError):
-        return False
-    return same and state not in "ZX"
-
-
-def _rank(agent_pid: int, rank: NodeRank, pid: int) -> RankStatus:
-    page = _open_page(agent_pid, rank.telemetry_fd) if agent_pid else None
-    if page is None:
-        return RankStatus(rank.rank, pid, "unknown" if pid else "gone", 0.0, 0, 0, None, 0.0, -1)
-    try:
-        return RankStatus(
-            rank=rank.rank,
-            pid=pid,
-            phase=Phase(page[Word.PHASE]).name.lower() if pid else "gone",
-            phase_s=_age_s(page[Word.PHASE_SINCE_NS]),
-            total_steps=page[Word.TOTAL_STEPS],
-            loss=page.loss if page[Word.LOSS_BITS] else None,
-            step_s=page[Word.STEP_MEDIAN_NS] / 1e9,
-            fleet_sent_bytes=page[Word.FLEET_SENT_BYTES],
-            snapshot_step=page[Word.CAPTURED_STEP] - 1,
-            captures_skipped=page[Word.CAPTURES_SKIPPED],
-            snapshot_wait_s=page[Word.BARRIER_NS] / 1e9,
-            committed_step=page[Word.COMMITTED_STEP] - 1,
-            committed_age_s=_age_s(page[Word.COMMITTED_NS]),
-            parity_step=page[Word.PARITY_STEP] - 1,
-            parity_age_s=_age_s(page[Word.PARITY_NS]),
-            replicated=bool(page[Word.REPLICATED]),
-            snapshot_every_steps=page[Word.SNAPSHOT_EVERY],
-            parity_every_steps=page[Word.PARITY_EVERY],
-            overhead=page[Word.OVERHEAD_PPM] / 1e6,
-            step_overhead=page[Word.STEP_OVERHEAD_PPM] / 1e6,
-            mtbf_s=page[Word.MTBF_S],
-            node_mtbf_s=page[Word.NODE_MTBF_S],
-            step=page[Word.COUNTED_STEP] or page[Word.STEP],  # last, so that no copy is newer
-        )
-    finally:
-        page.close()
-
-
-def _age_s(since_ns: int) -> float:
-    return max(0, time.monotonic_ns() - since_ns) / 1e9 if since_ns else 0.0
-
-
-def _open_page(agent_pid: int, fd: int) -> TelemetryPage | None:
-    try:
-        opened = os.open(f"/proc/{agent_pid}/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
-    except OSError:  # it ended, or is another user's
-        return None
-    try:
-        return TelemetryPage(opened)
-    except ValueError:
-        return None
-    finally:
-        os.close(opened)  # the mapping stays
-
-
-def _past(path: Path, summary: RunSummary) -> PastStatus:
+def _past(path: Path, exit_code: int | None) -> PastStatus:
     """What a run that does not run left behind."""
-    exit_code = summary.latest.exit_code if summary.latest else None
     step = 0
     for record in read_records(path / "steps" / "rank0.jsonl", StepRecord):
         step = record.step + 1  # the newest, not the highest: a launch may have gone back
@@ -502,10 +372,10 @@ def _newest_checkpoint(path: Path) -> tuple[int, str]:
     return -1, next(iter(survey.problems), "")
 
 
-def _past_text(past: PastStatus, *, single_job: bool) -> str:
-    """How the run ended and, unless other replica groups have a say, how it goes on."""
+def _past_text(past: PastStatus, *, resumable: bool, doubt: str) -> str:
+    """How the run ended and, if the same command alone decides that, how it goes on."""
     code = past.exit_code
-    text = "killed before it recorded an exit code"
+    text = doubt or "killed before it recorded an exit code"
     if code is not None:
         text = f"{end_text(code)} (exit code {code})"
     text += (
@@ -513,9 +383,7 @@ def _past_text(past: PastStatus, *, single_job: bool) -> str:
     )
     text = "; ".join((text, *past.marked))
     if past.durable_step < 0:
-        again = (
-            "" if code == 0 or not single_job else "; the same command starts from the beginning"
-        )
+        again = "" if code == 0 or not resumable else "; the same command starts from the beginning"
         what = (
             f"no checkpoint can be used ({past.damage})"
             if past.damage
@@ -523,35 +391,54 @@ def _past_text(past: PastStatus, *, single_job: bool) -> str:
         )
         return f"{text}; {what}{again}"
     done = code == 0 and not past.marked
-    again = "" if done or not single_job else "; the same command resumes from there"
+    again = "" if done or not resumable else "; the same command resumes from there"
     return f"{text}; newest checkpoint at step {past.durable_step}{again}"
 
 
 def status_text(status: RunStatus, *, single_job: bool) -> str:
     """A headline, then the table of ranks or how the run ended."""
     waits = "".join(f"\n{wait_text(wait, time.time())}" for wait in status.waits)
-    if waits and not status.running:
-        return f"{status.run_id or 'the launch'}: no ranks run on this host{waits}"
-    state = "running" if status.past is None else "not running"
+    if status.past is None and not status.running:
+        return f"{status.run_id or 'the launch'}: launched, but no ranks run{waits}"
+    unknown, past = status.state is RunState.UNKNOWN, status.past
+    state = "state unknown" if unknown else "running" if past is None else "not running"
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
     lines = (*status.diagnosis.lines(), *map(lapse_text, status.lapses), *map(str, status.trainers))
     findings = "".join(f"\n{line}" for line in lines)
-    if status.past is not None:
-        return head + _past_text(status.past, single_job=single_job) + findings
+    if past is not None:
+        resumable = single_job and not unknown and past.exit_code != UsageError.exit_code
+        reason = one_line(status.reason)
+        text = _past_text(past, resumable=resumable, doubt=reason if unknown else "")
+        if reason and past.exit_code:
+            text += f"\nlast message: {reason}"
+        return head + text + findings
     if line := saved_text(status.saved):
         head += f"{line}\n"
-    rows: list[tuple[str, ...]] = [_COLUMNS]
+    lines = (table_text(list(_rows(status))), *_node_lines(status), *status.protection.lines())
+    return head + "\n".join(lines) + findings + waits
+
+
+def _rows(status: RunStatus) -> Iterator[tuple[str, ...]]:
+    yield _COLUMNS
+    elsewhere = any(node.age_s is not None or node.absence for node in status.nodes)
     for node in status.nodes:
-        name = str(node.node)
+        name = f"{node.node} ({one_line(node.host)})" if elsewhere and node.host else str(node.node)
         if not node.agent_pid or not node.ranks:
-            what = "waits as a spare" if node.waits else "starting"
+            what = "waits as a spare" if node.waits else "no ranks" if node.epoch else "starting"
             what = "quarantined" if node.node in status.diagnosis.quarantined else what
-            what = what if node.agent_pid else "its agent is gone"
-            rows.append((name, "", "", what, "", "", "", "", ""))
+            what = node.absence or (what if node.agent_pid else "its agent is gone")
+            yield name, "", "", what, "", "", "", "", ""
         for rank in node.ranks:
-            rows.append((name, *_cells(rank)))
+            yield name, *_cells(rank)
             name = ""
-    return head + "\n".join((table_text(rows), *status.protection.lines())) + findings + waits
+
+
+def _node_lines(status: RunStatus) -> Iterator[str]:
+    reporting = (node for node in status.nodes if node.agent_pid and not node.absence)
+    if ages := [node.age_s for node in reporting if node.age_s is not None]:
+        yield f"other hosts' rows are up to {age_text(max(ages))} old"
+    if status.spares == ():
+        yield "no spare is available"
 
 
 def _cells(rank: RankStatus) -> tuple[str, str, str, str, str, str, str, str]:
@@ -566,3 +453,6 @@ def _cells(rank: RankStatus) -> tuple[str, str, str, str, str, str, str, str]:
         f"{rank.step_s * 1e3:.1f} ms" if rank.step_s else "",
         str(rank.snapshot_step) if rank.snapshot_step >= 0 else "",
     )
+
+
+__getattr__ = moved_names(__name__)

@@ -35,6 +35,7 @@ from ftrain.launch.common.events import (
     LaunchEvent,
     MemoryData,
     MemoryEvent,
+    NodesEvent,
     OverheadEvent,
     ParityCoverageEvent,
     ParityEvent,
@@ -45,6 +46,7 @@ from ftrain.launch.common.events import (
     ResumeEvent,
     RunningEvent,
     ScheduleEvent,
+    SparesEvent,
     SummaryEvent,
     UnrecoveredEvent,
     WithdrawnEvent,
@@ -202,7 +204,7 @@ class LaunchSummary:
     incidents: list[IncidentEvent] = field(default_factory=list)
     resumes: list[ResumeEvent] = field(default_factory=list)
     unrecovered: UnrecoveredEvent | None = None  # the incident that the launch ended in
-    problems: list[ProblemEvent] = field(default_factory=list)
+    problems: list[ProblemEvent | SparesEvent] = field(default_factory=list)
     published_steps: list[int] = field(default_factory=list)
     sizes: list[ResizeEvent] = field(default_factory=list)  # of an elastic job
     parity_reported: bool = False
@@ -217,6 +219,14 @@ class LaunchSummary:
     parity_s: float = 0.0  # that the newest round took
     lapses: dict[str, Lapse] = field(default_factory=dict)  # the open ones, by tier
     lapse_counts: Counter[str] = field(default_factory=Counter)  # by tier
+    lost_nodes: tuple[int, ...] = ()  # now
+    spares: SparesEvent | None = None  # the newest
+    end_reason: str = ""
+
+    @property
+    def hosts(self) -> dict[int, str]:
+        """The newest host of each node."""
+        return self.account.diagnosis.hosts
 
     def time_split(self, now_s: float | None = None) -> TimeSplit:
         """The split up to the end; without an end, up to ``now_s`` or else the last event."""
@@ -230,7 +240,7 @@ class LaunchSummary:
             self.last_event_s = event.wall_s
         if isinstance(event, DatasetEvent) and any(p.text == event.text for p in self.problems):
             return  # every rank reports it
-        if isinstance(event, ProblemEvent):
+        if isinstance(event, ProblemEvent) or (isinstance(event, SparesEvent) and event.text):
             self.problems.append(event)
         self.account.diagnosis.add(event)
         match event:
@@ -263,10 +273,25 @@ class LaunchSummary:
                 self.unrecovered = event
                 self.account.count(event.restart_s, steps_recomputed=0)
                 self.restarting_since_s = 0.0
-            case PublishedEvent():
-                self.published_steps.append(event.version.step)
+            case NodesEvent():
+                self.lost_nodes = event.data.lost
+            case SparesEvent():
+                self.spares = event
+            case SummaryEvent():
+                self.rows = event.data.rows
+            case EndEvent():
+                self.exit_code = event.data.exit_code
+                self.ended_s = self.ended_s or event.wall_s
+                self.end_reason = event.text
             case ResizeEvent():
                 self.sizes.append(event)
+            case _:
+                self._add_protection(event)
+
+    def _add_protection(self, event: Event) -> None:
+        match event:
+            case PublishedEvent():
+                self.published_steps.append(event.version.step)
             case ParityCoverageEvent():
                 self.parity_reported = True
             case ParityEvent():
@@ -284,11 +309,6 @@ class LaunchSummary:
                 self.account.protected(event)
             case MemoryEvent():
                 self.memory[event.data.node] = event.data
-            case SummaryEvent():
-                self.rows = event.data.rows
-            case EndEvent():
-                self.exit_code = event.data.exit_code
-                self.ended_s = self.ended_s or event.wall_s
 
 
 @dataclass(slots=True)

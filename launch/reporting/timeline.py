@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from ftrain.launch.common.events import CopiedEvent, LaunchEvent, PublishedEvent
+from ftrain.launch.common.host_names import node_text
 from ftrain.launch.reporting.history import JobHistory, Verdict
 from ftrain.launch.reporting.injected import fault_text
 
@@ -83,7 +84,7 @@ def marks(job: JobHistory) -> Iterator[Span]:
         for rank in _rows(verdict):
             yield Span("verdict", rank, verdict.detected_s, verdict.detected_s, verdict.text)
     for stay in job.quarantines:
-        text = f"node {stay.node}: {stay.cause}"
+        text = f"{node_text(stay.node, stay.host)}: {stay.cause}"
         yield Span("quarantine", None, stay.began_s, stay.began_s, text)
     launches = set()
     for event in job.events:

@@ -18,11 +18,13 @@ from ftrain.launch.common.run_directory import group_directories
 from ftrain.launch.common.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import printable
 from ftrain.launch.reporting.follow import LogFollower
-from ftrain.launch.reporting.status import coordinator_up, read_status, status_text
+from ftrain.launch.reporting.hosts import RunState, fleet_coordinator_up
+from ftrain.launch.reporting.status import read_status, status_text
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
 _REFRESH_S = 1.0
 _GONE_S = 5.0  # without any process or exit code: the launch was killed, not restarting
+_SILENT_S = 600.0  # without a report from other hosts, whose file system may only be stalled
 _INCIDENTS_SHOWN = 3
 
 
@@ -39,34 +41,32 @@ class LiveView:
     def render(self) -> str:
         """The current view; sets :attr:`over`.  Raises RunDirectoryError if there is no run."""
         groups = group_directories(self._path)
-        lines, alive, ended = [], False, True
+        lines, alive, ended, unknown = [], False, True, False
         for path in groups or [self._path]:
             summary = self._summary(path)
             status, launch = read_status(path, summary), summary.latest
-            up = coordinator_up(path / "state")
-            open_launch = launch is None or launch.exit_code is None
+            past = status.past
             alive, ended = (
-                alive or up or status.running or bool(status.waits),
-                ended and not open_launch,
+                alive or past is None,
+                ended and bool(past and past.exit_code is not None),
             )
-            text = status_text(status, single_job=not groups)
-            if up and open_launch and not (status.running or status.waits):
-                text = f"{status.run_id}: waiting for this host's agents"
-            head, *rest = text.split("\n")
+            unknown = unknown or status.state is RunState.UNKNOWN
+            head, *rest = status_text(status, single_job=not groups).split("\n")
             lines.append(f"{path.name}: {head}" if groups else head)
-            if up or any(node.node == 0 and node.agent_pid for node in status.nodes):
+            if past is None and (up := status.coordinator_up) is not None:
                 lines.append(f"coordinator: {self._coordinator_text(path, up=up)}")
             if launch is not None:
-                lines += _launch_lines(launch, time.time() if up or status.running else None)
+                lines += _launch_lines(launch, time.time() if past is None else None)
             lines += [*rest, ""]
         if alive:
             self._alive_s = time.monotonic()
             if fleets := [job.parent for job in self._path.glob("fleet*/job.json")]:
-                text = self._coordinator_text(self._path, up=any(map(coordinator_up, fleets)))
+                text = self._coordinator_text(self._path, up=any(map(fleet_coordinator_up, fleets)))
                 waits = (wait for fleet in fleets for wait in read_waits(fleet))
                 text += "".join(f"\nfleet: {wait_text(wait, time.time())}" for wait in waits)
                 lines.insert(0, f"fleet coordinator: {text}\n")
-        self.over = not alive and (ended or time.monotonic() > self._alive_s + _GONE_S)
+        limit_s = _SILENT_S if unknown else _GONE_S
+        self.over = not alive and (ended or time.monotonic() > self._alive_s + limit_s)
         return printable("\n".join(lines))
 
     def close(self) -> None:

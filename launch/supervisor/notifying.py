@@ -20,6 +20,7 @@ from ftrain.comms.errors import ConfigError, FtrainError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.records import EXIT_FORCED, EXIT_SAVED
 from ftrain.configs.schema import FtrainConfig, NotifyConfig
+from ftrain.launch.common.host_names import own_name, with_hosts
 from ftrain.launch.common.joining import is_spread
 from ftrain.launch.common.notifications import Ending, Notification, Run, notification, post
 from ftrain.launch.supervisor.rendezvous import scheduler_index
@@ -89,6 +90,12 @@ def report_job_start(job: JobSpec) -> None:
         post(_job_ending(job, None, _KILLED, leads=leads, job_over=leads))
 
 
+def end_reason(code: int, lines: Mapping[str, str], *, alone: bool) -> str:
+    """The terminal line that explains the end; the arguments are :func:`report_job_end`'s."""
+    kind = "warning" if code == EXIT_FORCED else "info" if code in _KINDS and not alone else "error"
+    return lines.get(kind, "")
+
+
 def report_job_end(
     job: JobSpec, code: int, lines: Mapping[str, str], *, leads: bool, reported: bool, alone: bool
 ) -> None:
@@ -100,8 +107,7 @@ def report_job_end(
         reported: the host that leads knows of this end.
         alone: the coordinator was unreachable, so other hosts may end in the same way.
     """
-    kind = "warning" if code == EXIT_FORCED else "info" if code in _KINDS and not alone else "error"
-    reason = lines.get(kind, "")
+    reason = end_reason(code, lines, alone=alone)
     if job.config.fleet.directory and not is_spread(job):
         _report_group_end(Run.of(job), code, reason)
     elif reported and not leads:
@@ -138,7 +144,8 @@ def _job_ending(
     if is_spread(job) and checkpoint.enabled:
         subject = "end" if job_over else "host"
         claim = str(Path(checkpoint.dir, f"{job.run_id}@notified-{subject}"))
-    reason = reason if leads else f"node {node}: {reason.removeprefix('ftrain: ')}"
+    if not leads:
+        reason = f"{with_hosts(f'node {node}', own_name(job))}: {reason.removeprefix('ftrain: ')}"
     return Ending(
         notification=_end(Run.of(job), code, reason, "" if job_over else "host_failed"),
         if_killed=code is None,

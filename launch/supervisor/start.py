@@ -61,7 +61,7 @@ from ftrain.launch.common.earlier_run import changed_arguments
 from ftrain.launch.common.events import write_event
 from ftrain.launch.common.fleet_job import fleet_run_id, read_fleet_job
 from ftrain.launch.common.formatting import count_text
-from ftrain.launch.common.leader_address import leader_file
+from ftrain.launch.common.leader_address import following_leaders
 from ftrain.launch.common.remote_copies import STALL_S, copy_last, fetch_newest
 from ftrain.launch.common.run_directory import (
     RunDirectory,
@@ -404,8 +404,7 @@ async def _run(
     for note in (*notes, *directory.notes):
         console.line(f"ftrain: {note}")
     name = job_file_name(job.config.launch.node_rank, elected=leader is not None)
-    with leader_file(leader) if leader else nullcontext(job.coordinator) as coordinator:
-        job = dataclasses.replace(job, coordinator=coordinator)
+    async with following_leaders(job, leader) if leader else nullcontext(job) as job:
         supervisor = JobSupervisor(job, write_job(job, name), directory, console, listener)
         code = await supervisor.run(metrics)
     durable = job.config.checkpoint

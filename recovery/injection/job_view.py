@@ -98,8 +98,8 @@ class JobView:
 
     def _read(self, node: int, path: Path) -> None:
         file = read_node_file(path)
-        if file is None or not _agent_lives(file):
-            return  # left over from an earlier launch
+        if file is None or not (file.is_local and _agent_lives(file)):
+            return  # another host's, or left over from an earlier launch
         self.files[node] = file
         for entry in file.ranks:
             key = _key(file, entry)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import time
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from launching import Launch, wait_for
+from own_host import on_host
 from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
@@ -41,7 +43,8 @@ class Hosts:
         (folder / "train.py").write_text(source)
         line = ["--nnodes=2", f"--node-rank={node}", f"--rdzv-endpoint={self.endpoint}"]
         durable = [f"checkpoint.dir={self.place}/durable"] if shared else []
-        return self._stack.enter_context(Launch(folder, *line, "--run-id=pair", *durable, *tokens))
+        line += ["--run-id=pair", *durable, *tokens]
+        return self._stack.enter_context(Launch(folder, *line, prefix=on_host(f"gpu{node}")))
 
     def go_on(self) -> None:
         (self.place / "go-on").touch()
@@ -143,7 +146,8 @@ def test_misconfigured_hosts_are_refused_and_nobody_waits_for_ever_for_a_dead_la
     wrong = hosts.launch(1, "--local-addr", "192.0.2.1")
     assert wrong.wait() == 2, wrong.shown
     assert wrong.gone_after(0)
-    assert wrong.shown.count("ftrain: node 1: can't listen on 192.0.2.1:0: ") == 1, wrong.shown
+    refusals = re.findall(r"ftrain: node 1 \(\S+\): can't listen on 192.0.2.1:0: ", wrong.shown)
+    assert len(refusals) == 1, wrong.shown
 
     second = hosts.launch(1, "launch.rejoin_timeout_s=1")
     wait_for(lambda: began(first) and began(second))
@@ -159,7 +163,7 @@ def test_misconfigured_hosts_are_refused_and_nobody_waits_for_ever_for_a_dead_la
 def test_nobody_to_join(hosts: Hosts) -> None:
     alone = hosts.launch(1, "launch.join_timeout_s=0.5")
     assert alone.wait(20) == 1
-    assert "was unreachable for 0.5 s: see whether node 0's launch runs there" in alone.shown
+    assert "was unreachable for 0.5 s: see whether the launch on node 0 runs" in alone.shown
     assert alone.gone_after(0)
 
 

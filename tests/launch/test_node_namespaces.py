@@ -1,4 +1,4 @@
-"""Hosts with addresses of their own, each in a network namespace; one of them goes dark."""
+"""Hosts with addresses, names and process ids of their own; one of them goes dark."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from launching import INTERVAL, Launch, rows, wait_for
+from own_host import on_host
 from sharded_job import SOURCE, ShardedRun, read_losses
 
 from ftrain.comms.environment import RACK_VARIABLE, SECRET_VARIABLE
@@ -36,7 +37,7 @@ class Host:
 
     def __init__(self, node: int, bridge: str) -> None:
         self.node, self.name = node, f"ftrain-test-{os.getpid()}-{node}"
-        self.address = f"10.77.0.{node + 1}"
+        self.address, self.host_name = f"10.77.0.{node + 1}", f"gpu{node}"
         self.launch: subprocess.Popen[bytes] | None = None
         self.launches: list[Launch] = []  # checked when the test ends
         inner, outer = "eth0", f"port{node}"
@@ -76,7 +77,7 @@ class Host:
             "OMP_NUM_THREADS": "1",
             **dict(env),
         }
-        prefix = "ip", "netns", "exec", self.name, *prefix
+        prefix = "ip", "netns", "exec", self.name, *on_host(self.host_name, self.address), *prefix
         launch = Launch(folder, *arguments, script=None, prefix=prefix, env=environment, **harness)
         self.launches.append(launch)
         self.launch = launch.popen

@@ -11,6 +11,7 @@ from ftrain.comms.membership.protocol.roster import is_at_rest
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import Directive, Formation, NodeReport, NodeState, Order
 
+AS_SPARE = "it waits as a spare"
 _FOLLOWED_PACE = 10  # a directive that is followed is said again this much more rarely
 
 
@@ -115,7 +116,7 @@ def for_spares(
     if directive.order in (Order.STOP, Order.FINISH):
         return directive
     newest = max((r.epoch for r in reports), default=0)
-    return Directive(max(hard.epoch, newest), Order.STOP, reason="it waits as a spare")
+    return Directive(max(hard.epoch, newest), Order.STOP, reason=AS_SPARE)
 
 
 def for_leavers(aside: Directive) -> Directive:

@@ -61,6 +61,7 @@ from ftrain.comms.membership.protocol.effects import (
 )
 from ftrain.comms.membership.protocol.flush import CheckpointCommit, due
 from ftrain.comms.membership.protocol.handover import TRIES
+from ftrain.comms.membership.protocol.leadership import HostProbe
 from ftrain.comms.membership.protocol.node_ranks import (
     describe_changes,
     vacant_node_ranks,
@@ -236,6 +237,15 @@ class Membership:
         current = (r for r in self.member_reports() if r.epoch == self._hard.epoch)
         return max((report.counted_step for report in current), default=-1)
 
+    @property
+    def spares(self) -> list[int]:
+        """The nodes that could take a member's place now."""
+        return self._quarantine.spares(self._staying(), self.members)
+
+    def absence(self, node: int) -> str:
+        """Why a node does not count as present, such as "was lost: …"; "" if it is present."""
+        return self._roster.absence(node)
+
     def member_reports(self) -> tuple[NodeReport, ...]:
         """Newest report of each member that was heard of, in rank order."""
         return self._roster.reports(self.members)
@@ -276,6 +286,8 @@ class Membership:
                 self._hear_gone(message)
             elif isinstance(message, Disconnected):
                 self._roster.disconnected(message.node)
+            elif isinstance(message, HostProbe):
+                self._roster.probed(message)
             elif isinstance(message, StopRequest):
                 self._ask_stop(message.cause)
         self._advance()
@@ -813,7 +825,7 @@ class Membership:
 
     def _warming(self, told: _Told) -> _Told:
         """``told``, with a warm-up for each spare that could take a seat."""
-        usable = set(self._quarantine.spares(self._staying(), self.members))
+        usable = set(self.spares)
         trains = self._phase is Phase.RUNNING and self._hard.snapshots and self.counted_step < 0
         running = self._hard.formation if trains and not self._any_done() else None
         return [

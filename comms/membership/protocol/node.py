@@ -27,6 +27,7 @@ from enum import StrEnum
 from types import MappingProxyType
 
 from ftrain.comms.errors import LocalProtocolError
+from ftrain.comms.membership.protocol.directives import AS_SPARE
 from ftrain.comms.membership.protocol.effects import (
     AbortRanks,
     CheckHealth,
@@ -254,6 +255,11 @@ class NodeMember:
     def formation(self) -> Formation | None:
         """The newest formation in which this node had ranks."""
         return self._formation
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether the coordinator's last order was to wait while other nodes have the ranks."""
+        return self._wanted.reason == AS_SPARE
 
     @property
     def report(self) -> NodeReport:

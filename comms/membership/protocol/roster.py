@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
+from ftrain.comms.membership.protocol.leadership import HostProbe
 from ftrain.comms.protocol.error_classes import ErrorClass, classify
 from ftrain.comms.protocol.messages import (
     FailureKind,
@@ -24,6 +25,7 @@ _PATIENCE_LEASES = 5  # how long a graceful stop waits for a silent node's memor
 _FAILURES_OF_A_KIND_MAX = 32  # that an incident records, since it is persisted
 _NAMED_MAX = 16
 _RECONNECTS_PER_LEASE = 10
+_PROBES_MISSED_MAX = 4  # a few lost packets prove nothing
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +176,7 @@ class _Entry:
     gone_incarnation: int = -1  # this incarnation and every earlier one is dead
     gone_cause: str = ""
     disconnected: bool = False  # since its newest report
+    probes_missed: int = 0
 
 
 @dataclass(slots=True)
@@ -216,6 +219,20 @@ class Roster:
             left_ticks = max(1, self.lease_ticks // _RECONNECTS_PER_LEASE)
             entry.silent_ticks = max(entry.silent_ticks, self.lease_ticks - left_ticks)
             entry.disconnected = True
+
+    def probed(self, probe: HostProbe) -> None:
+        """Count the election as silence of the former leader's node, if its host is silent too.
+
+        The end of its term is no proof: only its coordinator, or its way to etcd, may have failed.
+        """
+        if not 0 <= probe.node < self.nodes or (entry := self._entries[probe.node]).report:
+            return
+        if probe.answered:
+            entry.silent_ticks = entry.probes_missed = 0
+            return
+        entry.probes_missed += 1
+        if entry.probes_missed == _PROBES_MISSED_MAX:
+            entry.silent_ticks += probe.election_ticks
 
     def amend(self, change: Callable[[NodeReport], NodeReport]) -> None:
         """Apply ``change`` to every stored report."""

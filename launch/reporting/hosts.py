@@ -1,0 +1,206 @@
+"""Which hosts of a job are alive, and how its launches ended, as seen from any host.
+
+Each supervisor keeps a status file in the run directory (``launch/supervisor/host_status.py``).
+This module joins those files with the event log and with the processes of this host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from pathlib import Path
+
+from ftrain.launch.common.formatting import age_text
+from ftrain.launch.common.run_directory import RunRecord
+from ftrain.launch.common.status_file import FLEET_STATUS_FILE, Presence, Status, read_status_file
+from ftrain.launch.reporting.local_nodes import NodeStatus, coordinator_up, read_nodes
+from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
+
+_CLOCK_SLACK_S = 2.0  # between the clocks of two hosts
+
+
+class RunState(StrEnum):
+    """Whether a job runs."""
+
+    RUNNING = "running"
+    WAITING = "waiting"  # a launch is alive but has no agent: it is starting or ending
+    NOT_RUNNING = "not running"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class HostEnd:
+    """How the job ended, as one host has told its user.  Points in time are Unix times."""
+
+    exit_code: int
+    reason: str
+    began_s: float  # the host's launch
+    ended_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostRecord:
+    """The content of a supervisor's status file."""
+
+    run: RunRecord
+    node_rank: int
+    hosts: int  # that the job trains on
+    began_s: float  # Unix time
+    nodes: tuple[NodeStatus, ...] = ()
+    coordinator_up: bool | None = None  # None: another host coordinates
+    exit_code: int | None = None  # of this host's launch; the job may go on without it
+    ends: tuple[HostEnd, ...] = ()  # also of earlier launches
+
+
+def host_file(run_dir: Path, node_rank: int) -> Path:
+    """Where the host with this node rank keeps its status."""
+    return run_dir / "state" / f"host{node_rank}.json"
+
+
+def read_hosts(run_dir: Path) -> list[Status[HostRecord]]:
+    """The status files of all hosts that have used the directory."""
+    found = (read_status_file(path, HostRecord) for path in run_dir.glob("state/host*.json"))
+    return sorted(filter(None, found), key=lambda host: host.content.node_rank)
+
+
+def fleet_coordinator_up(directory: Path) -> bool:
+    """Whether the coordinator that uses this directory of a fleet runs, on whichever host."""
+    status = read_status_file(directory / FLEET_STATUS_FILE, str)
+    if status is None or status.local:
+        return coordinator_up(directory)
+    return status.presence is Presence.ALIVE
+
+
+class JobHosts:
+    """The state of a job's hosts and nodes now."""
+
+    def __init__(self, run_dir: Path, summary: RunSummary) -> None:
+        self._run_dir, self._summary = run_dir, summary
+        hosts = read_hosts(run_dir)
+        self.run = max(hosts, key=lambda host: host.written_s).content.run if hosts else None
+        self._ends = [end for host in hosts for end in host.content.ends]
+        self._hosts = [host for host in map(self._settled, hosts) if self._is_current(host)]
+        self.nodes = self._read_nodes({host.content.node_rank for host in hosts})
+        self.end: HostEnd | None = None  # of the newest launch, if the event log has none
+        self.doubt = ""  # why the state is unknown
+        if any(node.agent_pid for node in self.nodes):
+            self.state = RunState.RUNNING
+        elif any(host.presence is Presence.ALIVE for host in self._hosts):
+            self.state = RunState.WAITING
+        else:
+            if summary.latest is None or summary.latest.exit_code is None:
+                self.end = self._end_of(summary.latest)
+                self.doubt = "" if self.end else self._doubt()
+            self.state = RunState.UNKNOWN if self.doubt else RunState.NOT_RUNNING
+
+    @property
+    def alive(self) -> bool:
+        """Whether any host is known to take part."""
+        return self.state in (RunState.RUNNING, RunState.WAITING)
+
+    @property
+    def coordinator_up(self) -> bool | None:
+        """None if its host does not report here."""
+        leaders = [host for host in self._hosts if host.content.coordinator_up is not None]
+        known = [
+            coordinator_up(self._run_dir / "state") if host.local else host.content.coordinator_up
+            for host in leaders
+            if host.presence is Presence.ALIVE
+        ]
+        gone = any(host.presence is Presence.GONE for host in leaders)
+        return any(known) if known or gone else None
+
+    def add_ends(self) -> None:
+        """Complete the summary's launches that ended without their coordinator."""
+        for launch in self._summary.launches.values():
+            end = self.end if launch is self._summary.latest else self._end_of(launch)
+            if launch.exit_code is None and end is not None:
+                launch.exit_code, launch.ended_s = end.exit_code, end.ended_s
+                launch.end_reason = end.reason
+
+    def _settled(self, host: Status[HostRecord]) -> Status[HostRecord]:
+        """No host outlasts the end of its launch, however recently it has written."""
+        launch, record = self._summary.latest, host.content
+        ended = launch is not None and record.began_s < launch.ended_s and not host.local
+        over = ended and launch is not None and host.written_s < launch.ended_s + _CLOCK_SLACK_S
+        return (
+            replace(host, presence=Presence.GONE) if over or record.exit_code is not None else host
+        )
+
+    def _is_current(self, host: Status[HostRecord]) -> bool:
+        """Not if the file is left from an earlier launch."""
+        launch = self._summary.latest
+        if launch is None or host.presence is Presence.ALIVE:
+            return True
+        return host.written_s >= launch.account.began_s or host.content.node_rank in launch.hosts
+
+    def _read_nodes(self, reporting: set[int]) -> tuple[NodeStatus, ...]:
+        launch = self._summary.latest
+        nodes = {
+            node: NodeStatus(node, 0, 0, 0, 0, 0, (), host=host, absence="does not report here")
+            for node, host in (launch.hosts if launch else {}).items()
+            if node not in reporting and any(host.content.hosts > 1 for host in self._hosts)
+        }
+        nodes |= {node.node: node for node in read_nodes(self._run_dir)}
+        for host in self._hosts:
+            if not host.local:
+                nodes |= {node.node: node for node in _reported_nodes(host)}
+        for number in launch.lost_nodes if launch and launch.exit_code is None else ():
+            node = nodes.get(number)
+            if node and (node.age_s is not None or node.absence):
+                nodes[number] = replace(node, ranks=(), absence="lost")
+        return tuple(nodes[number] for number in sorted(nodes))
+
+    def _end_of(self, launch: LaunchSummary | None) -> HostEnd | None:
+        """The newest end after which the launch did not go on."""
+        if launch is None:  # the log is on another host
+            at_s = max((host.content.began_s for host in self._hosts), default=0.0)
+        else:
+            at_s = launch.last_event_s
+        ends = (end for end in self._ends if end.began_s <= at_s <= end.ended_s + _CLOCK_SLACK_S)
+        return max(ends, key=lambda end: end.ended_s, default=None)
+
+    def _doubt(self) -> str:
+        if silent := [host for host in self._hosts if host.presence is Presence.SILENT]:
+            last = min(silent, key=lambda host: host.age_s)
+            return (
+                f"no end is recorded, and the last report came from {last.host}"
+                f" {age_text(last.age_s)} ago: the job was killed, or its hosts can't write to this"
+                " directory; ask the scheduler"
+            )
+        if any(host.content.hosts > len(self._hosts) for host in self._hosts):
+            return (
+                "no end is recorded, and some of the job's hosts don't report to this directory:"
+                " ask there, or give all hosts one --run-dir"
+            )
+        return ""
+
+
+def _reported_nodes(host: Status[HostRecord]) -> Iterator[NodeStatus]:
+    record = host.content
+    absence = f"has left (exit code {record.exit_code})" if record.exit_code is not None else ""
+    if host.presence is Presence.SILENT:
+        absence = f"unknown: no report for {age_text(host.age_s)}"
+    starting = NodeStatus(record.node_rank, 0, 0, 0, 0, 0, (), absence="starting")
+    for node in record.nodes or (starting,):
+        gone = NodeStatus(node.node, node.incarnation, node.epoch, 0, 0, 0, (), absence=absence)
+        known = node if host.presence is Presence.ALIVE else gone
+        yield replace(known, host=host.host, age_s=host.age_s)
+
+
+def with_spares(
+    nodes: Sequence[NodeStatus], world_size: int, spares: Sequence[int]
+) -> tuple[NodeStatus, ...]:
+    """Mark the nodes that wait: the coordinator's ``spares``, and all beside a full formation."""
+    newest = max((node.epoch for node in nodes if node.ranks), default=0)
+    whole = sum(len(node.ranks) for node in nodes if node.epoch == newest) >= world_size
+    return tuple(
+        replace(node, waits=True, ranks=())  # what it had in an earlier epoch is gone
+        if (whole or node.node in spares)
+        and node.agent_pid
+        and not node.absence
+        and (node.epoch < newest or not node.ranks)
+        else node
+        for node in nodes
+    )
