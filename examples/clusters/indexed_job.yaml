@@ -3,6 +3,9 @@
 #
 #   kubectl create secret generic ftrain --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl apply -f dead_hosts.yaml -f indexed_job.yaml
+#
+# With InfiniBand or RoCE, uncomment the three lines that end in "RDMA", and use your cluster's name
+# for the device (kubectl describe node). Without them NCCL silently uses TCP on the pod network.
 apiVersion: v1
 kind: Service
 metadata:
@@ -75,11 +78,14 @@ spec:
             - name: FTRAIN_SECRET
               valueFrom:
                 secretKeyRef: {name: ftrain, key: secret}
+            # - {name: NCCL_NET, value: IB} # fail if there is no RDMA
+          # securityContext: {capabilities: {add: [IPC_LOCK]}} # locked memory for RDMA
           resources:
             requests:
               cpu: "64" # no limit, which would throttle snapshots and data loading
             limits:
               nvidia.com/gpu: "8"
+              # rdma/rdma_shared_device_a: "1" # the devices for RDMA
               # Nearly all of a host's memory, here of 2 TiB: lower it for smaller hosts. Snapshots
               # may take half, and need 4 to 6 times the host's part of the model and optimizer
               # state. See "Sizing memory" in docs/clusters.md.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from ftrain.comms.background import off_loop
 from ftrain.comms.environment import inherited_environment
 from ftrain.launch.common.hardware import GpuReader, read_ports
+from ftrain.launch.selftest import rdma
 from ftrain.recovery.protocol.hardware import GpuState, PortState, gpus_of_job
 
 _TIMEOUT_S = 20.0
@@ -25,9 +26,7 @@ def read_hardware(gpus_max: int | None) -> _Result:
 
     async def both() -> tuple[_Result, _Result]:
         gpus = limited("NVIDIA", lambda: _read_gpus(gpus_max))
-        return await asyncio.gather(
-            gpus, limited("InfiniBand", lambda: describe_ports(read_ports()))
-        )
+        return await asyncio.gather(gpus, limited("InfiniBand", _read_ports))
 
     gpus, ports = asyncio.run(both())
     return "; ".join(filter(None, (gpus[0], ports[0]))), gpus[1] + ports[1]
@@ -65,7 +64,28 @@ def describe_gpus(gpus: Mapping[str, GpuState]) -> _Result:
     return text, warnings
 
 
-def describe_ports(ports: Mapping[str, PortState]) -> _Result:
-    """An inactive port is no warning: it may have no cable."""
-    active = sum(port.state == "ACTIVE" for port in ports.values())
-    return f"{active} of {len(ports)} InfiniBand ports active" if ports else "", []
+def _read_ports() -> _Result:
+    ports, devices = read_ports(), rdma.openable_devices()
+    text, warnings = describe_ports(ports, devices)
+    if any(port.state == "ACTIVE" for port in ports.values()):
+        warnings += rdma.process_warnings()
+    return text, warnings
+
+
+def describe_ports(
+    ports: Mapping[str, PortState], devices: Collection[str] | None = None
+) -> _Result:
+    """``devices``: the adapters that can be opened, if that was tried.
+
+    An inactive port is no warning: it may have no cable.  Nor is a pod that gets only some ports.
+    """
+    active = [name for name, port in ports.items() if port.state == "ACTIVE"]
+    text = f"{len(active)} of {len(ports)} InfiniBand ports active" if ports else ""
+    if devices is None or not active:
+        return text, []
+    usable = sum(name.removeprefix("port ").rpartition(":")[0] in devices for name in active)
+    warning = (
+        "no active InfiniBand port can be opened in /dev/infiniband, so NCCL would use TCP between"
+        f" hosts: give the container an RDMA device, or load ib_uverbs ({rdma.HELP})"
+    )
+    return f"{text}, {usable} usable", [] if usable else [warning]

@@ -5,6 +5,7 @@ No cluster runs here.  :class:`Pods` plays the Job controller and the kubelet wi
 
 import json
 import os
+import re
 import shutil
 import ssl
 import subprocess
@@ -29,7 +30,9 @@ OLDEST = "1.33"
 
 
 def documents(name):
-    return list(yaml.safe_load_all((RECIPES / name).read_text()))
+    """With the lines for RDMA uncommented."""
+    text = re.sub(r"(?m)^( +)# (.* RDMA)$", r"\1\2", (RECIPES / name).read_text())
+    return list(yaml.safe_load_all(text))
 
 
 def indexed_job():
@@ -87,6 +90,14 @@ def test_a_job_outlasts_the_back_off_and_ends_at_a_usage_error(manifest):
     assert (rule["action"], rule["onExitCodes"]["values"]) == ("FailJob", [UsageError.exit_code])
     assert "cpu" in container["resources"]["requests"].keys() - container["resources"]["limits"]
     assert "ftrain-node" in spec["template"]["metadata"]["labels"]
+
+
+@pytest.mark.parametrize("manifest", [indexed_job, kubeflow_job])
+def test_the_commented_lines_give_the_container_rdma(manifest):
+    (container,) = manifest()[0]["spec"]["template"]["spec"]["containers"]
+    assert container["securityContext"] == {"capabilities": {"add": ["IPC_LOCK"]}}
+    assert container["resources"]["limits"]["rdma/rdma_shared_device_a"] == "1"
+    assert {"name": "NCCL_NET", "value": "IB"} in container["env"]
 
 
 @pytest.mark.slow

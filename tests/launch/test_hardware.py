@@ -25,6 +25,7 @@ from ftrain.launch.common.hardware import read_ports
 from ftrain.launch.coordinator.diagnosis import JobDiagnosis
 from ftrain.launch.coordinator.hardware import JobHardware
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary, report_lines
+from ftrain.launch.selftest import rdma
 from ftrain.launch.selftest.hardware import describe_gpus, describe_ports
 from ftrain.recovery.protocol.hardware import GpuState, gpus_of_job, numbered_as
 
@@ -89,6 +90,39 @@ def set_port(root, device, state, downed=None):
     (port / "state").write_text(f"{state}\n")
     if downed is not None:
         (port / "counters" / "link_downed").write_text(f"{downed}\n")
+
+
+def test_a_port_is_usable_only_if_its_device_can_be_opened(tmp_path):
+    for number, state in enumerate(("4: ACTIVE", "4: ACTIVE", "1: DOWN")):
+        set_port(tmp_path, f"mlx5_{number}", state)
+        (verbs := tmp_path / f"sys/class/infiniband_verbs/uverbs{2 - number}").mkdir(parents=True)
+        (verbs / "ibdev").write_text(f"mlx5_{number}\n")
+    (tmp_path / "dev/infiniband").mkdir(parents=True)
+    for usable in (0, 1):
+        (tmp_path / f"dev/infiniband/uverbs{usable}").touch()
+        text, warnings = describe_ports(read_ports(tmp_path), rdma.openable_devices(tmp_path))
+        assert text == f"2 of 3 InfiniBand ports active, {usable} usable"
+        assert ["NCCL would use TCP" in one for one in warnings] == [True] * (not usable)
+    assert describe_ports({}, set()) == ("", [])
+
+
+@pytest.mark.parametrize(
+    ("limit", "capabilities", "uid_map", "warns"),
+    [
+        (65536, "a80425fb", "0 0 4294967295", True),
+        (65536, "a80465fb", "0 0 4294967295", False),
+        (65536, "a80465fb", "0 1000 1", True),
+        (-1, "0", "0 0 4294967295", False),
+    ],
+)
+def test_rdma_needs_locked_memory(tmp_path, monkeypatch, limit, capabilities, uid_map, warns):
+    (own := tmp_path / "proc/self").mkdir(parents=True)
+    (own / "status").write_text(f"CapPrm:\tffffffff\nCapEff:\t{capabilities:0>16}\n")
+    (own / "uid_map").write_text(uid_map)
+    monkeypatch.setattr(rdma.resource, "getrlimit", lambda _: (limit, limit))
+    library, *others = rdma.process_warnings(tmp_path, library="libmissing.so.1")
+    assert "install rdma-core" in library
+    assert ["IPC_LOCK" in one for one in others] == [True] * warns
 
 
 class Node:
