@@ -37,6 +37,7 @@ HIDDEN = "<hidden>"  # stands for a credential
 RELAYED_VARIABLE = "FTRAIN_RELAYED"
 TERMINAL_VARIABLE = "FTRAIN_TERMINAL"
 COMMAND_VARIABLE = "FTRAIN_COMMAND"
+END_TIME_FILE_VARIABLE = "FTRAIN_END_TIME_FILE"
 _COMPRESSED = "zlib:"
 _PLAIN_BYTES_MAX = 32 * 1024  # Linux starts no program with a variable of more than 128 KiB
 
@@ -57,6 +58,7 @@ _RANK_VARIABLES = frozenset(
     }
 )
 _OWN_PREFIXES = ("TORCHELASTIC_", "FTRAIN_")
+_INHERITED = (VERIFY_VARIABLE, END_TIME_FILE_VARIABLE)
 
 _held_secret = ""
 
@@ -184,7 +186,7 @@ def encode_context(context: RankContext) -> str:
 
 def inherited_environment() -> dict[str, str]:
     """The environment that children start from: this process's, without any rank's place and
-    without ftrain's own variables (the secret among them), except for a verify plan."""
+    without ftrain's own variables (the secret among them), except for ``_INHERITED``."""
     # Slurm and sudo record their command lines, in SLURM_EXPORT_ENV and SUDO_COMMAND.
     assignment = f"{SECRET_VARIABLE}={os.environ.get(SECRET_VARIABLE)}"
     return {
@@ -213,7 +215,7 @@ def adopt_environment(environment: Mapping[str, str]) -> None:
 
 def is_rank_variable(name: str) -> bool:
     """Whether a launcher sets this variable for each rank, so that children don't inherit it."""
-    return name != VERIFY_VARIABLE and (name in _RANK_VARIABLES or name.startswith(_OWN_PREFIXES))
+    return name not in _INHERITED and (name in _RANK_VARIABLES or name.startswith(_OWN_PREFIXES))
 
 
 def set_variable(name: str, value: str, *, overwrite: bool = True) -> None:

@@ -24,12 +24,22 @@ run_dir=${RUN_DIR:?set RUN_DIR to a directory that all nodes share}
 spares=${SPARES:-1} # of the allocation's nodes
 head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 tolerant=(--no-kill --kill-on-bad-exit=0 --wait=0 --overlap) # a task's end affects no other
+began=$(date +%s)
+
+job_info() {
+    SLURM_TIME_FORMAT=%s squeue --noheader --states=all --jobs="$SLURM_JOB_ID" --format="$1"
+}
 
 container=()
 if [[ $CONTAINER_IMAGE ]]; then
     mkdir -p "$run_dir" && run_dir=$(realpath "$run_dir") || exit 2
     mounts=$PWD:$PWD,$run_dir:$run_dir${CONTAINER_MOUNTS:+,$CONTAINER_MOUNTS}
     container=(--container-image="$CONTAINER_IMAGE" --container-mounts="$mounts" --container-workdir="$PWD")
+    # ftrain asks squeue when the allocation ends. A container has none, so ask on its behalf.
+    export FTRAIN_END_TIME_FILE=$PWD/slurm-$SLURM_JOB_ID.end
+    while job_info "%A %e" >"$FTRAIN_END_TIME_FILE"; sleep 30; do :; done &>/dev/null &
+    poller=$!
+    trap 'kill $poller 2>/dev/null; rm -f "$FTRAIN_END_TIME_FILE"' EXIT
 fi
 
 # Many systems map their own name to 127.0.1.1. Another node then knows the real address.
@@ -38,9 +48,40 @@ if ((SLURM_JOB_NUM_NODES > 1)) && [[ $(getent ahostsv4 "$head") = 127.* ]]; then
     read -r endpoint _ < <(srun "${tolerant[@]}" --nodes=1 --ntasks=1 --exclude="$head" getent ahostsv4 "$head")
 fi
 
-# After scancel or a preemption, Slurm decides whether the job runs again.
+# events PATTERN [SINCE]: matching lines of the event logs, by default of this allocation.
+events() {
+    grep -Ehs "$1" "$run_dir"/{,group-*/}events.jsonl |
+        awk -F '"wall_s":' -v since="${2:-$began}" '$2 + 0 >= since { print; n++ } END { exit !n }'
+}
+
+# Whether this allocation has a checkpoint of a step that the run had not saved before.
+saved_steps() { events '"kind":"published"' "$@" | grep -o '"step":[1-9][0-9]*'; }
+saved_before=$(saved_steps 0)
+made_progress() { saved_steps | grep -qvxFf <(echo "$saved_before"); }
+
+requeued=false
+requeue() {
+    for _ in 1 2 3 4 5; do # the controller may be busy
+        if $requeued || scontrol requeue "$SLURM_JOB_ID"; then
+            requeued=true
+            return
+        fi
+        sleep 3
+    done
+}
+
+# SIGTERM comes at the time limit, and SIGKILL may follow before srun has ended. After scancel or a
+# preemption, Slurm decides whether the job runs again.
 cancelled=false
-trap 'cancelled=true' TERM
+on_term() {
+    interrupted=true
+    if [[ $(job_info %r) != TimeLimit ]]; then
+        cancelled=true
+    elif made_progress; then
+        requeue
+    fi
+}
+trap on_term TERM
 
 # This script runs on the first node. If that is lost, --no-kill would leave the job idle until its
 # time limit, so two other nodes watch for it.
@@ -60,19 +101,40 @@ srun "${tolerant[@]}" "${container[@]}" --open-mode=append --output=slurm-%j-nod
     ftrain launch --run-dir="$run_dir" --nnodes=$((SLURM_JOB_NUM_NODES - spares)) \
     --spares="$spares" --nproc-per-node="${RANKS_PER_NODE:-gpu}" \
     --rdzv-endpoint="${endpoint:-$head}:29400" --rdzv-id="$SLURM_JOB_ID" \
-    launch.drain=true launch.stop_grace_s=150 launch.replace_timeout_s=30 "$@"
-code=$?
+    launch.drain=true launch.stop_grace_s=150 launch.replace_timeout_s=30 "$@" &
+launch=$! interrupted=true
+while $interrupted; do
+    interrupted=false
+    wait $launch
+    code=$?
+done
 
 # srun reports its tasks' highest code, which may be that of one drained or killed node.
 # The event log has the job's own.
-if ((code >= 75)); then
-    recorded=$(sed -n '/"kind":"launch"/s/.*//p; /"kind":"end"/s/.*"exit_code":\([0-9]*\).*/\1/p' \
-        "$run_dir/events.jsonl" | tail -n 1)
+if ((code >= 75)) && [[ -e $run_dir/events.jsonl ]]; then
+    recorded=$(events '"kind":"end"' | sed -n '$s/.*"exit_code":\([0-9]*\).*/\1/p')
     code=${recorded:-$code}
 fi
 
-nodes_left=$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%D)
-if ! $cancelled && ((code == 75 || (code != 0 && nodes_left < SLURM_JOB_NUM_NODES))); then
-    scontrol requeue "$SLURM_JOB_ID"
+# Slurm sends the warning of --signal up to a minute early, and ftrain may stop before it.
+at_time_limit() {
+    local end=$(job_info %e)
+    [[ $end =~ ^[0-9]+$ ]] && ((end > began && end < $(date +%s) + 240)) ||
+        events '"stop_cause":"(SIGUSR1|time limit)' >/dev/null
+}
+
+nodes_left=$(job_info %D)
+if $cancelled || ((code == 0)); then
+    :
+elif ((${nodes_left:-SLURM_JOB_NUM_NODES} < SLURM_JOB_NUM_NODES)); then
+    requeue
+elif ! at_time_limit; then
+    ((code == 75)) && requeue
+elif made_progress; then # even if the last checkpoint was too slow
+    requeue
+elif ((code == 75)) && [[ $(events '"kind":"running"') || $* = *--no?python* ]]; then
+    requeue # a program without a Session saves by itself
+else
+    echo "Not requeued: this allocation saved no new step. Raise --time, or see ftrain report $run_dir" >&2
 fi
 exit "$code"

@@ -27,6 +27,7 @@ class GraceCheck:
         self._warn = warn
         self._limit_s = config.launch.stop_grace_s / 2
         self._warned = self._estimated = self._measured = False
+        self.estimate_s = 0.0  # of the write time, before the first checkpoint; 0: none
 
     def measured(self, write_s: float) -> None:
         """A node took this long for its part of a checkpoint, in this launch or the last one."""
@@ -37,8 +38,10 @@ class GraceCheck:
         """Before the first checkpoint: time a test write, and scale it to a node's state."""
         settings = self._config.checkpoint
         bytes_per_s_max = settings.bytes_per_s_max or float("inf")
-        fits = node_bytes <= self._limit_s * min(_SLOW_BYTES_PER_S, bytes_per_s_max)
-        if fits or self._estimated or self._measured or not settings.enabled:
+        if self._estimated or self._measured or not settings.enabled:
+            return
+        if (slow_s := node_bytes / min(_SLOW_BYTES_PER_S, bytes_per_s_max)) <= self._limit_s:
+            self.estimate_s = max(self.estimate_s, slow_s)
             return
         self._estimated = True
         try:
@@ -46,7 +49,7 @@ class GraceCheck:
         except OSError:
             return  # the first checkpoint will report it
         bytes_per_s = min(bytes_per_s, bytes_per_s_max)
-        write_s = node_bytes / bytes_per_s
+        write_s = self.estimate_s = node_bytes / bytes_per_s
         basis = f"{in_words(node_bytes)} per node at {in_words(round(bytes_per_s))}/s"
         self._compare(write_s, f"writing a checkpoint may take {write_s:.3g} s ({basis})")
 

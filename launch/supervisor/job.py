@@ -20,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.environment import (
@@ -44,6 +45,7 @@ from ftrain.launch.common.leader_address import (
     coordinator_channel,
 )
 from ftrain.launch.common.run_directory import RunDirectory
+from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
 from ftrain.launch.supervisor.metrics import start_exporter
 from ftrain.launch.supervisor.notifying import report_job_end, report_job_start
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
@@ -120,6 +122,7 @@ class JobSupervisor:
         self._incarnation = 0  # newest that an agent got
         self._mark = ""  # of the launch that was joined
         self._draining = False
+        self._stop_deadline_s = 0.0  # monotonic; under Slurm it may be after the grace period
         self._joins = listener is None or job.election is not None  # the job can outlive this host
         self._admitted = self._giving_up = False
         self._coordinator: Service | None = None
@@ -135,6 +138,8 @@ class JobSupervisor:
             async with self._processes.running(self._stop):
                 self._out, self._err = self._relay(1), self._relay(2)
                 report_job_start(self._job)
+                if note := requeue_note(self._job):
+                    self._console.line(f"ftrain: {note}")
                 exporter = start_exporter(self._processes, metrics, [self._job_path])
                 if self._listener is not None:
                     self._processes.spawn(self._run_coordinator(self._listener.fileno()))
@@ -293,7 +298,8 @@ class JobSupervisor:
         cause = "Ctrl-C" if interrupt else number.name
         grace_s = self._job.config.launch.stop_grace_s
         hint = "; once more to force" if interrupt else ""
-        self._console.line(f"ftrain: {cause}: saving and stopping (up to {grace_s:g} s{hint})")
+        limit_s = max(grace_s, round(self._stop_deadline_s - time.monotonic()))
+        self._console.line(f"ftrain: {cause}: saving and stopping (up to {limit_s:g} s{hint})")
         self._send(StopRequest(cause))
         self._processes.spawn(self._stop_limit(grace_s))
 
@@ -323,13 +329,15 @@ class JobSupervisor:
                 self._processes.finish(EXIT_SAVED)
 
     async def _stop_limit(self, grace_s: float, what: str = "nothing was saved") -> None:
+        began_s, advice = time.monotonic(), "give it longer with launch.stop_grace_s"
         await asyncio.sleep(grace_s + _GRACE_AFTER_END_S)
+        while time.monotonic() < self._stop_deadline_s + _GRACE_AFTER_END_S:
+            grace_s = round(self._stop_deadline_s - began_s)
+            advice = "check the file system, or stop earlier with sbatch's --signal"
+            await asyncio.sleep(_END_NOTICE_S)  # the deadline may move either way
         progress = self._waits.save_progress()
         progress = progress and f" ({progress})"
-        self._processes.fail(
-            f"{what} within {grace_s:g} s of the stop request{progress}: give it longer with"
-            " launch.stop_grace_s"
-        )
+        self._processes.fail(f"{what} within {grace_s:g} s of the stop request{progress}: {advice}")
 
     # ------------------------------------------------------------------ the coordinator connection
 
@@ -441,6 +449,8 @@ class JobSupervisor:
                 continue
             if message.kind == "wait":
                 self._waits.hear(message)
+            elif message.kind == STOP_DEADLINE:
+                self._stop_deadline_s = time.monotonic() + cast("float", message.data["left_s"])
             elif message.kind == "end":
                 if message.text:
                     self._console.line(message.text, "info")

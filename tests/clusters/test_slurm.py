@@ -11,9 +11,12 @@ from launch_checks import Expected, check_launch
 from launching import INTERVAL, wait_for
 from slurm_cluster import SlurmCluster
 
+from ftrain.comms.disk_faults import DiskFault, disk_fault
+
 pytestmark = [pytest.mark.end_to_end, pytest.mark.waits]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
+NO_WARNING = "--signal=CONT@0"
 REPLICA_GROUP = """
 import pathlib, socket, time, torch, ftrain
 host, model = socket.gethostname(), torch.nn.Linear(4, 4)
@@ -45,9 +48,9 @@ class SlurmRun(Run):
         super().__init__(folder)
         self.slurm, self.number = slurm, ""
 
-    def submit(self, *settings, spares=1, **variables):
+    def submit(self, *settings, nodes=2, spares=1, options=(), **variables):
         self.number = self.slurm.run(
-            *("sbatch", "--parsable", f"--nodes={2 + spares}", "--time=60"),
+            *("sbatch", "--parsable", f"--nodes={nodes + spares}", "--time=60", *options),
             *(RECIPES / "train.sbatch", *SETTINGS, *settings, "train.py"),
             cwd=self.folder,
             RUN_DIR=str(self.run_dir),
@@ -106,6 +109,8 @@ def test_the_time_limit_comes_a_node_dies_and_the_job_is_cancelled(run):
         f"--container-mounts={run.folder}:{run.folder},{run.run_dir}:{run.run_dir},/data:/data:ro",
         f"--container-workdir={run.folder}",
     ]
+    end = run.slurm.run("squeue", "--noheader", "--format=%A %e", SLURM_TIME_FORMAT="%s")
+    run.wait_for(lambda: (run.folder / f"slurm-{run.number}.end").read_text().strip() == end)
     run.limit(minutes=3 + round((time.monotonic() - submitted_s) / 60))
     run.wait_for(run.exit_codes)  # three minutes before the limit
     saved = run.steps()[-1] + 1
@@ -124,6 +129,46 @@ def test_the_time_limit_comes_a_node_dies_and_the_job_is_cancelled(run):
     assert run.exit_codes() == [75, 75]
     assert f"resumes at step {saved}" in run.shown
     assert run.events("published")[-1]["version"]["step"] == run.steps()[-1] + 1
+
+
+def test_without_a_warning_the_job_stops_before_its_extended_limit(run):
+    run.submit("launch.stop_grace_s=30", spares=0, options=["--time=2", NO_WARNING])
+    run.trains(generations=1)
+    run.limit(minutes=3)
+    end_s = int(run.slurm.run("squeue", "--noheader", "--format=%e", SLURM_TIME_FORMAT="%s"))
+    wait_for(run.exit_codes, 240)
+    run.hurry()
+    run.ends("COMPLETED", restarts=1)
+    assert end_s - 60 < run.events("published")[0]["wall_s"] < end_s
+    assert "stopped (time limit) with step" in run.shown
+    assert run.exit_codes() == [75, 0]
+    run.check()
+    assert weights_in(run.folder) == undisturbed_weights()
+
+
+def test_a_job_that_runs_into_its_limit_is_requeued_only_after_saved_progress(run):
+    run.submit("checkpoint.every_steps=3", nodes=1, spares=0, options=[NO_WARNING])
+    run.wait_for(lambda: run.events("published"))
+    with disk_fault(run.run_dir / "state", "slow", DiskFault(bytes_per_s=1)):
+        (run.folder / "train.py").write_text("import time; time.sleep(600)")
+        run.limit(minutes=1)
+        wait_for(lambda: run.job["Restarts"] == "1", 180)
+        assert run.exit_codes() == []
+    wait_for(lambda: len(run.events("launch")) == 2, 180)
+    run.ends("TIMEOUT", restarts=1)
+    assert run.shown.count("Not requeued: this allocation saved no new step") == 1
+
+
+def test_replica_groups_stop_before_the_limit_and_resume(run):
+    (run.folder / "train.py").write_text(REPLICA_GROUP)
+    run.submit("--replica-groups=2", nodes=1, spares=0, options=["--time=2", NO_WARNING])
+    run.wait_for(lambda: run.job["Restarts"] == "1")
+    run.limit(minutes=60)
+    run.hurry()
+    run.ends("COMPLETED", restarts=1)
+    assert run.shown.count("stopped (time limit)") == 2
+    assert "resumes at step" in run.shown
+    run.check()
 
 
 @pytest.mark.parametrize("lost", ["n0", "n1"], ids=["batch host", "no spare"])
