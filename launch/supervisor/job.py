@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
+from ftrain.comms.background import briefly
 from ftrain.comms.channel import Channel, Identity
 from ftrain.comms.environment import (
     ETCD_PASSWORD_VARIABLE,
@@ -38,6 +39,7 @@ from ftrain.launch.common.console import Console
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.health_command import require_runnable
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
+from ftrain.launch.common.host_names import host_name, own_name
 from ftrain.launch.common.joining import find_mark, join_request
 from ftrain.launch.common.leader_address import (
     coordinates_here,
@@ -46,13 +48,15 @@ from ftrain.launch.common.leader_address import (
 )
 from ftrain.launch.common.run_directory import RunDirectory
 from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
+from ftrain.launch.supervisor.host_status import HostStatus
 from ftrain.launch.supervisor.metrics import start_exporter
-from ftrain.launch.supervisor.notifying import report_job_end, report_job_start
+from ftrain.launch.supervisor.notifying import end_reason, report_job_end, report_job_start
 from ftrain.launch.supervisor.processes import ProcessSupervisor, Service, wait_until
 from ftrain.launch.supervisor.transfer_help import DownloadWatch
 from ftrain.launch.supervisor.waits import HostWaits
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.injector import missed_faults
+from ftrain.recovery.node_file import node_file_path, read_node_file
 from ftrain.snapshot.protocol.rescue import RESCUE_S_MAX
 
 USAGE = 2
@@ -107,6 +111,8 @@ class JobSupervisor:
         self._job_path = job_path
         self._directory = directory
         self._console = console
+        console.hosts = own_name(job)
+        self._status = HostStatus(job, job_path, directory.record)
         self._listener = listener
         self._processes = ProcessSupervisor(console)
         self._agents: list[Service] = []
@@ -124,7 +130,8 @@ class JobSupervisor:
         self._draining = False
         self._stop_deadline_s = 0.0  # monotonic; under Slurm it may be after the grace period
         self._joins = listener is None or job.election is not None  # the job can outlive this host
-        self._admitted = self._giving_up = False
+        self._admitted = self._giving_up = self._was_spare = False
+        self._rescue_text = ""  # what came of the save without a coordinator
         self._coordinator: Service | None = None
         self.saw_end = False
         self.launch = "" if self._joins else launch_id(job_path)  # else the end notice names it
@@ -159,12 +166,17 @@ class JobSupervisor:
         finally:
             self._warn_missed_faults()
             self._waits.close()
+            self._status.close()
             self._close_relays()
             self._console.close()
         return code
 
     def _report_end(self, code: int) -> None:
-        alone, lines = self._giving_up, self._console.newest
+        alone, lines = self._giving_up and not self._was_spare, self._console.newest
+        if self._rescue_text:
+            lines = {kind: f"{line}; {self._rescue_text}" for kind, line in lines.items()}
+        job_over = self.saw_end or self.led_last or alone
+        self._status.end(code, end_reason(code, lines, alone=alone), job_over=job_over)
         if unsaved := self._console.unsaved:
             lines = {kind: f"{line}; {unsaved}" for kind, line in lines.items()}
         reported = self.saw_end or (self._draining and not alone)
@@ -207,6 +219,7 @@ class JobSupervisor:
             await wait_until(lambda: not service.alive, _RESIGN_S)
 
     def _start_nodes(self) -> None:
+        self._status.start()
         local = len(self._local_nodes()) == self._job.all_nodes  # other hosts would see a hang
         environment = {
             RELAYED_VARIABLE: " ".join(str(fd) for _, _, fd in self._relays),
@@ -365,7 +378,11 @@ class JobSupervisor:
                     self._channel, self._served, pause_s = channel, True, 0.02
                     self._waits.own.update(())
                     if self._joins:
-                        channel.post(replace(join_request(self._job), returning=self._admitted))
+                        names = tuple(
+                            (self._console.hosts | {launch.node_rank: host_name()}).items()
+                        )
+                        request = replace(join_request(self._job), host_names=names)
+                        channel.post(replace(request, returning=self._admitted))
                     for message in self._pending.messages():
                         channel.post(message)
                     await self._listen(channel)
@@ -397,7 +414,7 @@ class JobSupervisor:
             stop = max(grace_s // 3, _STOP_REJOIN_S_MIN), "launch.stop_grace_s"
             limit_s, key = min((limit_s, key), stop)
         if now_s > outage.since_s + limit_s and not self._processes.finished:
-            advice = "node 0's launch runs there and can be reached"
+            advice = "the launch on node 0 runs and can be reached"
             if self._job.election is not None:
                 advice = "etcd and the other hosts can be reached from here"
             self._console.line(
@@ -407,6 +424,8 @@ class JobSupervisor:
             )
             return True
         what = f"the coordinator at {where}"
+        if self._job.election is None and (host := self._console.hosts.get(0)):
+            what += f" ({host})"
         if self._job.election is not None:
             what += ", or the election of another one in etcd"
         self._waits.own.update([Wait("coordinator", what, outage.since_s + limit_s - now_s, key)])
@@ -423,9 +442,21 @@ class JobSupervisor:
                 wait = Wait("rescue", what, limit=stall_limit(RESCUE_S_MAX))
                 async with self._waits.own.during(wait):
                     await wait_until(lambda: not any(a.alive for a in self._agents), math.inf)
-                if agent.child is not None and agent.child.popen.returncode == EXIT_SAVED:
-                    code = EXIT_SAVED
+                result = agent.child.popen.returncode if agent.child is not None else None
+                code, self._was_spare = EXIT_SAVED if result == EXIT_SAVED else code, result == 0
+                self._rescue_text = briefly(self._read_rescue_text, "")
+        if self._was_spare:
+            self._rescue_text = "this host was a spare: the other nodes report how the job ends"
+            self._console.line(f"ftrain: {self._rescue_text}")
         self._processes.finish(code)
+
+    def _read_rescue_text(self) -> str:
+        path = node_file_path(self._job.run_dir, self._job.config.launch.node_rank)
+        try:
+            file = read_node_file(path)
+        except OSError:
+            return ""
+        return file.rescue if file and file.incarnation == self._incarnation else ""
 
     async def _join(self, answer: JoinAnswer) -> None:
         """The coordinator knows who we are: start this host's node, or say what is in the way."""
@@ -436,6 +467,7 @@ class JobSupervisor:
             self._processes.fail(why, USAGE)
             return
         self._mark, self._admitted = answer.mark, True
+        self._console.hosts = dict(answer.host_names) | own_name(self._job)
         if not self._agents:
             self._incarnation = answer.incarnation  # also if this host's clock was set back
             self._start_nodes()
