@@ -105,10 +105,18 @@ groups:
         annotations:
           summary: A slow {{ $labels.kind }} has held the job back for 10 minutes
       - alert: FtrainNodeQuarantined
-        expr: ftrain_node_quarantined == 1
+        expr: >-
+          (ftrain_node_quarantined == 1) * ignoring(host) group_left(host) ftrain_node_info
+          or ignoring(host) ftrain_node_quarantined == 1
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} was taken out of the job
+          summary: Node {{ $labels.node }}{{ with $labels.host }} ({{ . }}){{ end }} was taken out of the job
+      - alert: FtrainNoSpare
+        expr: ftrain_spares == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: No spare is left to replace a lost node
       - alert: FtrainFleetShrunk
         expr: ftrain_fleet_groups < max_over_time(ftrain_fleet_groups[1h])
         for: 10m

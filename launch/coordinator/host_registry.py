@@ -32,6 +32,11 @@ class _Holder:
     host: str
     pid: int
     channel: Channel
+    name: str
+
+    @property
+    def process(self) -> tuple[str, str, int]:
+        return self.host, self.name, self.pid
 
 
 class HostRegistry:
@@ -56,11 +61,12 @@ class HostRegistry:
         if not request.returning:
             await asyncio.sleep(self._began_s + self._newcomers_wait_s - time.monotonic())
         node, deadline_s = request.node, time.monotonic() + RELEASE_S
-        joining = _Holder(request.host, channel.peer.incarnation, channel)
-        while (held := self._holder(node)) and (held.host, held.pid) != (joining.host, joining.pid):
+        name = dict(request.host_names).get(node, request.host)
+        joining = _Holder(request.host, channel.peer.incarnation, channel, name)
+        while (held := self._holder(node)) and held.process != joining.process:
             if time.monotonic() > deadline_s:
                 return (
-                    f"node {node} already runs on {held.host} (pid {held.pid}): give each host its"
+                    f"node {node} already runs on {held.name} (pid {held.pid}): give each host its"
                     " own --node-rank, or leave it out on all hosts"
                 )
             await asyncio.sleep(_POLL_S)

@@ -12,12 +12,15 @@ from enum import StrEnum
 from pathlib import Path
 
 from ftrain.launch.common.formatting import age_text
+from ftrain.launch.common.host_names import host_name
 from ftrain.launch.common.run_directory import RunRecord
 from ftrain.launch.common.status_file import FLEET_STATUS_FILE, Presence, Status, read_status_file
 from ftrain.launch.reporting.local_nodes import NodeStatus, coordinator_up, read_nodes
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
-_CLOCK_SLACK_S = 2.0  # between the clocks of two hosts
+LOST = "lost"  # a node's absence, if the coordinator says so
+_END_SLACK_S = 10.0  # for which a coordinator may log after its supervisor has given up
+_UNREPORTED = "does not report here"
 
 
 class RunState(StrEnum):
@@ -80,8 +83,11 @@ class JobHosts:
         hosts = read_hosts(run_dir)
         self.run = max(hosts, key=lambda host: host.written_s).content.run if hosts else None
         self._ends = [end for host in hosts for end in host.content.ends]
+        self.launch = summary.latest  # None: the newest launch's log is not here
+        if self.launch and any(0 < self.launch.ended_s < host.content.began_s for host in hosts):
+            self.launch = None
         self._hosts = [host for host in map(self._settled, hosts) if self._is_current(host)]
-        self.nodes = self._read_nodes({host.content.node_rank for host in hosts})
+        self.nodes = self._read_nodes()
         self.end: HostEnd | None = None  # of the newest launch, if the event log has none
         self.doubt = ""  # why the state is unknown
         if any(node.agent_pid for node in self.nodes):
@@ -89,8 +95,8 @@ class JobHosts:
         elif any(host.presence is Presence.ALIVE for host in self._hosts):
             self.state = RunState.WAITING
         else:
-            if summary.latest is None or summary.latest.exit_code is None:
-                self.end = self._end_of(summary.latest)
+            if self.launch is None or self.launch.exit_code is None:
+                self.end = self._newest_end()
                 self.doubt = "" if self.end else self._doubt()
             self.state = RunState.UNKNOWN if self.doubt else RunState.NOT_RUNNING
 
@@ -114,7 +120,7 @@ class JobHosts:
     def add_ends(self) -> None:
         """Complete the summary's launches that ended without their coordinator."""
         for launch in self._summary.launches.values():
-            end = self.end if launch is self._summary.latest else self._end_of(launch)
+            end = self.end if launch is self.launch else self._end_after(launch.last_event_s)
             if launch.exit_code is None and end is not None:
                 launch.exit_code, launch.ended_s = end.exit_code, end.ended_s
                 launch.end_reason = end.reason
@@ -122,11 +128,8 @@ class JobHosts:
     def _settled(self, host: Status[HostRecord]) -> Status[HostRecord]:
         """No host outlasts the end of its launch, however recently it has written."""
         launch, record = self._summary.latest, host.content
-        ended = launch is not None and record.began_s < launch.ended_s and not host.local
-        over = ended and launch is not None and host.written_s < launch.ended_s + _CLOCK_SLACK_S
-        return (
-            replace(host, presence=Presence.GONE) if over or record.exit_code is not None else host
-        )
+        over = record.exit_code is not None or (launch and record.began_s < launch.ended_s)
+        return replace(host, presence=Presence.GONE) if over else host
 
     def _is_current(self, host: Status[HostRecord]) -> bool:
         """Not if the file is left from an earlier launch."""
@@ -135,30 +138,41 @@ class JobHosts:
             return True
         return host.written_s >= launch.account.began_s or host.content.node_rank in launch.hosts
 
-    def _read_nodes(self, reporting: set[int]) -> tuple[NodeStatus, ...]:
-        launch = self._summary.latest
-        nodes = {
-            node: NodeStatus(node, 0, 0, 0, 0, 0, (), host=host, absence="does not report here")
-            for node, host in (launch.hosts if launch else {}).items()
-            if node not in reporting and any(host.content.hosts > 1 for host in self._hosts)
-        }
-        nodes |= {node.node: node for node in read_nodes(self._run_dir)}
+    def _read_nodes(self) -> tuple[NodeStatus, ...]:
+        launch = self.launch if self.launch and self.launch.exit_code is None else None
+        nodes = {node.node: node for node in read_nodes(self._run_dir)}
         for host in self._hosts:
             if not host.local:
                 nodes |= {node.node: node for node in _reported_nodes(host)}
-        for number in launch.lost_nodes if launch and launch.exit_code is None else ():
-            node = nodes.get(number)
-            if node and (node.age_s is not None or node.absence):
-                nodes[number] = replace(node, ranks=(), absence="lost")
+        if launch is not None:
+            for number, name in self._unreported(launch).items():
+                unknown = NodeStatus(number, 0, 0, 0, 0, 0, (), host=name, absence=_UNREPORTED)
+                nodes.setdefault(number, unknown)
+            for number in launch.lost_nodes:
+                node = nodes.get(number)
+                if node and (node.age_s is not None or node.absence):
+                    nodes[number] = replace(node, ranks=(), absence=LOST)
         return tuple(nodes[number] for number in sorted(nodes))
 
-    def _end_of(self, launch: LaunchSummary | None) -> HostEnd | None:
-        """The newest end after which the launch did not go on."""
-        if launch is None:  # the log is on another host
-            at_s = max((host.content.began_s for host in self._hosts), default=0.0)
-        else:
-            at_s = launch.last_event_s
-        ends = (end for end in self._ends if end.began_s <= at_s <= end.ended_s + _CLOCK_SLACK_S)
+    def _unreported(self, launch: LaunchSummary) -> dict[int, str]:
+        """The nodes on other hosts that have no status file here."""
+        known = {host_name(), *(host.host for host in self._hosts)}
+        return {node: name for node, name in launch.hosts.items() if name not in known}
+
+    def _newest_end(self) -> HostEnd | None:
+        """A host that was only cut off gives up too, while the others go on."""
+        signs = [host.content.began_s for host in self._hosts]
+        signs += [
+            h.written_s
+            for h in self._hosts
+            if h.content.coordinator_up and h.content.exit_code is None
+        ]
+        signs += [self.launch.last_event_s] if self.launch else []
+        return self._end_after(max(signs, default=0.0))
+
+    def _end_after(self, alive_s: float) -> HostEnd | None:
+        """The end of the launch whose last sign of life was at Unix time ``alive_s``."""
+        ends = (end for end in self._ends if end.began_s <= alive_s <= end.ended_s + _END_SLACK_S)
         return max(ends, key=lambda end: end.ended_s, default=None)
 
     def _doubt(self) -> str:
@@ -169,7 +183,11 @@ class JobHosts:
                 f" {age_text(last.age_s)} ago: the job was killed, or its hosts can't write to this"
                 " directory; ask the scheduler"
             )
-        if any(host.content.hosts > len(self._hosts) for host in self._hosts):
+        if self.launch is None:
+            elsewhere = any(host.content.hosts > len(self._hosts) for host in self._hosts)
+        else:
+            elsewhere = bool(self._unreported(self.launch))
+        if elsewhere:
             return (
                 "no end is recorded, and some of the job's hosts don't report to this directory:"
                 " ask there, or give all hosts one --run-dir"

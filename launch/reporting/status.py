@@ -38,7 +38,7 @@ from ftrain.launch.reporting.diagnosis import (
     one_line,
     verdict_text,
 )
-from ftrain.launch.reporting.hosts import JobHosts, RunState, with_spares
+from ftrain.launch.reporting.hosts import LOST, JobHosts, RunState, with_spares
 from ftrain.launch.reporting.lapses import lapse_text
 from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
 from ftrain.launch.reporting.risk import ProtectionStatus, Risk
@@ -61,6 +61,7 @@ class PastStatus:
     durable_step: int  # -1 none
     damage: str  # why there is none, if there were some
     marked: tuple[str, ...] = ()  # newer checkpoints that are not resumed, and why
+    recorded: bool = True  # False: another host's run directory has the steps and checkpoints
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +183,8 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
     path = Path(run_dir)
     waits = read_waits(path)
     summary = summary or RunSummary.read(path / EVENTS_FILE)
-    hosts, launch = JobHosts(path, summary), summary.latest
+    hosts = JobHosts(path, summary)
+    launch = hosts.launch
     recorded = (path / "run.json").exists()  # only by the first host
     if waits and not (recorded or hosts.run):  # the hosts have not met yet
         return RunStatus("", "", 0, running=False, waits=waits, state=RunState.WAITING)
@@ -237,7 +239,8 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
     lost_s = sum(summary.latest.account.protection_s.values()) if summary.latest else None
     newest = max((node.epoch for node in nodes if node.agent_pid), default=0)
     ranks = [r for node in nodes if node.agent_pid and node.epoch == newest for r in node.ranks]
-    if not ranks or not all(rank.pid and rank.step_s for rank in ranks):  # they are restarting
+    lost = any(node.absence == LOST and node.epoch == newest for node in nodes)
+    if lost or not ranks or not all(rank.pid and rank.step_s for rank in ranks):  # they restart
         return ProtectionStatus(lost_s=lost_s, checkpoint_every_s=every_s)
     step, step_s = max(rank.step for rank in ranks), max(rank.step_s for rank in ranks)
     slowest, schedule = max(ranks, key=lambda rank: rank.overhead), None
@@ -337,6 +340,8 @@ def saved_text(saved: SavedStatus) -> str:
 
 def _past(path: Path, exit_code: int | None) -> PastStatus:
     """What a run that does not run left behind."""
+    if not (path / "run.json").exists():
+        return PastStatus(exit_code, 0, -1, "", recorded=False)
     step = 0
     for record in read_records(path / "steps" / "rank0.jsonl", StepRecord):
         step = record.step + 1  # the newest, not the highest: a launch may have gone back
@@ -378,6 +383,8 @@ def _past_text(past: PastStatus, *, resumable: bool, doubt: str) -> str:
     text = doubt or "killed before it recorded an exit code"
     if code is not None:
         text = f"{end_text(code)} (exit code {code})"
+    if not past.recorded:
+        return f"{text}; the first host's run directory has the steps and checkpoints"
     text += (
         f"; {count_text(past.step, 'step')} completed" if past.step else "; no step was recorded"
     )

@@ -1,19 +1,19 @@
 """Long rebuilds, reads and saves are shown, and are not cut short while they advance."""
 
 import asyncio
-import socket
 import time
 from collections import Counter
 from types import SimpleNamespace
 from unittest import mock
 
-import msgspec
 import pytest
 from coordinated_job import DONE, STARTING, Job, running
+from status_files import write_as_other_host
 
 from ftrain.comms.membership.protocol.effects import Handover
 from ftrain.comms.membership.protocol.elastic import ElasticMembership, ElasticPolicy
 from ftrain.comms.membership.protocol.transitions import Phase
+from ftrain.comms.process import pid_namespace
 from ftrain.comms.protocol.messages import (
     Formation,
     NodePlace,
@@ -116,7 +116,7 @@ def test_ten_minutes_on_128_nodes_make_few_events():
 
 
 def test_a_login_host_shows_a_transfer_until_its_report_is_old(tmp_path, capsys):
-    def report(host, age_s):
+    def report(age_s, **writer):
         wait = WaitData(
             name="start",
             what="it",
@@ -124,13 +124,13 @@ def test_a_login_host_shows_a_transfer_until_its_report_is_old(tmp_path, capsys)
             waited_s=900 - age_s,
             transfer=transfer("read"),
         )
-        (tmp_path / f"state/waits-99999999-1-{host}.json").write_bytes(msgspec.json.encode([wait]))
+        write_as_other_host(tmp_path / f"state/waits-{len(writer)}.json", [wait], age_s, **writer)
 
     (tmp_path / "state").mkdir()
-    report(socket.gethostname(), 0)  # of a dead process
-    report("gpu-7.example", 61)
+    report(0, namespace=pid_namespace(), pid=99999999)  # of a dead process
+    report(61)
     assert not read_waits(tmp_path)
-    report("gpu-7.example", 0)
+    report(0)
     assert main(["status", str(tmp_path)]) == 0
     assert "30 GB of 100 GB at 2.5 GB/s, about 28 s left" in capsys.readouterr().out
 

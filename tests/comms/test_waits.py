@@ -8,6 +8,7 @@ import os
 import msgspec
 import pytest
 from coordinated_job import DONE, LEASE, RUNNING, STOPPED, Job, running
+from launching import wait_for
 
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.messages import PeerStatus
@@ -157,10 +158,10 @@ def test_a_host_shows_a_wait_once_and_forgets_it_with_the_coordinator(tmp_path):
     host = HostWaits(tmp_path, said.append)
     for _ in range(2):  # from the backlog, and as one of the open waits
         host.hear(Notice("wait", "", msgspec.to_builtins(events[0].data)))
-    assert host._file._files.flush(60)
+    wait_for(lambda: read_waits(tmp_path))
     assert (len(said), read_waits(tmp_path)) == (1, (events[0].data,))
     host.disconnected()
-    host._file._files.close(60)
+    host._file._file.close(60)
     assert not read_waits(tmp_path)
 
 
@@ -185,5 +186,6 @@ def test_status_shows_a_launch_that_has_no_ranks_yet(tmp_path, capsys, monkeypat
         assert main(["status", str(tmp_path), "--json"]) == 0
         assert json.loads(capsys.readouterr().out)["waits"][0]["what"] == "node 0"
         (path,) = tmp_path.glob("state/waits-*")
-        path.with_name(f"waits-{os.getpid()}-1.json").write_bytes(path.read_bytes())  # a dead one's
+        dead = json.loads(path.read_text()) | {"start_ticks": 1}
+        path.with_name(f"waits-{os.getpid()}-1.json").write_text(json.dumps(dead))
     assert not read_waits(tmp_path)

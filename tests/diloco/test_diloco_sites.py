@@ -201,7 +201,7 @@ def test_three_sites_train_through_a_late_join_a_slowdown_and_a_kill(hosts, tmp_
     after(first, lambda row: row["plan"]["1"] == 1)
     stall(tmp_path, 1, first, misses=2)
     (tmp_path / "speed-1").unlink()
-    os.kill(victim := log(tmp_path, 2, 1)[-1]["pid"], signal.SIGKILL)
+    os.kill(hosts[2].outer_pid(victim := log(tmp_path, 2, 1)[-1]["pid"]), signal.SIGKILL)
     wait_for(lambda: log(tmp_path, 2, 1)[-1]["pid"] != victim)
     after(first, lambda row: trained(row, 0, 1, 2))
     (tmp_path / "end").touch()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 import signal
 import subprocess
 import time
@@ -91,6 +92,16 @@ class Host:
     def pids(self) -> list[int]:
         """Every process there."""
         return [int(word) for word in ip("netns", "pids", self.name, check=False).split()]
+
+    def outer_pid(self, pid: int) -> int:
+        """This machine's number for what is ``pid`` there."""
+        for outer in self.pids():
+            with contextlib.suppress(OSError):
+                if re.search(
+                    rf"NSpid:\t{outer}\t{pid}\n", Path(f"/proc/{outer}/status").read_text()
+                ):
+                    return outer
+        raise ProcessLookupError(pid)
 
     def go_dark(self) -> None:
         """No packet leaves any more, and everything is gone: nobody gets to say so."""

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 from launching import Launch, launched, run_launch, wait_for
+from own_host import on_host
 from s3_server import free_port
 from serving import gone
 from webhook import TOKEN, receiving
@@ -41,8 +42,9 @@ def runs(folder):
 
 
 def sender_of(launch):
-    """The only other process with the launch's command line."""
-    (pid,) = [pid for pid, line in launch.processes().items() if "ftrain.launch.cli" in line]
+    """The process with the launch's command line in a session of its own."""
+    found = [pid for pid, line in launch.processes().items() if "ftrain.launch.cli" in line]
+    (pid,) = [pid for pid in found if os.getsid(pid) != os.getsid(launch.popen.pid)]
     return pid
 
 
@@ -108,7 +110,10 @@ def test_three_hosts_report_once_also_when_the_coordinators_host_dies(tmp_path, 
     line += ["launch.rejoin_timeout_s=1"]
     with ExitStack() as stack:
         launches = [
-            stack.enter_context(Launch(tmp_path, *line, f"--node-rank={node}")) for node in range(3)
+            stack.enter_context(
+                Launch(tmp_path, *line, f"--node-rank={node}", prefix=on_host(f"gpu{node}"))
+            )
+            for node in range(3)
         ]
         wait_for(lambda: runs(tmp_path), 120)
         (tmp_path / "fail").touch()

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from launching import Launch, launched, wait_for
+from own_host import on_host
 from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
@@ -200,7 +201,9 @@ class Hosts(ExitStack):
         where = ["--nnodes=2", f"--node-rank={node}", f"--rdzv-endpoint={self.endpoint}"]
         same = ["--run-id=pair", f"--spares={self.spares}", f"checkpoint.dir={self.place}/durable"]
         drain = ["launch.drain=true", "launch.stop_grace_s=120"]
-        return self.enter_context(Launch(host, *where, *same, *drain, *SETTINGS))
+        return self.enter_context(
+            Launch(host, *where, *same, *drain, *SETTINGS, prefix=on_host(f"gpu{node}"))
+        )
 
     def start_all(self) -> list[Launch]:
         """Returns when the members hold in step 7 and the spares' agents run."""

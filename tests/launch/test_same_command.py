@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -11,6 +12,7 @@ from dataclasses import replace
 
 import pytest
 from launching import Launch, wait_for
+from own_host import on_host
 from s3_server import free_port
 from test_node_namespaces import hosts  # noqa: F401
 
@@ -54,12 +56,14 @@ def host(tmp_path, monkeypatch):
     """Starts the same launch, with the given variables."""
     monkeypatch.delenv("FTRAIN_SECRET", raising=False)
     (tmp_path / "train.py").write_text(TRAINS)
+    numbers = itertools.count()
     with contextlib.ExitStack() as stack:
 
         def start(*line, harness=(), **variables):
             variables = {"STEPS": 5, "OMP_NUM_THREADS": 1, **variables}
             env = {name: str(value) for name, value in variables.items()}
-            return stack.enter_context(Launch(tmp_path, *line, env=env, **dict(harness)))
+            harness = {"prefix": on_host(f"gpu{next(numbers)}"), **dict(harness)}
+            return stack.enter_context(Launch(tmp_path, *line, env=env, **harness))
 
         yield start
 
@@ -95,7 +99,7 @@ def test_a_replacement_gets_the_free_rank_and_surplus_hosts_harm_nobody(host, tm
         surplus, duplicate = host(*line), host(*line, *elsewhere)
         assert (surplus.wait(), duplicate.wait()) == (2, 2)
         assert "the job already has its 2 hosts" in surplus.shown
-        assert f"node 1 already runs on 127.0.0.1 (pid {lost.popen.pid})" in duplicate.shown
+        assert "node 1 already runs on gpu1 (pid 2)" in duplicate.shown
         assert "lost" not in first.shown
     lost.popen.kill()
     assert lost.gone_after(10.0)

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 import pytest
 from launching import Launch, launched, wait_for
 from missing_calls import PLAIN_MOUNT, thread_without
+from own_host import on_host
 from remote_samples import segments_of
 from s3_server import S3Server, free_port, gateway
 
@@ -237,7 +238,8 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator:
             pair = []
             for node in range(2):
                 tokens = [*line, f"--node-rank={node}", *options]
-                pair.append(stack.enter_context(thread.submit(Launch, tmp_path, *tokens).result()))
+                launch = thread.submit(Launch, tmp_path, *tokens, prefix=on_host(f"gpu{node}"))
+                pair.append(stack.enter_context(launch.result()))
                 if node == 0:  # so that the join timeout has to cover only the download
                     wait_for(lambda: "ftrain:" in pair[0].shown)
             return pair

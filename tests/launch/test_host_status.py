@@ -1,0 +1,160 @@
+"""What status concludes from the files of other hosts."""
+
+import json
+import os
+import shutil
+import time
+from contextlib import closing
+
+import msgspec
+import pytest
+from launching import wait_for
+from status_files import edit, write_as_other_host
+
+from ftrain.comms.errors import RunDirectoryError
+from ftrain.launch.common.run_directory import RunRecord
+from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
+from ftrain.launch.reporting.hosts import HostEnd, HostRecord, host_file
+from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
+from ftrain.launch.reporting.report import show_report
+from ftrain.launch.reporting.status import read_status, status_text
+from ftrain.launch.reporting.watch import LiveView
+from ftrain.recovery.node_file import NodeFile, node_file_path, write_node_file
+
+RUN = RunRecord(run_id="r", script="/train.py", digest="", world_size=2)
+
+
+class Run:
+    def __init__(self, path):
+        self.path, self.now_s = path, time.time()
+        (path / "run.json").write_bytes(msgspec.json.encode(RUN))
+        self.log("launch", 900, launch="1")
+        self.log("nodes", 899, data={"hosts": [[0, "gpu0"], [1, "gpu1"]]})
+
+    def log(self, kind, age_s, **fields):
+        with (self.path / "events.jsonl").open("a") as log:
+            print(json.dumps({"kind": kind, "wall_s": self.now_s - age_s, **fields}), file=log)
+
+    def host(self, node, age_s=0.0, code=None, began_s=901):
+        rank = RankStatus(node, 77, "compute", 0.1, 40, 100, 2.5, 1.0, 39)
+        began_s = self.now_s - began_s
+        record = HostRecord(
+            run=RUN,
+            node_rank=node,
+            hosts=2,
+            began_s=began_s,
+            nodes=(NodeStatus(node, 1, 1, 75, 76, 0, (rank,)),),
+            coordinator_up=True if node == 0 else None,
+            exit_code=code,
+            ends=() if code is None else (HostEnd(code, "why", began_s, self.now_s - age_s),),
+        )
+        write_as_other_host(host_file(self.path, node), record, age_s, host=f"gpu{node}")
+
+    @property
+    def text(self):
+        return " ".join(status_text(read_status(self.path), single_job=True).split())
+
+
+@pytest.fixture
+def run(tmp_path):
+    return Run(tmp_path)
+
+
+def test_recent_reports_show_a_running_job(run):
+    run.host(0), run.host(1, age_s=100), run.host(5, age_s=5000, began_s=6000)
+    assert "r: running" in run.text
+    assert "0 (gpu0) 0 77 compute" in run.text
+    assert "1 (gpu1) unknown: no report for 1." in run.text
+    assert "gpu5" not in run.text
+    with closing(LiveView(run.path)) as view:
+        assert "coordinator: up" in view.render()
+        assert not view.over
+
+
+def test_a_node_that_the_job_has_lost_is_not_shown_training(run):
+    run.host(0), run.host(1)
+    run.log("nodes", 1, data={"lost": [1]})
+    assert "1 (gpu1) lost" in run.text
+    assert read_status(run.path).protection.node_loss is None
+
+
+def test_silence_is_not_called_a_kill_and_no_local_process_is_taken_for_a_node(run):
+    run.host(0, age_s=300), run.host(1, age_s=200)
+    write_node_file(run.path, NodeFile(node=0, incarnation=1, epoch=1, agent_pid=os.getpid()))
+    edit(node_file_path(run.path, 0), namespace="elsewhere")
+    assert "state unknown" in run.text
+    assert "came from gpu1 3." in run.text
+    assert "same command" not in run.text
+    host_file(run.path, 0).unlink(), host_file(run.path, 1).write_text("{torn")
+    assert "state unknown" in run.text
+
+
+def test_a_logged_end_outweighs_a_recent_report(run):
+    run.host(0, age_s=3), run.host(1, age_s=3)
+    run.log("end", 1, text="another model", data={"exit_code": 2})
+    assert "not running" in run.text
+    assert run.text.endswith("last message: another model")
+    assert "same command" not in run.text, "it would be refused again"
+    run.host(0, began_s=0.5)
+    assert read_status(run.path).running
+
+
+def test_the_survivors_end_counts_unless_the_job_went_on(run, capsys):
+    run.host(0, age_s=500), run.host(1, age_s=400, code=75)
+    assert "(exit code 75)" in run.text
+    run.host(0, age_s=100)  # node 1 was only cut off
+    assert "state unknown" in run.text
+    run.host(0, age_s=500)
+    run.log("launch", 300, launch="2")
+    assert "(exit code 75)" not in run.text
+    show_report(run.path)
+    _, first, second = capsys.readouterr().out.split("\nlaunch ")
+    assert ": exit code 75\n  nodes: 0 (gpu0), 1 (gpu1)\n  end: why" in first
+    assert "no end recorded" in second
+
+
+def test_hosts_with_run_directories_of_their_own(run):
+    run.host(0)
+    assert "1 (gpu1) does not report here" in run.text
+    for name in ("run.json", "events.jsonl", "state/host0.json"):
+        (run.path / name).unlink()
+    run.host(1)
+    assert "r: running" in run.text
+    run.host(1, code=0)
+    assert "(exit code 0)" in run.text
+    assert "no checkpoint" not in run.text
+
+
+def test_a_former_leaders_log_does_not_hide_a_later_launch(run):
+    run.log("end", 800, data={"exit_code": 75})
+    run.host(1, age_s=100, began_s=700)
+    assert "state unknown" in run.text
+    run.host(1, age_s=100, began_s=700, code=0)
+    assert "(exit code 0)" in run.text
+
+
+@pytest.mark.parametrize("skew_s", [-3600, 3600])
+def test_a_wrong_clock_and_a_copy_mislead_nobody(tmp_path, skew_s):
+    write_as_other_host(tmp_path / "a", 1, written_s=time.time() + skew_s)
+    assert read_status_file(tmp_path / "a", int).presence is Presence.ALIVE
+    shutil.copy(tmp_path / "a", tmp_path / "b")
+    assert read_status_file(tmp_path / "b", int).presence is Presence.SILENT
+
+
+def test_a_file_is_refreshed_after_an_error_but_its_deleted_folder_is_not_made_again(tmp_path):
+    calls, path = [], tmp_path / "run/a"
+
+    def content():
+        calls.append(None)
+        if len(calls) == 2:
+            raise OSError
+        return len(calls)
+
+    file = StatusFile(path, content, refresh_s=0.01)
+    file.changed()
+    wait_for(lambda: (found := read_status_file(path, int)) and found.content > 2)
+    path.parent.rename(tmp_path / "run.rescued-1")
+    file.close(60)
+    assert not path.parent.exists()
+    with pytest.raises(RunDirectoryError, match=r"was deleted or moved .*run\.rescued-1"):
+        read_status(path.parent)
