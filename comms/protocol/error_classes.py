@@ -1,7 +1,8 @@
 """Classifies a rank's error: a peer's failure, its own GPU's, a lack of GPU memory, or another.
 
 The input is text, ``"TypeName: message"``, because an error may also come from a dead process's
-stderr or from an event log.  The patterns follow the messages of torch, gloo, NCCL and CUDA.
+stderr or from an event log.  The patterns follow the messages of torch, gloo, NCCL, CUDA and
+Transformer Engine.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ def _any_of(*patterns: str) -> re.Pattern[str]:
 _TYPE = re.compile(r"(?:^| raised )(?:\w+(?:\.|::))*(\w+): ")
 _OUT_OF_MEMORY = _any_of(
     r"(?:CUDA|HIP) out of memory",
-    r"(?:CUDA|HIP)(?: driver)? error: out of memory",
+    r"(?:CUDA|HIP)(?: driver)? [eE]rror: out of memory",
+    r"cuBLAS Error: the resource allocation failed",
     r"Triton Error \[CUDA\]: out of memory",
     r"Cuda failure (?:\d+ )?'out of memory'",
     r"Failed to CUDA (?:calloc|malloc)",
@@ -39,7 +41,7 @@ _HARDWARE = _any_of(
     r"GPU has fallen off the bus",
     r"GPU is lost",
     r"GPU requires reset",
-    r"CUDA(?: error:)? unknown error",
+    r"CUDA(?: [eE]rror:)? unknown error",
     r"Cuda failure 999",
     r"system not yet initialized",  # NVSwitch's fabric manager is down
     r"busy or unavailable",
@@ -48,10 +50,14 @@ _HARDWARE = _any_of(
     r"CUDA driver initialization failed",
 )
 _DEVICE = _any_of(
-    r"(?:CUDA|HIP)(?: driver)? error(?: during \w+ event query)?: ",
+    r"(?:CUDA|HIP)(?: driver)? [eE]rror(?: during \w+ event query)?: ",
     r"Triton Error \[CUDA\]",
     r"Cuda failure",
-    r"cuDNN error: CUDNN_STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR|MAPPING_ERROR)",
+    # cuDNN's frontend names the failed call before the status.
+    r"cuDNN [eE]rror: .*?CUDNN_STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR|MAPPING_ERROR)",
+    # The other statuses mean an unsupported shape or type.
+    r"cuBLAS Error: (?:the function failed to launch|an internal operation failed"
+    r"|an access to GPU memory space failed|the library was not initialized)",
     r"cudaError[A-Z]\w+",  # from Thrust and from extensions
     r"Unexpected error from cudaGetDeviceCount",
     _HARDWARE.pattern,
@@ -117,7 +123,9 @@ _TRACE = _any_of(
     r"\n\s*frame #\d",
     r"\n(?:\[rank\d+\]:)?\[[IWEF]\d{4} ",  # torch's next log line
 )
-_ADVICE = re.compile(r" (?:Including non-PyTorch|Process \d+ has|Of the allocated|when calling)")
+_ADVICE = re.compile(
+    r" (?:Including non-PyTorch|Process \d+ has|Of the allocated|when calling|For more information)"
+)
 _LINE_CHARACTERS_MAX = 300
 _MESSAGE_CHARACTERS_MAX = 2000
 
@@ -167,6 +175,7 @@ def gpu_error_line(text: str) -> str:
     found = _OUT_OF_MEMORY.search(text) or _DEVICE.search(text) or _DEVICE_IN_NCCL.search(text)
     line = text[found.start() if found else 0 :].partition("\n")[0]
     line = _ADVICE.split(line)[0].strip(". ")[:_LINE_CHARACTERS_MAX]
+    line = line.replace("CUDA Error: ", "CUDA error: ")  # Transformer Engine's spelling
     if not line.startswith(("CUDA", "HIP")):
         memory = classify(text) is ErrorClass.OUT_OF_MEMORY
         line = f"{'CUDA out of memory' if memory else 'CUDA error'}: {line}"

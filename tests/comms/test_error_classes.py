@@ -21,6 +21,7 @@ ADVICE = (
 )
 ILLEGAL = "CUDA error: an illegal memory access was encountered"
 GLOO = "RuntimeError: [/pytorch/third_party/gloo/gloo/transport/tcp/"
+TE = "RuntimeError: transformer_engine/common/gemm/cublaslt_gemm.cu:412 in function cublas_gemm: "
 DIST = "torch.distributed."
 BACKEND = f"{DIST}DistBackendError: "
 WATCHDOG = (
@@ -105,6 +106,12 @@ KERNEL = [
     f"{BACKEND}NCCL communicator was aborted on rank 0. Original reason for failure was: {ILLEGAL}",
     nccl("cuda", "Cuda failure 700 'an illegal memory access was encountered'"),
     nccl("cuda"),
+    f"{TE}CUDA Error: an illegal memory access was encountered",
+    f"{TE}CUDA Error: unspecified launch failure",
+    f"{TE}cuBLAS Error: the function failed to launch on the GPU",
+    f"{TE}cuBLAS Error: an internal operation failed",
+    f"{TE}cuDNN Error: CUDNN_STATUS_EXECUTION_FAILED. For more information, enable logging",
+    f"{TE}cuDNN Error: execute(handle) failed with code: CUDNN_STATUS_EXECUTION_FAILED_CUDART",
 ]
 HARDWARE = [
     "torch.AcceleratorError: CUDA error: uncorrectable ECC error encountered",
@@ -116,6 +123,8 @@ HARDWARE = [
     "RuntimeError: CUDA error: CUDA-capable device(s) is/are busy or unavailable",
     "RuntimeError: No CUDA GPUs are available",
     nccl("cuda", "Cuda failure 999 'unknown error'"),
+    f"{TE}CUDA Error: uncorrectable ECC error encountered",
+    f"{TE}CUDA Error: unknown error",
 ]
 OUT_OF_MEMORY = [
     f"torch.OutOfMemoryError: {OOM} Including non-PyTorch memory, this process has 78 GiB in use.",
@@ -124,6 +133,9 @@ OUT_OF_MEMORY = [
     "RuntimeError: Triton Error [CUDA]: out of memory",
     nccl("cuda", "Cuda failure 2 'out of memory'"),
     nccl("cuda", "Failed to CUDA calloc 6291456 bytes"),
+    f"{TE}CUDA Error: out of memory",
+    f"{TE}cuBLAS Error: the resource allocation failed",
+    f"{TE}cuDNN Error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
 ]
 OTHER = [
     "ValueError: the backend must be nccl or gloo",
@@ -140,6 +152,9 @@ OTHER = [
     nccl("usage", "Multiple Ranks are using the same GPU/Partition."),
     nccl("system", "Error while creating shared memory segment /dev/shm/nccl-x (size 9637888)"),
     f"RuntimeError: NCCL split failed: {RESULTS['system'][0]} \nNCCL Last Error: /dev/shm is full",
+    f"{TE}cuBLAS Error: the requested functionality is not supported",
+    f"{TE}cuBLAS Error: an unsupported value or parameter was passed to the function",
+    f"{TE}cuDNN Error: CUDNN_STATUS_BAD_PARAM",
     "SIGKILL",
     "",
 ]
@@ -163,7 +178,7 @@ def test_a_gpu_error_keeps_its_meaning_in_one_line():
         assert "\n" not in line
         assert classify(line) is classify(text)
         assert is_hardware_error(line) == (text in HARDWARE), text
-    assert {gpu_error_line(text) for text in KERNEL if ILLEGAL in text} == {ILLEGAL}
+    assert {gpu_error_line(text) for text in KERNEL if ILLEGAL.lower() in text.lower()} == {ILLEGAL}
     assert gpu_error_line(OUT_OF_MEMORY[0]) == OOM.rstrip(".")
 
 
