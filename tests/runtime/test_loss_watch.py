@@ -20,6 +20,18 @@ def test_a_loss_that_is_not_finite_soon_after_a_restore(loss: float) -> None:
     assert it.value.step == 23
 
 
+def test_a_loss_that_harms_nothing_counts_only_if_none_was_finite() -> None:
+    healthy, poisoned = LossWatch(10), LossWatch(10)
+    for watch, first in (healthy, 1.0), (poisoned, math.nan):
+        watch.restored(20, odd=False)
+        for step, loss in enumerate([math.nan, first, math.nan, math.nan], 21):
+            watch.see(step, loss, lambda: False)
+    for step in range(25, 31):
+        healthy.see(step, math.nan, lambda: False)
+    with pytest.raises(SuspectError, match="at step 25"):
+        poisoned.see(25, math.nan, lambda: False)
+
+
 def test_later_or_without_a_restore_or_switched_off_it_is_the_scripts_own() -> None:
     late = LossWatch(3)
     late.restored(20, odd=False)
