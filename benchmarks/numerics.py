@@ -24,6 +24,7 @@ from ftrain.comms.events import read_events
 
 JOB = Path(__file__).with_name("numerics_job.py")
 PARTS = ("clean", "cost", "fingerprints", "spike")
+ALARMS = ("spike at step", "learning has stopped")
 TARGET_STEP_MS = 200
 _TIMEOUT_S = 2400
 
@@ -51,7 +52,7 @@ def launcher(*settings: str) -> list[str]:
 def clean(folder: Path, steps: int) -> Record:
     """Without the launcher, which only passes the reports on."""
     result, output = run_job(folder, [sys.executable], "clean", steps)
-    return {"steps": steps, "false_alarms": output.count("spike at step"), **result}
+    return {"steps": steps, "false_alarms": sum(map(output.count, ALARMS)), **result}
 
 
 def cost(folder: Path, steps: int, part: str = "cost") -> Record:

@@ -25,6 +25,7 @@ from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.runtime.check.observer import RestartCheckObserver
 from ftrain.runtime.numerics.non_finite import NonFiniteObserver
 from ftrain.runtime.numerics.origin import LocalValues
+from ftrain.runtime.numerics.overflows import OverflowObserver
 from ftrain.runtime.numerics.spikes import SpikeObserver
 
 sys.path.insert(0, str(EXAMPLE.parent))
@@ -33,7 +34,7 @@ from train import PRESETS, Llama
 CONTEXT, BATCH = 4, 64
 COMPRESSED_STEPS = 20
 UNTIMED_STEPS = 35  # until the spike detector has its first window
-NUMERICS = (NonFiniteObserver, LocalValues, FiniteCheck, SpikeObserver)
+NUMERICS = (NonFiniteObserver, LocalValues, FiniteCheck, SpikeObserver, OverflowObserver)
 
 
 def as_tokens(data: bytes) -> torch.Tensor:

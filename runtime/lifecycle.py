@@ -39,6 +39,7 @@ from ftrain.runtime.features.switches import failed
 from ftrain.runtime.generation import Generation, note
 from ftrain.runtime.monitor.heartbeat import collectives_enqueued
 from ftrain.runtime.monitor.labels import labelled
+from ftrain.runtime.monitor.loss_watch import has_bad_values
 from ftrain.runtime.monitor.records import StepRecords
 from ftrain.runtime.monitor.step_clock import StepClock
 from ftrain.runtime.observers.base import Events, standard_observers
@@ -512,7 +513,13 @@ class StepLifecycle:
     def _check_loss(self) -> None:
         if (loss := self.generation.records.loss) is not None and loss is not self._checked_loss:
             self._checked_loss = loss
-            self.run.loss.see(*loss)
+            self.run.loss.see(*loss, self._has_bad_values)
+
+    def _has_bad_values(self) -> bool:
+        training = self.run.training
+        with self.in_phase(Phase.UNTRACKED), contextlib.suppress(TensorGoneError):
+            return has_bad_values(training.layout().tensors, training.named_parameters().values())
+        return False
 
     # ---- snapshots
 
@@ -791,7 +798,8 @@ class StepLifecycle:
             hooks.enter_context(optimizer.register_step_pre_hook(self._on_optimizer_step))
             hooks.enter_context(optimizer.register_step_post_hook(self._after_optimizer))
         if scaler is not None:
-            hooks.enter_context(hook_scaler(scaler, self._before_scaler, self._dropped))
+            hooked = hook_scaler(scaler, self._before_scaler, self._dropped, self._after_scaler)
+            hooks.enter_context(hooked)
         return hooks
 
     def _dropped(self) -> bool:
@@ -812,6 +820,10 @@ class StepLifecycle:
         self.stepped = True  # also when the scaler finds an inf and skips the optimizer
         self.optimizer_steps += 1
         self._count_update()
+
+    def _after_scaler(self, scaler: Any) -> None:
+        for call in self._on.after_scaler:
+            call(scaler)
 
     def _count_update(self) -> None:
         """A step is one update at most, however many optimizers step in it."""
@@ -918,8 +930,13 @@ class StepLifecycle:
             call(phase)
 
 
-def hook_scaler(scaler: Any, stepping: Callable[[], None], dropped: Callable[[], bool]) -> Patches:
-    """Call ``stepping`` before each step of a GradScaler, until the result is closed.
+def hook_scaler(
+    scaler: Any,
+    stepping: Callable[[], None],
+    dropped: Callable[[], bool],
+    stepped: Callable[[Any], None] = lambda scaler: None,
+) -> Patches:
+    """Call ``stepping`` and ``stepped`` around each step of a GradScaler, until this is closed.
 
     While ``dropped()``, gradients are missing on purpose.  The scaler would raise an error, so it
     is bypassed and keeps its scale.
@@ -927,7 +944,11 @@ def hook_scaler(scaler: Any, stepping: Callable[[], None], dropped: Callable[[],
 
     def hooked_step(step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         stepping()
-        return None if dropped() else step(*args, **kwargs)
+        if dropped():
+            return None
+        result = step(*args, **kwargs)
+        stepped(scaler)
+        return result
 
     def hooked_update(update: Callable[..., None], new_scale: Any = None) -> None:
         update(scaler.get_scale() if new_scale is None and dropped() else new_scale)

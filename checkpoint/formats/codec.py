@@ -118,6 +118,13 @@ class Item:
     tensor: torch.Tensor
 
 
+@dataclass(frozen=True, slots=True)
+class Deferred:
+    """Stands for ``read()``, which is slow, and gives the same value whenever it is called."""
+
+    read: Callable[[], object]
+
+
 class _RefusedError(Exception):
     """Why a value can't be encoded; ``steps`` grows towards the root on the way out."""
 
@@ -216,6 +223,20 @@ def decode_tree(
         ) from None
 
 
+def decode_entry(data: bytes, key: str) -> Any:
+    """One value of an encoded dict, without decoding the others, which may need torch.
+
+    None if ``data`` is no such dict, or lacks the key.
+    """
+    try:
+        items = msgspec.msgpack.decode(memoryview(data)[len(_MAGIC) :], type=list[msgspec.Raw])
+    except msgspec.DecodeError:
+        return None
+    wanted = msgspec.Raw(msgspec.msgpack.encode(key))
+    pairs = zip(items[1::2], items[2::2], strict=False)
+    return next((decode_tree(pack(value)) for name, value in pairs if name == wanted), None)
+
+
 # ---- encoding
 
 
@@ -258,6 +279,9 @@ def _encode(value: Any, depth: int, check: _Check) -> object:
         return _encode_dict(tag, value, depth + 1, check)
     if kind is Named:
         return _encode_named(value, depth)
+    if kind is Deferred:
+        late = _late.get()
+        return _encode(value.read(), depth, check) if late is None else late.defer(value)
     if kind is Item:
         late, tensor = _late.get(), value.tensor
         return late.fetch(tensor) if late is not None and tensor.is_cuda else tensor.item()

@@ -20,6 +20,7 @@ import msgspec
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
+from ftrain.checkpoint.protocol import overflows
 from ftrain.checkpoint.protocol.lineage import Fence
 from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.storage.files import LocalFile, ReadableFile, read_plain
@@ -121,6 +122,12 @@ class PublishedVersion:
     def lost_stages(self) -> tuple[LostStage, ...]:
         """The pipeline stages that it lacks; only CheckFree can resume it then."""
         return self.manifest.lost_stages or ()
+
+    @property
+    def overflows_since(self) -> int | None:
+        """The step from which a loss scaler had skipped the updates, if it was skipping them."""
+        step = self.manifest.extra.get(overflows.MANIFEST_KEY)
+        return step if isinstance(step, int) else None
 
     @property
     def incompleteness(self) -> str:

@@ -291,7 +291,7 @@ class RemoteStore:
         mine = [v.key for v in survey.versions if v.manifest.run_id == run_id]
         keep = policy.remaining(mine, (version.key for version in survey.hidden))
         keep |= {version.key for version in survey.unrecorded} | survey.marked_kept(policy)
-        keep |= frozenset(active) | _keys(_PIN, sizes)
+        keep |= frozenset(active) | _keys(_PIN, sizes) | survey.before_overflows
         removed: list[str] = []
         manifests = _keys(_MANIFEST, sizes)
         for fence, step in sorted(manifests - keep):

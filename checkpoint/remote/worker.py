@@ -143,6 +143,7 @@ class Worker:
             request.topology,
             request.world_size,
             [FileRecord(*astuple(file)) for file in request.files],
+            request.extra,
         )
         return StoreDone((published.where,))
 

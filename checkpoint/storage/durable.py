@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ftrain.checkpoint.formats.codec import decode_entry
 from ftrain.checkpoint.formats.file_index import encode_index
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity, ImageState
 from ftrain.checkpoint.formats.image import ImageReader
@@ -44,6 +45,7 @@ from ftrain.checkpoint.formats.segment_writer import (
     write_stripes,
 )
 from ftrain.checkpoint.formats.summary import require_complete
+from ftrain.checkpoint.protocol import overflows
 from ftrain.checkpoint.protocol.lineage import Fence, filed, next_fence, settling
 from ftrain.checkpoint.protocol.marks import Marks
 from ftrain.checkpoint.storage.claim import Claim
@@ -337,6 +339,11 @@ class DurableStore:
         manifest = _new_manifest(fence, version, run_id, topology, world_size, files)
         if lost_stages:
             manifest = replace(manifest, lost_stages=lost_stages)
+        written = DurableVersion(manifest_path(self._folder(fence, version.step)), manifest)
+        with closing(written.open(0)) as first:
+            streak = overflows.saved_streak(decode_entry(first.small, overflows.STATE_KEY) or {})
+        if streak is not None:
+            manifest = replace(manifest, extra={overflows.MANIFEST_KEY: streak.step})
         return self._publish(root, manifest, heads)
 
     # ---- reading

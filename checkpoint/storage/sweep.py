@@ -49,6 +49,7 @@ def sweep_directory(
     bad = {v.key for v in survey.versions if v.version in withdrawn}
     mine = [v.key for v in survey.versions if v.manifest.run_id == run_id and v.key not in bad]
     keep = (policy.kept(mine) | frozenset(active) | list_pinned(directory)) - bad
+    keep |= survey.before_overflows - bad
     superseded = {v.key for v in survey.superseded} if policy.satisfied(mine) else set()
     keep |= {version.key for version in survey.hidden} - superseded
     keep |= survey.marked_kept(policy) | {version.key for version in survey.needing_rebuild}

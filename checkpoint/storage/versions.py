@@ -79,6 +79,19 @@ class Survey(Generic[_V_co]):
         newest = self.versions[0].key if self.versions else (-1, -1)
         return tuple(one for one in self.marked if one.version.key > newest)
 
+    @property
+    def before_overflows(self) -> frozenset[VersionKey]:
+        """If a loss scaler was skipping updates at the newest version: the one to go back to.
+
+        A version of the first skipped step has the weights that overflow already, so it is a second
+        choice, as is one from an earlier streak of skips.
+        """
+        if not self.versions or (step := self.versions[0].overflows_since) is None:
+            return frozenset()
+        earlier = [version for version in self.versions if version.step <= step]
+        learning = [one for one in earlier if one.step < step and one.overflows_since is None]
+        return frozenset(version.key for version in (learning or earlier)[:1])
+
     def marked_kept(self, policy: Retention) -> frozenset[VersionKey]:
         """The marked ones that retention keeps: all that are set aside, and recent unsound ones."""
         unsound = {one.version.key for one in self.marked if one.mark.kind is MarkKind.UNSOUND}

@@ -24,6 +24,7 @@ from ftrain.comms.membership.protocol.effects import (
     UpdatePeers,
 )
 from ftrain.comms.membership.protocol.node import NodeMember, Phase
+from ftrain.comms.membership.protocol.replay import Decision
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
@@ -62,6 +63,7 @@ from ftrain.launch.worker.agent_link import (
     RankAudit,
     RankCannotPark,
     RankDataset,
+    RankLearning,
     RankParked,
     RankSpike,
     RankWaits,
@@ -314,6 +316,15 @@ class RankRunner:
             text = f"spike at step {spike.step} on rank {rank.rank}: {spike}"
             more = {"rank": rank.rank, "update_steps": message.update_steps}
             self._coordinator.notify("spike", text, **asdict(spike), **more)
+        elif isinstance(message, RankLearning):
+            finding = Decision(
+                action=message.action,
+                failure=FailureKind.OVERFLOW,
+                step=message.step,
+                epoch=group.epoch,
+                rank=rank.rank,
+            )
+            self._coordinator.notify("numerics", message.text, **asdict(finding))
         elif isinstance(message, RankAudit):
             self._coordinator.notify("audit", str(message.verdict), **asdict(message.verdict))
         elif isinstance(message, RankDataset):

@@ -226,6 +226,7 @@ class RemoteCopies:
             manifest.topology,
             version.world_size,
             files,
+            manifest.extra,
         )
         await _ask(self._client, publish, StoreDone)
         return {node: sum(file.nbytes for file in part) for node, part in done.items()}

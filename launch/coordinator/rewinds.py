@@ -49,7 +49,10 @@ class RewindCheckpoints:
         if not self._enabled:
             return
         with suppress(FtrainError):  # the sweep reports a directory that can't be read
-            steps = [found.step for found in self._store.survey().versions]
+            versions = self._store.survey().versions
+            steps = [found.step for found in versions]
+            if versions and (onset := versions[0].overflows_since) is not None:
+                steps = [step for step in steps if step <= onset] or steps  # however long ago
             if pinned := pins(steps, self._rewinds, self.update_steps):
                 self.oldest = pinned[0]
                 checkpoints.pins.update(zip(_PINS, itertools.cycle(pinned)))

@@ -17,6 +17,7 @@ from ftrain.comms.environment import RankEnvironment, rank_environment, set_vari
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.handoff import SPARE_POLL_S
 from ftrain.comms.local import LocalSocket, close_all, connect_local
+from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.protocol.audit import Verdict
@@ -36,6 +37,15 @@ class RankSpike:
 
     spike: Spike
     update_steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class RankLearning:
+    """Learning has stopped or resumed at ``step``, and the rank trains on."""
+
+    action: Action
+    step: int
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +108,7 @@ class NextGeneration:
 
 
 wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
-wire.register(RankDataset, RankWarm, WarmUpOutdated, WarmRankFailed)
+wire.register(RankDataset, RankLearning, RankWarm, WarmUpOutdated, WarmRankFailed)
 
 
 class AgentLink:
@@ -136,6 +146,10 @@ class AgentLink:
     def report_spike(self, spike: Spike, update_steps: int) -> None:
         """Tell the coordinator, through the agent."""
         self._send(RankSpike(spike, update_steps))
+
+    def report_learning(self, action: Action, step: int, text: str) -> None:
+        """Tell the coordinator, through the agent."""
+        self._send(RankLearning(action, step, text))
 
     def report_audit(self, verdict: Verdict) -> None:
         """Tell the coordinator, through the agent."""

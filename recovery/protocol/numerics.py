@@ -8,7 +8,8 @@ fails again, and is clean on a spare    the node             continue; the node 
 fails again, also on a spare if any     the batch or model   skip it if the budget allows, or stop
 ======================================  ===================  ===================================
 
-A lasting spike is not replayed.  It leads to a rewind (rewind.py), as do bad batches in a row.
+A lasting spike or overflow is not replayed.  It leads to a rewind (rewind.py), as do bad batches in
+a row.
 
 Only the step's own result moves a replay on.  Any other failure leaves the state as it is, so the
 next generation replays the same step.  Every replay and every skip counts towards a limit.
@@ -47,6 +48,7 @@ SKIPS_IN_ROW_MAX = 2
 REPLAY_WINDOW_STEPS = 100
 REPLAYS_MAX = 10  # in that window, apart from those that led to a skip
 _RAISED = (FailureKind.EXCEPTION, FailureKind.CUDA_OOM)
+_LASTING = (FailureKind.SPIKE, FailureKind.OVERFLOW)
 _BY_HAND = "go back with `ftrain checkpoints rollback RUN --step N [--skip A:B]`"
 
 
@@ -112,7 +114,7 @@ class NumericsRules:
     def _replays(self, failure: RankFailure, state: ReplayState) -> bool:
         if not self.config.enabled or failure.step < 0:
             return False
-        if failure.kind in (FailureKind.NON_FINITE, FailureKind.SPIKE):
+        if failure.kind in (FailureKind.NON_FINITE, *_LASTING):
             return True
         skippable = self.config.skips_max > 0 and not self.in_fleet and failure.update is not None
         return skippable and failure.kind in _RAISED and not is_consequence(failure)
@@ -121,10 +123,10 @@ class NumericsRules:
         if self.in_fleet:
             why = "failed, and a replica group can't replay or skip a step"
             return _stop(state, failed, why, "Run again: if the step fails again, fix its batch")
-        if failed.failure.kind == FailureKind.SPIKE:
+        if (kind := failed.failure.kind) in _LASTING:
             if state.replay is not None and state.replay.replaced not in (-1, *nodes.members):
-                nodes.quarantine.take_back(state.replay.replaced, "a spike came before its failure")
-            return self._rewind(state, failed, failed.step, "begins a lasting spike")
+                nodes.quarantine.take_back(state.replay.replaced, f"a lasting {kind} came first")
+            return self._rewind(state, failed, failed.step, f"begins a lasting {kind}")
         replay, origin = state.replay, failed.origin
         again = replay is not None and _is_same(replay.failed, failed)
         on_spare = replay is not None and replay.replaced not in (-1, *nodes.members)
@@ -209,7 +211,7 @@ class NumericsRules:
         update = failed.failure.update or FailedUpdate(Skip(failed.step), 0)
         size, limit = update.steps.count, self.config.rewinds_max
         planned = rewind.plan_rewind(state.rewinds, onset, size, self.extent())
-        row = state.row if failed.failure.kind != FailureKind.SPIKE else ()
+        row = state.row if failed.failure.kind not in _LASTING else ()
         state = replace(state, replay=None, replayed=(), row=(), check_until=-1)
         if planned is None:
             ways = "Launch without numerics=rewind to continue from the newest state"

@@ -21,6 +21,7 @@ from ftrain.snapshot.protocol.custody import LEAN_SLOTS
 _WRONG_BEFORE = (
     FailureKind.NON_FINITE,
     FailureKind.SPIKE,
+    FailureKind.OVERFLOW,
     FailureKind.CORRUPTION,
     FailureKind.LOSS,
     FailureKind.DESYNC,

@@ -87,6 +87,10 @@ class Skips:
             self._updates.append(Skip(self._start, count))
             self._start = step
 
+    def update_start(self, step: int) -> int:
+        """The first step of the update that has just ended with ``step``."""
+        return self._updates[-1].step if self._updates else step
+
     def update_of(self, step: int) -> FailedUpdate:
         """The update that ``step`` belongs to; of an unfinished one, the length is a guess."""
         steps = next((u for u in self._updates if u.step <= step < u.step + u.count), None)

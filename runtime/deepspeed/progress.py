@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ftrain.runtime.features.catalog import DEEPSPEED_SESSION
+from ftrain.runtime.state.loss_scale import ScaledUpdate, grad_scaler_update
 from ftrain.runtime.state.step_hooks import StepHooks
 
 _COUNTERS = (
@@ -31,6 +32,27 @@ class EngineStepHooks(StepHooks):
         self._engine = engine
         self.around(engine, "_take_model_step")
         self.around(engine.optimizer, "step")
+        self._autocast_update: ScaledUpdate | None = None
+        if (grad_scaler := _grad_scaler(engine)) is not None:
+            self._patches.wrap(grad_scaler, "update", self._before_scale_changes)
+
+    def _before_scale_changes(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        self._autocast_update = grad_scaler_update(_grad_scaler(self._engine))
+        update(*args, **kwargs)
+
+    def scaled_update(self) -> ScaledUpdate | None:
+        """See :meth:`StepHooks.scaled_update`."""
+        engine, wrapper = self._engine, self._engine.optimizer
+        update, self._autocast_update = self._autocast_update, None
+        if self._cancelled or update is not None:
+            return update
+        overflow = getattr(wrapper, "overflow", False)
+        if (grad_scaler := _grad_scaler(engine)) is not None and grad_scaler.is_enabled():
+            return ScaledUpdate((overflow,), grad_scaler._scale)  # ZeRO did not get as far as it
+        if not engine.fp16_enabled():
+            return None
+        scaler = getattr(wrapper, "loss_scaler", getattr(wrapper, "loss_scale_config", wrapper))
+        return ScaledUpdate((overflow,), scaler.cur_scale, getattr(scaler, "delayed_shift", 1))
 
     @property
     def dropped_update(self) -> bool:

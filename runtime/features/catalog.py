@@ -69,7 +69,7 @@ SESSION = Feature(
         "torch.optim:Optimizer#_optimizer_state_dict_post_hooks",
         *_each("torch.optim.lr_scheduler:LRScheduler#", "_step_count _last_lr"),
         "torch.optim.lr_scheduler:SequentialLR#_schedulers",
-        *_each("torch.amp:GradScaler#", "_scale _growth_tracker"),
+        *_each("torch.amp:GradScaler#", "_scale _growth_tracker _per_optimizer_states"),
         f"{_JOIN}:Join._get_num_nonjoined_procs",
         *_each(f"{_JOIN}:Join#", "_enable _device _process_group _throw_on_early_termination"),
         f"{_JOIN}:Joinable#_join_config",
@@ -353,6 +353,11 @@ SPIKES = _optional(
     "spikes",
     "loss spikes are not found",
     "`clip_grads_with_norm_` and `_clip_grads_with_norm_`, to read the gradient norm",
+)
+OVERFLOWS = _optional(
+    "overflows",
+    "a loss scaler that skips every update is not reported, and no earlier checkpoint is kept",
+    "Nothing. It reads the loss scaler's overflow flags and scale after each update",
 )
 NAN_ORIGIN = _optional(
     "nan_origin",

@@ -106,6 +106,9 @@ class StepObserver:
     def after_optimizer(self, optimizer: Optimizer, in_step: bool) -> None:
         """``optimizer.step()`` has written."""
 
+    def after_scaler(self, scaler: Any) -> None:
+        """``scaler.step()`` has stepped an optimizer, or skipped it."""
+
     def check_state(self) -> None:
         """A framework is about to save or evaluate the live state: raise if it is bad."""
 

@@ -14,6 +14,7 @@ import ftrain.runtime.monitor.updates
 import ftrain.runtime.numerics.audit
 import ftrain.runtime.numerics.faults
 import ftrain.runtime.numerics.non_finite
+import ftrain.runtime.numerics.overflows
 import ftrain.runtime.numerics.spikes
 import ftrain.runtime.observers.faults
 import ftrain.runtime.pipeline.observer

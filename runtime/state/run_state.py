@@ -10,6 +10,7 @@ from typing import Any
 
 from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.formats.codec import Named, decode_tree
+from ftrain.checkpoint.protocol import overflows
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import StateError
@@ -51,6 +52,8 @@ class RunState:
         self.loss = loss or LossWatch(0)  # each generation has its own
         self.spikes: Callable[[], dict[str, Any]] = dict  # returns the spike detector's state
         self.restored_spikes: Mapping[str, Any] = {}
+        self.overflows: Callable[[], dict[str, Any]] = dict  # the updates that a scaler is skipping
+        self.restored_overflows: Mapping[str, Any] = {}
         self.ddp = Layouts(training.models.values())
         self.hooks = HookStates(self.ddp.modules)
         SHAPES.follow()
@@ -78,7 +81,7 @@ class RunState:
         """Count on from another trainer's last ``step``."""
         if step:
             self.step = self.inherited_step = step
-            self.restored_spikes, self.restored_inventory = {}, None
+            self.restored_spikes, self.restored_overflows, self.restored_inventory = {}, {}, None
 
     @property
     def finished(self) -> bool:
@@ -124,6 +127,8 @@ class RunState:
         }
         if record := self.training.owner.state():
             small["experiment"] = record
+        if streak := self.overflows():
+            small[overflows.STATE_KEY] = streak
         if kept := KEPT.state():
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
         if shapes := SHAPES.state():
@@ -131,7 +136,7 @@ class RunState:
         if self.unsaved_optimizer:
             small["unsaved_optimizer"] = self.unsaved_optimizer
         encoded: SmallState
-        if self._has_large_tree:
+        if self._has_large_tree or self.training.defers_reading:
             encoded = LateTree.take(small)
         else:
             encoded = LateTree.encode(small)
@@ -179,6 +184,7 @@ class RunState:
         if not self.dataset.load(small, report):
             self.epoch_random = None
         self.restored_spikes = small.get("spikes", {})
+        self.restored_overflows = small.get(overflows.STATE_KEY, {})
         self._load_position(small)
         if rank == 0 and self.training.hyperparameters.message:
             note(self.training.hyperparameters.message)

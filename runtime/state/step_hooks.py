@@ -11,6 +11,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ftrain.runtime.features.catalog import SESSION, Feature
 from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.state.loss_scale import ScaledUpdate
 
 _Hook = Callable[..., None]
 
@@ -22,6 +23,7 @@ class StepHooks:
         self._before: OrderedDict[int, _Hook] = OrderedDict()
         self._after: OrderedDict[int, _Hook] = OrderedDict()
         self._cancelled = self._updating = False
+        self._result: Any = None  # of the newest update
         self._patches = Patches(feature)
 
     def around(self, owner: Any, name: str, cancelled: Any = None) -> None:
@@ -40,6 +42,10 @@ class StepHooks:
         """From a pre-hook: leave the weights as they are in this update."""
         self._cancelled = True
 
+    def scaled_update(self) -> ScaledUpdate | None:
+        """In a post-hook: what the framework's loss scaler did, if it has one."""
+        return None
+
     def _step(
         self, cancelled: Any, update: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
@@ -50,7 +56,7 @@ class StepHooks:
             hook(self)
         self._updating = True
         try:
-            result = cancelled if self._cancelled else update(*args, **kwargs)
+            result = self._result = cancelled if self._cancelled else update(*args, **kwargs)
         finally:
             self._updating = False
         for hook in self._after.values():

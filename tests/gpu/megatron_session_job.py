@@ -124,7 +124,19 @@ def refusal(objects, name="refused", **changed):
     return "accepted"
 
 
+def overflowing():
+    """From step 12 on.  The scale falls to its minimum, and stays there."""
+    objects = build(FP16, distributed=False)
+    (model,), optimizer = objects["model"], objects["optimizer"]
+    with ftrain.Session(**objects, total_steps=65, config=["launch.run_dir=overflows"]) as session:
+        for step, _ in session.steps():
+            for parameter in model.parameters():
+                parameter.main_grad.fill_(float("inf") if step >= 12 else 1.0)
+            optimizer.step()
+
+
 def cases():
+    overflowing()
     results = {
         "overlapped": resumed("overlapped", ddp=OVERLAP),
         "fp16": resumed("fp16", precision=FP16, distributed=False),

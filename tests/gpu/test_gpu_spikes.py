@@ -1,4 +1,4 @@
-"""A GPU's values reach the spike detector without a synchronisation, and survive a kill."""
+"""Spikes and overflows on a GPU are found without a synchronisation, and survive a kill."""
 
 import pytest
 from launching import rows
@@ -11,9 +11,10 @@ import gpu_controls
 
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 4).cuda()
-optimizer = torch.optim.SGD(model.parameters(), 0.01)
+optimizer = torch.optim.SGD(model.parameters(), 0.01, fused=True)
+scaler = torch.amp.GradScaler(init_scale=1.0)
 inputs = torch.ones(2, 4, device="cuda")
-session = ftrain.Session(model=model, optimizer=optimizer, total_steps=70)
+session = ftrain.Session(model=model, optimizer=optimizer, scaler=scaler, total_steps=215)
 for step, _ in session.steps():
     count = gpu_controls.synchronizations_in_step()
     with open("counts.jsonl", "a") as file:
@@ -22,9 +23,13 @@ for step, _ in session.steps():
         open("killed", "w").close()
         gpu_controls.wait_for_fingerprints()
         os.kill(os.getpid(), 9)
-    (model(inputs).square().mean() + 1).backward()
+    if step == 180:
+        session.state["factor"] = float("inf")
+    scaler.scale(model(inputs).square().mean() * session.state.get("factor", 1.0) + 1).backward()
+    scaler.unscale_(optimizer)
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    optimizer.step()
+    scaler.step(optimizer)
+    scaler.update()
     optimizer.zero_grad()
 """
 
@@ -38,7 +43,9 @@ def test_a_spike_is_dated_and_rewound_without_a_synchronisation(tmp_path, reques
     with launching(tmp_path, script, fault, "numerics=rewind") as launch:
         assert launch.wait(TIMEOUT_S) == 0
     assert [event["data"]["step"] for event in launch.events("spike")] == [41]
-    assert [event["data"]["skip"] for event in launch.events("numerics")] == [
-        {"step": 31, "count": 30}
+    assert [(e["data"]["action"], e["data"]["skip"]) for e in launch.events("numerics")] == [
+        ("rewind", {"step": 31, "count": 30}),
+        ("learning_stopped", None),
+        ("rewind", {"step": 170, "count": 30}),
     ]
     assert len({row["count"] for row in rows(tmp_path / "counts.jsonl")[5:44]}) == 1

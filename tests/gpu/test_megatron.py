@@ -277,6 +277,7 @@ def test_a_session_resumes_exactly(cases, case):
         assert results[case]["first"] == 3
         assert results[case]["found"] == results[case]["expected"]
     assert results["fp16"]["found"][-1] < 2**19  # updates have overflowed
+    assert cases[1].count("learning has") == cases[1].count("learning has stopped at step 12") == 1
 
 
 @pytest.mark.end_to_end

@@ -37,11 +37,16 @@ session = ftrain.Session(model=model, optimizer=optimizer, total_steps=40, scale
 begun = session.step
 for step, _ in session.steps():
     loss = model(torch.ones(2, 4)).square().mean() * scale.value
-    loss.backward()
-    optimizer.step()
     optimizer.zero_grad()
+    loss.backward()
+    if DISCARDS and not loss.isfinite():
+        optimizer.zero_grad()
+    optimizer.step()
     odd = step in NAN_AT or (not first and session.step == begun + NAN_AFTER)
-    session.log(loss=float("nan") if odd else loss)
+    if odd:
+        model.module.bias.grad.fill_(float("nan"))
+    masked = step == 12 and not first  # a NaN loss that reaches no gradient
+    session.log(loss=float("nan") if odd or masked else loss)
     time.sleep(0.01)
     while first and step in PUBLISHED and not glob.glob(f"run/checkpoints/*/{step}.json"):
         time.sleep(0.02)
@@ -61,8 +66,9 @@ def script(
     nan_after: int = 99,
     published: tuple[int, ...] = (),
     hold_at: int = 99,
+    discards: bool = False,
 ) -> str:
-    settings: dict[str, object] = {"POISON_AT": poison_at, "NAN_AT": nan_at}
+    settings: dict[str, object] = {"POISON_AT": poison_at, "NAN_AT": nan_at, "DISCARDS": discards}
     settings |= {"NAN_AFTER": nan_after, "PUBLISHED": published, "HOLD_AT": hold_at}
     text = SCRIPT
     for name, value in settings.items():
@@ -108,6 +114,17 @@ def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
     assert {failure["kind"] for failure in incident["failures"]} >= {"signal", "loss"}
     assert math.isfinite(last_loss(launch))
     assert "trained to step 40" in shown
+
+
+def test_a_poisoned_version_is_found_although_the_script_discards_its_gradients(
+    tmp_path: Path,
+) -> None:
+    source = script(poison_at=10, published=(10, 20), discards=True)
+    options = (*KILLED, "checkpoint.durable_every_steps=10", "launch.max_restarts=1")
+    with launched(tmp_path, source, *options, "recovery.check=off") as launch:  # it would differ
+        assert launch.wait() == 0, launch.shown
+    assert restored(launch)[-1] == ("durable", 10, False)
+    assert math.isfinite(last_loss(launch))
 
 
 def test_a_script_whose_loss_is_nan_at_one_step_goes_on_under_the_next_coordinator_too(

@@ -179,7 +179,7 @@ def test_a_session_without_the_launcher_takes_the_key(tmp_path):
     optimizer = torch.optim.SGD(model.parameters())
     with ftrain.Session(model=model, optimizer=optimizer, config=config) as session:
         features = {call.__qualname__ for call in session._lifecycle.observers.numerics_error}
-    assert features == {"NonFiniteObserver.numerics_error"}
+    assert features == {"NonFiniteObserver.numerics_error", "OverflowObserver.numerics_error"}
 
 
 def test_the_key_sets_the_features_own_settings():

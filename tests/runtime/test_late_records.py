@@ -83,13 +83,17 @@ def test_a_step_ends_before_its_values_arrive_and_records_keep_their_order(
     assert not list(tmp_path.rglob("*.pending"))
 
 
-def test_a_suspect_loss_raises_in_its_own_step(session, device):
+@pytest.mark.parametrize("poisoned", ["data", "grad"])
+def test_a_suspect_loss_raises_in_its_own_step(session, device, poisoned):
     watch = session._run.loss = LossWatch(2)
     watch.restored(0, odd=False)
-    step(session, loss=1.0)
+    step(session, loss=math.nan)  # harmless: the state and the gradients are finite
+    weight, _ = session._run.training.named_parameters().values()
+    setattr(weight, poisoned, torch.full_like(weight, math.nan))
     device.finish_soon()
     with pytest.raises(SuspectError, match="nan at step 2"):
         step(session, loss=on_device(math.nan))
+    weight.data.zero_()  # closing the Session checks it too
 
 
 def test_a_later_nan_is_remembered_for_the_next_snapshots(session, device):

@@ -115,6 +115,11 @@ def test_checkpoints_are_resharded_exported_imported_and_refused(tmp_path):
 
 
 @pytest.mark.end_to_end
+def test_lasting_overflows_are_reported(tmp_path):
+    without_launcher(tmp_path, 2, CHECKS, "report_lasting_overflows")
+
+
+@pytest.mark.end_to_end
 def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
     without_launcher(tmp_path, 2, CHECKS, "export_sharded_transformers_models")
 

@@ -1,7 +1,9 @@
 """Checks of a Session on DeepSpeed engines without the launcher; the arguments name them."""
 
 import contextlib
+import io
 import itertools
+import math
 import os
 import sys
 import warnings
@@ -17,6 +19,7 @@ from zero_session_job import Model, connect, make_engine, make_loader, micro_ste
 
 import ftrain
 import ftrain.runtime.deepspeed
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError, StateError, UsageError
 from ftrain.launch.cli import main
@@ -216,6 +219,34 @@ def load_weights_from_the_checkpoint_engine():
     with pytest.raises(UsageError, match="from torch files") if older else contextlib.nullcontext():
         loaded.load_checkpoint("tags", load_optimizer_states=False)
         assert_equal(weights(loaded), weights(saved))
+
+
+def report_lasting_overflows():
+    """The scale falls from far too high, which is healthy.  From update 30 on, all overflow."""
+    dynamic = {"enabled": True, "initial_scale_power": 40, "hysteresis": 1}
+    cases = {
+        "0-fp16": {"fp16": dynamic},
+        "0-fp16-fused": {"fp16": dynamic},
+        "2-fp16": {"fp16": {"enabled": True, "loss_scale": 8}},
+        "3-fp16": {"fp16": {"enabled": True, "loss_scale": 8}},
+        "0-fp32": {"torch_autocast": {"enabled": True, "dtype": "float16"}},
+        "1-fp32": {"torch_autocast": {"enabled": True, "dtype": "float16"}},
+    }
+    for variant, options in cases.items():
+        engine = make_engine(variant, gradient_accumulation_steps=1, **options)
+        config = [f"launch.run_dir=overflows-{variant}", "checkpoint.every_steps=29"]
+        session = ftrain.Session(
+            model=engine, optimizer=engine.optimizer, total_steps=75, config=config
+        )
+        with session, contextlib.redirect_stderr(io.StringIO()) as shown:
+            for step, _ in session.steps():
+                engine.backward(engine(torch.arange(4)) * (math.inf if step >= 30 else 0.1))
+                engine.step()
+        if dist.get_rank() == 0:
+            assert shown.getvalue().count("learning has") == 1, (variant, shown.getvalue())
+            assert "learning has stopped at step 30" in shown.getvalue(), variant
+            kept = DurableStore(f"overflows-{variant}/checkpoints").versions()
+            assert [one.step for one in kept] == [75, 58, 29]
 
 
 if __name__ == "__main__":

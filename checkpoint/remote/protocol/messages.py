@@ -6,7 +6,7 @@ First :class:`StoreSetup`, then one request at a time, each answered by one of t
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.comms.protocol.messages import VersionId
@@ -65,6 +65,7 @@ class StorePublish:
     topology: str
     world_size: int
     files: tuple[StoreFile, ...]
+    extra: dict[str, str | int | float | bool | None] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

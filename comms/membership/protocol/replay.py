@@ -25,6 +25,8 @@ class Action(StrEnum):
     SKIP = "skip"
     REWIND = "rewind"  # go back, and leave out the batches around the step
     STOP = "stop"
+    LEARNING_STOPPED = "learning_stopped"  # only a report: the loss scaler skips every update
+    LEARNING_RESUMED = "learning_resumed"
 
 
 @dataclass(frozen=True, slots=True)

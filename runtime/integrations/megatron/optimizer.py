@@ -18,6 +18,7 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.integrations.megatron import is_a
 from ftrain.runtime.integrations.megatron.layout import ModelChunks, unsupported
+from ftrain.runtime.state.loss_scale import ScaledUpdate
 from ftrain.runtime.state.sharding import Holding, key_of
 from ftrain.runtime.state.step_hooks import StepHooks
 
@@ -74,6 +75,20 @@ class Slice:
         )
 
 
+class _ScaledStepHooks(StepHooks):
+    def __init__(self, scalers: Sequence[Any]) -> None:
+        super().__init__()
+        self._scalers = scalers
+
+    def scaled_update(self) -> ScaledUpdate | None:
+        """``step`` returns first whether it has updated.  The first scaler scales the loss."""
+        if self._cancelled or not self._scalers:
+            return None
+        applied = self._result[0] if isinstance(self._result, tuple) else self._result
+        scaler = self._scalers[0]
+        return ScaledUpdate((not applied,), scaler.scale, getattr(scaler, "hysteresis", 1))
+
+
 class WrappedOptimizer:
     """One of Megatron's optimizers under the name ``name``, with all that are chained in it."""
 
@@ -92,7 +107,7 @@ class WrappedOptimizer:
 
     def hooks(self) -> StepHooks:
         """Around the whole update, which after an overflow steps no inner optimizer."""
-        hooks = StepHooks()
+        hooks = _ScaledStepHooks(self._scalers())
         for one, _ in _chained(self.optimizer):
             hooks.around(one, "step", cancelled=(False, None, None))
             hooks.around(one, "step_with_ready_grads", cancelled=False)
