@@ -109,7 +109,7 @@ class S3Server:
         self._process.send_signal(signal.SIGCONT)
 
 
-Refusal = tuple[int, dict[str, str]]  # status and headers
+Refusal = tuple[int, dict[str, str]] | tuple[int, dict[str, str], str]  # status, headers, code
 
 
 @contextmanager
@@ -124,7 +124,11 @@ def gateway(
         def forward(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             if refusal := refuse(self.command, self.path, self.headers):
-                status, headers, content = refusal[0], refusal[1] | {"Content-Length": "0"}, b""
+                status, headers, *code = refusal
+                content = b""
+                if code and self.command != "HEAD":
+                    content = f"<Error><Code>{code[0]}</Code><Message>No</Message></Error>".encode()
+                headers = headers | {"Content-Length": str(len(content))}
             else:
                 with closing(http.client.HTTPConnection("127.0.0.1", server.port)) as upstream:
                     upstream.request(self.command, self.path, body, dict(self.headers))

@@ -60,6 +60,10 @@ class PieceWriter:
         self._open = ExitStack()
         self._sink: Write | None = None
 
+    def complete_bytes(self) -> int:
+        """How much of the file no later attempt will send again."""
+        return self._complete
+
     def attempt(self) -> ExitStack:
         """The context of an attempt; leaving it without an error completes the last piece."""
         self._at, self._sink, self._open = 0, None, ExitStack()

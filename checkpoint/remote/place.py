@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ftrain.checkpoint.formats.manifest import MANIFEST_BYTES_MAX
+from ftrain.checkpoint.remote.credentials import with_renewal_advice
 from ftrain.checkpoint.remote.filesystems import (
     Filesystem,
     open_filesystem,
@@ -20,10 +21,10 @@ from ftrain.checkpoint.remote.filesystems import (
     region_of_bucket,
 )
 from ftrain.checkpoint.remote.protocol.limits import Limits
-from ftrain.checkpoint.remote.trouble import Retrying, WrongRegionError, explained
+from ftrain.checkpoint.remote.trouble import Retrying, WrongRegionError, explained, is_bare_refusal
 from ftrain.checkpoint.storage.directory import make_folders
 from ftrain.checkpoint.storage.files import sync_folder
-from ftrain.comms.errors import CorruptionError, StoreMissingError
+from ftrain.comms.errors import CorruptionError, StoreMissingError, StoreRefusedError
 
 Write = Callable[[memoryview | bytes], object]
 _A = TypeVar("_A")
@@ -49,6 +50,7 @@ class Place:
         # Where not None, unfinished uploads are kept here and never closed, because closing one
         # publishes it, perhaps over what another node has uploaded. Exit with os._exit then.
         self.abandoned: list[object] | None = None
+        self.client_number = 0  # an open file keeps the credentials of the client that opened it
         self._uri = uri
         self._region = ""  # as the store said it
         self._region_lock = threading.Lock()
@@ -58,21 +60,38 @@ class Place:
         """An object in a message."""
         return f"{self.name}/{name}"
 
-    def again(self, what: str, action: Callable[[], _A]) -> _A:
-        """What ``action`` returns in one of several attempts."""
+    def again(
+        self, what: str, action: Callable[[], _A], progress: Callable[[], int] = lambda: 0
+    ) -> _A:
+        """What ``action`` returns in one of several attempts.
+
+        A refused attempt is repeated with a new client, which reads the credentials again.  A long
+        action may outlive several renewals, if its ``progress`` has grown in between.
+        """
 
         def attempt() -> _A:
-            asked = self._region
-            try:
-                with explained(self.name):
-                    return action()
-            except WrongRegionError:
-                if asked or not self._look_up_region():
-                    raise
-            with explained(self.name):
-                return action()
+            refused_at = None
+            while True:
+                try:
+                    return self._in_region(action)
+                except StoreRefusedError as error:
+                    self.close()
+                    if refused_at == progress():
+                        raise with_renewal_advice(self._uri, error) from error.__cause__
+                    refused_at = progress()
 
         return self._retrying.run(what, attempt)
+
+    def _in_region(self, action: Callable[[], _A]) -> _A:
+        asked = self._region
+        try:
+            with explained(self.name):
+                return action()
+        except WrongRegionError:
+            if asked or not self._look_up_region():
+                raise
+        with explained(self.name):
+            return action()
 
     def _look_up_region(self) -> bool:
         with self._region_lock:
@@ -114,7 +133,7 @@ class Place:
 
     def open_reading(self, name: str) -> Any:
         """A pyarrow.RandomAccessFile, in one attempt; FileNotFoundError when there is none."""
-        return self._fs.open_input_file(self._path(name))
+        return self._on_object("open_input_file", name)
 
     @contextmanager
     def writing(self, name: str) -> Iterator[Write]:
@@ -167,6 +186,7 @@ class Place:
     def close(self) -> None:
         """Let go of its connections; the next operation makes new ones."""
         self.__dict__.pop("_filesystem", None)
+        self.client_number += 1
 
     # ---- one attempt each
 
@@ -184,7 +204,9 @@ class Place:
     def _sizes(self) -> dict[str, int]:
         found = self._files(self._filesystem.root)
         if not found and self._filesystem.is_bucket:
-            self._require_bucket()  # one that is not there looks empty
+            # A missing bucket looks empty.  Credentials for a prefix may not ask about the bucket.
+            with suppress(StoreRefusedError), explained(self.name):
+                self._require_bucket()
         return found
 
     def _require_bucket(self) -> None:
@@ -196,10 +218,30 @@ class Place:
                 f"the bucket of {self.name} does not exist: make it, or correct the URI"
             )
 
+    def _on_object(self, method: str, name: str) -> Any:
+        """Call a method of pyarrow's that begins with a HEAD request; may raise FileNotFoundError.
+
+        With credentials for a prefix, some servers refuse that request for a missing object.  A
+        listing tells whether that is the reason, or else fails with the true one.
+        """
+        path = self._path(name)
+        try:
+            return getattr(self._fs, method)(path)
+        except OSError as error:
+            if not is_bare_refusal(error):
+                raise
+        folder, _, last = path.rpartition("/")
+        if last not in self._files(folder, recursive=False):
+            raise FileNotFoundError(path)
+        return getattr(self._fs, method)(path)  # the object, or the client, may be new
+
     def _size(self, name: str) -> int | None:
         from pyarrow.fs import FileType
 
-        info = self._fs.get_file_info(self._path(name))
+        try:
+            info = self._on_object("get_file_info", name)
+        except FileNotFoundError:
+            return None
         return int(info.size) if info.type == FileType.File else None
 
     def _get(self, name: str) -> bytes | None:
@@ -230,15 +272,18 @@ class Place:
             self._fs.delete_dir(path)
         except FileNotFoundError:
             return
-        except OSError:
-            if self._fs.get_file_info(FileSelector(path, allow_not_found=True)):
+        except OSError as error:
+            if is_bare_refusal(error):  # pyarrow first looks for an object with the folder's name
+                for inside in self._files(path):
+                    self._remove(f"{name}/{inside}")
+            elif self._fs.get_file_info(FileSelector(path, allow_not_found=True)):
                 raise
 
-    def _files(self, path: str) -> dict[str, int]:
+    def _files(self, path: str, *, recursive: bool = True) -> dict[str, int]:
         """Sizes of the objects below ``path``, by what their names go on with."""
         from pyarrow.fs import FileSelector, FileType
 
-        selector = FileSelector(path, recursive=True, allow_not_found=True)
+        selector = FileSelector(path, recursive=recursive, allow_not_found=True)
         return {
             info.path[len(path) + 1 :]: info.size
             for info in self._fs.get_file_info(selector)

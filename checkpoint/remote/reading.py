@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from ftrain.checkpoint.remote.pieces import piece_names
 from ftrain.checkpoint.remote.place import Place
+from ftrain.checkpoint.remote.trouble import is_bare_refusal
 from ftrain.checkpoint.storage.files import Seen, unseen
 from ftrain.comms.errors import CorruptionError
 
 _RANGE_BYTES = 4 * 1024 * 1024  # of one request: each is a copy in pyarrow's memory
+
+
+@dataclass(slots=True)
+class _Piece:
+    name: str
+    start: int
+    stop: int
+    opened: tuple[int, Any]  # the number of a client, and its pyarrow file
 
 
 class RemoteFile:
@@ -25,14 +35,14 @@ class RemoteFile:
         """``expected``: the file's size, if known, which saves looking for a further piece."""
         self.where = place.where(name)
         self._place = place
-        self._pieces: list[tuple[int, Any]] = []  # where each begins, and its pyarrow file
+        self._pieces: list[_Piece] = []
         self.nbytes = 0
-        for piece in piece_names(name):
-            file = place.again(f"reading {place.where(piece)}", partial(self._open, piece))
-            if file is None:
+        for part in piece_names(name):
+            piece = place.again(f"reading {place.where(part)}", partial(self._open_next, part))
+            if piece is None:
                 break
-            self._pieces.append((self.nbytes, file))
-            self.nbytes += int(file.size())
+            self._pieces.append(piece)
+            self.nbytes = piece.stop
             if expected is not None and self.nbytes >= expected:
                 break
         if not self._pieces:
@@ -51,22 +61,35 @@ class RemoteFile:
 
     def close(self) -> None:
         """Close it."""
-        for _, file in self._pieces:
-            file.close()
+        for piece in self._pieces:
+            piece.opened[1].close()
 
-    def _open(self, name: str) -> Any:
+    def _open_next(self, name: str) -> _Piece | None:
         try:
-            return self._place.open_reading(name)
+            client, file = self._place.client_number, self._place.open_reading(name)
         except FileNotFoundError:
             return None
+        return _Piece(name, self.nbytes, self.nbytes + int(file.size()), (client, file))
+
+    def _read_piece(self, piece: _Piece, nbytes: int, offset: int) -> Any:
+        (client, file), newest = piece.opened, self._place.client_number
+        if client == newest:
+            try:
+                return file.read_at(nbytes, offset)
+            except OSError as error:
+                if not is_bare_refusal(error):  # else opening it again finds the reason
+                    raise
+        file = self._place.open_reading(piece.name)
+        piece.opened = newest, file  # the old file closes when no thread reads it any more
+        return file.read_at(nbytes, offset)
 
     def _read(self, offset: int, buffer: memoryview) -> None:
-        for start, file in self._pieces:
-            first, stop = max(offset, start), min(offset + len(buffer), start + int(file.size()))
+        for piece in self._pieces:
+            first, stop = max(offset, piece.start), min(offset + len(buffer), piece.stop)
             if first >= stop:
                 continue
             try:
-                content = file.read_at(stop - first, first - start)
+                content = self._read_piece(piece, stop - first, first - piece.start)
             except FileNotFoundError:
                 raise CorruptionError(f"{self.where} is missing: take another copy") from None
             if len(content) != stop - first:

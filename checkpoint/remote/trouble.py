@@ -41,6 +41,7 @@ _REFUSED = re.compile(
     r"ACCESS_DENIED|SIGNATURE_DOES_NOT_MATCH|INVALID_ACCESS_KEY|INVALID_CLIENT_TOKEN"
     r"|UNRECOGNIZED_CLIENT|INVALID_SIGNATURE|MISSING_AUTHENTICATION|NOT_INITIALIZED"
     r"|EXPIRED|TIME_TOO_SKEWED|INVALID_TOKEN|HTTP status 40[13]|PERMISSION_DENIED|UNAUTHENTICATED"
+    r"|ExpiredToken|InvalidToken|TokenRefreshRequired"  # S3 sends these with HTTP status 400
     r"|AccessControlException|Could not create a OAuth2 access token"
     r"|UnsupportedAlgorithm"  # what rclone's server says to a request without a signature
 )
@@ -57,6 +58,9 @@ _CREDENTIALS = {
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
     "gcs": "GOOGLE_APPLICATION_CREDENTIALS",
 }
+_UNEXPLAINED = re.compile(
+    r"(ACCESS_DENIED|HTTP status 40[03]\)) during (Head|Get)Object|Failed to flush response stream"
+)
 _PLAIN_HTTP = "wrong version number"  # what TLS says when the answer is none of its own
 _NO_HADOOP = re.compile(r"Unable to load lib(jvm|hdfs)")
 _FULL_NUMBERS = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -84,7 +88,7 @@ def sentence(place: str, error: BaseException) -> ObjectStoreError:
     """What ``error`` means and what to do; ``place`` is the URI without anything secret."""
     text = str(error)
     number = error.errno if isinstance(error, OSError) else None
-    detail = _detail(error)
+    detail = error_detail(error)
     if _WRONG_REGION.search(text):
         return WrongRegionError(
             f"the bucket of {place} is in another region ({detail}): name it in the URI, as in"
@@ -115,6 +119,14 @@ def sentence(place: str, error: BaseException) -> ObjectStoreError:
     return ObjectStoreError(f"{place} can't be used ({detail}): {advice}")
 
 
+def is_bare_refusal(error: OSError) -> bool:
+    """Whether S3 refused a request, and the reason is lost.
+
+    The answer to HEAD has no body.  For GET, pyarrow receives it in the buffer meant for the data.
+    """
+    return bool(_UNEXPLAINED.search(str(error)))
+
+
 def _give_access(place: str) -> str:
     """What to do when it is refused."""
     scheme = place.partition(":")[0]
@@ -127,7 +139,7 @@ def _give_access(place: str) -> str:
     )
 
 
-def _detail(error: BaseException) -> str:
+def error_detail(error: BaseException) -> str:
     """The telling part of a message, in one line."""
     text = str(error)
     sdk = _SDK_ERROR.search(text)

@@ -61,7 +61,7 @@ def upload(
 
     remove_later_pieces(place, name)
     writer = PieceWriter(place, name, send)
-    digest, nbytes = place.again(f"uploading {place.where(name)}", attempt)
+    digest, nbytes = place.again(f"uploading {place.where(name)}", attempt, writer.complete_bytes)
     record = FileRecord(identity.rank, nbytes, digest)
     require_object(place, name, record)
     return record
