@@ -22,6 +22,7 @@ from functools import partial
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.comms.channel import Identity
 from ftrain.comms.errors import FtrainError, MemoryShortError, StateError
+from ftrain.comms.file_size_limit import advice_for
 from ftrain.comms.protocol.messages import Notice, VersionId
 from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.memory import in_words, populate
@@ -68,7 +69,7 @@ class _Donor:
         except OSError as error:
             raise MemoryShortError(
                 f"no {in_words(chunk.nbytes)} of memory for a chunk of another node's snapshot "
-                f"({error.strerror}): free memory on this host"
+                f"({error.strerror}): {advice_for(error, 'free memory on this host')}"
             ) from None
         try:
             with self._connections.lane() as source_of:

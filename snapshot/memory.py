@@ -16,6 +16,7 @@ from contextlib import suppress
 
 from ftrain.checkpoint.formats.frozen_block import LABEL_BYTES
 from ftrain.comms.errors import MemoryShortError
+from ftrain.comms.file_size_limit import advice_for
 from ftrain.comms.process import available_memory_bytes
 from ftrain.comms.syscalls import memfd_create
 from ftrain.snapshot.pages import advise_huge_pages, huge_pages_need_advice, prefer_numa_node
@@ -75,6 +76,9 @@ def allocate(
     before = os.fstat(fd)
     missing = nbytes - before.st_blocks * _BLOCK_BYTES
     why = f"{in_words(free)} are free"
+    advice = (
+        "lower snapshot.slots, free memory on this host, or switch snapshots off with snapshot=off"
+    )
     if missing < free:
         prefer_numa_node(fd, nbytes, numa_node)
         advise = huge_pages_need_advice(nbytes)
@@ -87,13 +91,10 @@ def allocate(
                 on_progress()
         except OSError as error:
             os.ftruncate(fd, before.st_size)
-            why = os.strerror(error.errno or 0)
+            why, advice = os.strerror(error.errno or 0), advice_for(error, advice)
         else:
             return
-    raise MemoryShortError(
-        f"no {in_words(nbytes)} of memory for a snapshot slot ({why}): lower snapshot.slots, "
-        "free memory on this host, or switch snapshots off with snapshot=off"
-    )
+    raise MemoryShortError(f"no {in_words(nbytes)} of memory for a snapshot slot ({why}): {advice}")
 
 
 def _take_huge_pages(fd: int, start: int, nbytes: int) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from ftrain.checkpoint.storage.files import NewFile, sync_folder
 from ftrain.checkpoint.storage.read_errors import retrying
 from ftrain.comms.errors import FtrainError, RunDirectoryError
+from ftrain.comms.file_size_limit import advice_for
 
 CLAIM_SUFFIX = ".claim"
 _KEPT = frozenset({errno.ENOENT, errno.ENOTEMPTY, errno.EEXIST})  # not empty, or gone
@@ -40,7 +41,7 @@ def explained(folder: Path, nbytes: int) -> Iterator[None]:
                 "checkpoint.dir"
             )
         raise RunDirectoryError(
-            f"{folder} can't be written to ({error.strerror}): {advice}"
+            f"{folder} can't be written to ({error.strerror}): {advice_for(error, advice)}"
         ) from error
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import resource
 
 from ftrain.comms.errors import UsageError
+from ftrain.comms.file_size_limit import file_size_advice
+from ftrain.comms.telemetry import FILE_BYTES
 from ftrain.configs.schema import LaunchConfig
 
 NODES_MAX = 2048  # with spares; the list of nodes must fit into one environment variable
@@ -28,4 +30,9 @@ def require_supported_size(launch: LaunchConfig) -> None:
         raise UsageError(
             f"a job of {hosts} nodes and {ranks} ranks needs {needed} open files per process, and"
             f" this host allows {limit}: raise the hard limit (`ulimit -Hn`, or LimitNOFILE)"
+        )
+    if advice := file_size_advice(FILE_BYTES):
+        raise UsageError(
+            f"each rank needs a memory file of {FILE_BYTES >> 20} MiB, and others as large as its"
+            f" training state: {advice}"
         )
