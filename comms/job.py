@@ -22,6 +22,7 @@ class Election:
 
     name: str  # under which the hosts meet in etcd
     address: str  # where this host's coordinator listens
+    supervisor: str = ""  # where its supervisor listens for a new leader's announcement
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -642,6 +642,7 @@ class JoinRequest:
     arguments: str = ""  # digest of the script's arguments, which may differ
     # Node and host name: its own, and the previous coordinator's, whose host may be lost.
     host_names: tuple[tuple[int, str], ...] = ()
+    supervisor: str = ""  # with etcd: where it listens for a new leader's announcement
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import zlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -35,6 +35,8 @@ class StoredJob:
     hard: MembershipHard | None = None  # may still be of an earlier launch
     withdrawn: frozenset[VersionId] = frozenset()  # as in recovery.json
     published: VersionKey | None = None
+    leader: int = -1  # the newest leader's node
+    supervisors: dict[int, str] = field(default_factory=dict)  # Election.supervisor, by node
 
     @property
     def has_begun(self) -> bool:

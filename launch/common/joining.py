@@ -99,7 +99,11 @@ def join_request(job: JobSpec) -> JoinRequest:
     launch = job.config.launch
     arguments = hashlib.sha256(ascii(job.argv[1:]).encode()).hexdigest()
     return JoinRequest(
-        launch.node_rank, tuple(sorted(shared.items())), launch.host, arguments=arguments
+        launch.node_rank,
+        tuple(sorted(shared.items())),
+        launch.host,
+        arguments=arguments,
+        supervisor=job.election.supervisor if job.election else "",
     )
 
 

@@ -2,20 +2,25 @@
 
 The host's own coordinator process watches etcd, and writes each new leader into a memory file that
 the supervisor holds.  ``JobSpec.coordinator`` is then the path of that file instead of an address.
-It is not in the run directory, whose file system may stall.
+It is not in the run directory, whose file system may stall.  A new leader also announces itself to
+the supervisor of a host that does not connect, whose coordinator may have failed or lost etcd.
 """
 
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
 
-from ftrain.comms.channel import Channel, Identity, connect
+from ftrain.comms import wire
+from ftrain.comms.addresses import format_address, parse_address
+from ftrain.comms.channel import Channel, Identity, connect, serve
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.fleet.whereabouts import read_leader
 from ftrain.comms.job import JobSpec
@@ -24,6 +29,16 @@ from ftrain.comms.syscalls import memfd_create
 
 _RECORD_BYTES = 2048  # a constant size, so that one write replaces the record
 _POLL_S = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderAnnouncement:
+    """From a new leader to a supervisor."""
+
+    leader: Leader
+
+
+wire.register(LeaderAnnouncement)
 
 
 @contextmanager
@@ -39,9 +54,42 @@ def leader_file(first: Leader) -> Iterator[str]:
 
 
 def set_leader(path: str, leader: Leader) -> None:
-    """Raises OSError."""
+    """Record ``leader`` unless a later one is known.  Raises OSError."""
     with open(path, "r+b", buffering=0) as file:
-        file.write(msgspec.json.encode(leader).ljust(_RECORD_BYTES))
+        fcntl.flock(file, fcntl.LOCK_EX)  # the supervisor and the coordinator both write
+        known = read_leader(Path(path))
+        if known is None or known.term <= leader.term:
+            file.write(msgspec.json.encode(leader).ljust(_RECORD_BYTES))
+
+
+@asynccontextmanager
+async def following_leaders(job: JobSpec, first: Leader) -> AsyncIterator[JobSpec]:
+    """For the supervisor: hold the file and accept announcements.  Yields the job with both."""
+    assert job.election is not None
+    launch = job.config.launch
+
+    async def hear(channel: Channel) -> None:
+        if isinstance(message := await channel.receive(), LeaderAnnouncement):
+            await asyncio.to_thread(set_leader, path, message.leader)
+
+    with leader_file(first) as path:
+        identity = Identity(job.run_id, "front", launch.node_rank, os.getpid())
+        secret = bytes.fromhex(job.secret)
+        server = await serve(format_address(launch.bind, 0), identity, secret, hear)
+        try:
+            address = format_address(launch.host, parse_address(server.address)[1])
+            yield replace(job, coordinator=path, election=replace(job.election, supervisor=address))
+        finally:
+            server.close()
+            await server.wait_closed()
+
+
+async def announce_leader(job: JobSpec, supervisor: str, leader: Leader) -> None:
+    """Tell the supervisor at that address who leads.  Raises as :func:`connect`."""
+    identity = Identity(job.run_id, "coordinator", job.config.launch.node_rank, os.getpid())
+    async with await connect(supervisor, identity, bytes.fromhex(job.secret)) as channel:
+        channel.post(LeaderAnnouncement(leader))
+        await channel.finish()
 
 
 def coordinator_address(job: JobSpec) -> str:

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from ftrain.comms.errors import LeadershipLostError, ObjectStoreError, UsageError
 from ftrain.comms.fleet.whereabouts import read_leader
 from ftrain.comms.job import JobSpec
+from ftrain.comms.membership.protocol.leadership import HostProbe
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.records import MembershipHard
 from ftrain.comms.membership.protocol.transitions import Phase
@@ -30,6 +31,7 @@ from ftrain.launch.common.leader_address import set_leader
 from ftrain.launch.coordinator.agent_channels import AgentChannels
 from ftrain.launch.coordinator.election import ElectionCandidate
 from ftrain.launch.coordinator.state import RecoveryState, RecoveryStore
+from ftrain.launch.coordinator.takeover import announce_to_missing, probe_host
 
 _T = TypeVar("_T")
 _POLL_S = 0.05
@@ -44,7 +46,11 @@ class JobTerm:
         self, job: JobSpec, term: Term, stored: StoredJob, warn: Callable[[str], None]
     ) -> None:
         self.number = term.number
-        self.stored = stored  # by the earlier leaders
+        assert job.election is not None
+        self._leader, self._predecessor = Leader(job.election.address, term.number), stored.leader
+        here = job.config.launch.node_rank
+        self.stored = replace(stored, leader=here)  # the rest is from the earlier leaders
+        self.joined(here, job.election.supervisor)
         self._job, self._term, self._warn = job, term, warn
         self._save_failing = False
         self._disk_work: set[asyncio.Future[Any]] = set()
@@ -105,6 +111,21 @@ class JobTerm:
         """Before resigning, so that the next leader does not publish beside this one."""
         await asyncio.gather(*self._disk_work, return_exceptions=True)
 
+    def joined(self, node: int, supervisor: str) -> None:
+        """Store a host's address with the next save, which comes before the host gets ranks."""
+        self.stored = replace(self.stored, supervisors=self.stored.supervisors | {node: supervisor})
+
+    async def announce(self, agents: AgentChannels) -> None:
+        """Tell the hosts that do not find this leader in etcd."""
+        await announce_to_missing(self._job, self._leader, self.stored.supervisors, agents.nodes)
+
+    async def contact_predecessor(self, tick_s: float, hear: Callable[[HostProbe], None]) -> None:
+        """Find out whether the former leader's host is alive."""
+        config, node = self._job.config, self._predecessor
+        lease_s, ticks = config.detection.node_lease_s, round(config.store.lease_s / tick_s)
+        if address := self.stored.supervisors.get(node):
+            await probe_host(address, lease_s, lambda alive: hear(HostProbe(node, alive, ticks)))
+
     async def watch_reach(self, machine: Membership, agents: AgentChannels) -> None:
         """Raises :class:`LeadershipLostError` when this host seems to be the one that is cut off.
 
@@ -122,8 +143,10 @@ class JobTerm:
             )
             if training or self.may_act():
                 useful_s = time.monotonic()
-            why = ""
-            if had_peers and not peers and machine.phase is not Phase.FINISHED:
+            why, newest = "", read_leader(Path(self._job.coordinator))
+            if newest is not None and newest.term > self.number:
+                why = f"the coordinator at {newest.address} has taken over"
+            elif had_peers and not peers and machine.phase is not Phase.FINISHED:
                 why = "it has lost its connections to all other hosts"
             elif time.monotonic() > useful_s + launch.rejoin_timeout_s:
                 why = f"the job has waited for etcd for {launch.rejoin_timeout_s:g} s"
@@ -136,7 +159,7 @@ class JobCandidate(ElectionCandidate):
     """Runs ``coordinate`` if this host wins the election."""
 
     subject = "job"
-    outage_effect = "training goes on, but without checkpoints or restarts for now"
+    outage_effect = "training goes on, but checkpoints and restarts need a leader that reaches etcd"
 
     def __init__(
         self,
@@ -161,8 +184,10 @@ class JobCandidate(ElectionCandidate):
                 "this host can't lead: the job in etcd has another secret, script or settings."
                 " Launch it with the same command as the other hosts"
             )
-        await self._took_office(term)
         leading = JobTerm(self._job, term, stored, self._warn)
+        with contextlib.suppress(ObjectStoreError):  # every later save names this host too
+            await asyncio.to_thread(term.save, leading.stored.encode())
+        await self._took_office(term)
         try:
             await self._coordinate(leading)
         finally:

@@ -114,7 +114,10 @@ class EtcdRendezvous:
         talks to etcd."""
         if (term := self._term) is not None:
             launch, settings = str(time.time_ns()), settings_digest(job)
-            term.save(dataclasses.replace(self._stored, launch=launch, settings=settings).encode())
+            new = dataclasses.replace(
+                self._stored, launch=launch, settings=settings, supervisors={}
+            )
+            term.save(new.encode())
 
         def close_store() -> None:
             if term is not None:

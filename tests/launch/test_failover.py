@@ -1,12 +1,15 @@
 """With store=etcd no host is special: three hosts and a spare, each in a network namespace."""
 
+import contextlib
+import os
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 from launching import FTRAIN, INTERVAL, rows, wait_for
 from namespace_job import NamespaceJob
-from test_node_namespaces import NODES, hosts  # noqa: F401
+from test_node_namespaces import NODES, hosts, ip  # noqa: F401
 
 from ftrain.checkpoint.storage.durable import DurableStore
 
@@ -98,6 +101,32 @@ def test_the_leader_is_drained_and_the_next_one_is_cut_off(hosts, tmp_path):  # 
         job.finish(hosts)
         assert [len(event["nodes"]) for event in job.events("incident")] == [1, 1]
         assert "fresh" not in {event["restore"]["level"] for event in job.events("incident")}
+
+
+def coordinator_of(host):
+    def runs_it(pid):
+        with contextlib.suppress(OSError):
+            return b"ftrain.launch.coordinator" in Path(f"/proc/{pid}/cmdline").read_bytes()
+
+    return wait_for(lambda: [pid for pid in host.pids() if runs_it(pid)])[0]
+
+
+@pytest.mark.end_to_end
+@pytest.mark.waits
+def test_a_leader_that_loses_only_its_coordinator_or_etcd_keeps_its_node(hosts, tmp_path):  # noqa: F811
+    members, options = hosts[:NODES], [*OPTIONS, "--spares=0", "detection.node_lease_s=5"]
+    with NamespaceJob(members, tmp_path, *options, **DDP, lapses=("checkpoint",)) as job:
+        etcd = begin(job)
+        for fault in ("no etcd", signal.SIGSTOP, signal.SIGKILL):  # etcd stays out of its reach
+            former, term = job.leader(), job.events("leader")[-1]["term"]
+            if fault == "no etcd":
+                ip("-n", former.name, "route", "add", "blackhole", etcd.address)
+            else:
+                os.kill(coordinator_of(former), fault)
+            wait_for(lambda term=term: any(e["term"] > term for e in job.events("published")), 120)
+        assert "this host's coordinator resigns" in job.shown(members[0])
+        job.finish(members)
+        assert len(job.events("formation")) == 1
 
 
 @pytest.mark.soak

@@ -14,7 +14,7 @@ from sim_cluster import Cluster, Crashed, Machines
 from sim_schedule import FAULTY_TICKS, Fault, Schedule, draw
 
 from ftrain.comms.driver import Driver
-from ftrain.comms.membership.protocol.leadership import LeaderGuard
+from ftrain.comms.membership.protocol.leadership import HostProbe, LeaderGuard
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.protocol.messages import Directive
 
@@ -80,6 +80,9 @@ class FailoverCluster(Cluster):
     def __init__(self, schedule, machines=None, guard=LeaderGuard):
         self.term, self.guard = 0, guard
         self.former = []  # leaders that don't know yet that they were replaced
+        self.predecessor = None  # the node whose host the next leader probes
+        self.lost_probes = 0  # the network drops so many more
+        self._probe_from_term = 0
         self._terms_heard = {}  # by node and incarnation
         super().__init__(schedule, replace(machines or Machines(), driver=self._make_driver))
 
@@ -97,7 +100,22 @@ class FailoverCluster(Cluster):
             self._start_coordinator()
         self.former = [one for one in self.former if self.now < one.cut_until]
         self._to_former(lambda one: (one.machine.request_flush(), one.tick()))
+        self._probe()
         super().tick()
+
+    def _probe(self):
+        node = self.predecessor
+        if node is None or self.membership is None or self.term != self._probe_from_term:
+            return
+        answered = node.life.alive and not self.lost_probes
+        self.lost_probes = max(0, self.lost_probes - 1)
+        self.delivered["probe answered" if answered else "probe missed"] += 1
+        self.predecessor = None if answered else node
+        probe = HostProbe(node.number, answered, LEASE_TICKS)
+        self._guarded(lambda: self.coordinator.receive(probe))
+
+    def led_from(self, node):
+        self.predecessor, self._probe_from_term = node, self.term + 1
 
     def _to_former(self, call):
         for leader in list(self.former):
@@ -129,9 +147,11 @@ class FailoverCluster(Cluster):
             self.delivered["leader cut off"] += 1
             self.delivered["stall"] += 1  # excuses the same as a coordinator that stands still
             leader.cut_at, leader.cut_until = self.now, self.now + fault.ticks
+            self.led_from(node)
 
     def _fault_leader_host_dies(self, fault, node):
         if self.membership is not None and node.life.alive:
             self.delivered["leader's host dies"] += 1
             self._kill_coordinator(LEASE_TICKS)
+            self.led_from(node)
             self._fault_node_dies(fault, node)
