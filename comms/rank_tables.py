@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from dataclasses import astuple
 from enum import IntEnum
 
 from ftrain.comms.protocol.diagnosis_messages import (
@@ -42,6 +43,7 @@ class Status(IntEnum):
     PENDING = 1
     AWAITED = 2  # pending, and the script has waited for it
     COMPLETED = 3
+    FIRST_USE = 4  # awaited, and the group may be connecting for a new kind of operation
 
 
 # Every collective writes these, and looking up an enum's member costs more than the write.
@@ -93,7 +95,7 @@ class RankTables:
             page, Word.COLLECTIVES_RECORDED, self._groups.end, COLLECTIVES_KEPT, "7q"
         )
         self._steps = _Table(page, Word.STEPS_RECORDED, self._collectives.end, 256, "2q5dq")
-        self._digests = _Table(page, Word.DIGESTS_RECORDED, self._steps.end, 64, "4q")
+        self._digests = _Table(page, Word.DIGESTS_RECORDED, self._steps.end, 64, "6q")
         self._steps_read = self._digests_read = 0
 
     # ---- the rank
@@ -148,7 +150,7 @@ class RankTables:
 
     def add_digest(self, digest: ReplicaDigest) -> None:
         """Record a digest."""
-        self._digests.append(digest.step, digest.replicas, digest.count, digest.digest)
+        self._digests.append(*astuple(digest)[1:])
 
     # ---- the agent
 
@@ -169,9 +171,10 @@ class RankTables:
         groups = [row[0] for row in self._groups.rows()]  # read second, so that none is missing
         found: dict[int, PendingCollective] = {}
         for row, sequence, operation, nbytes, status, *_ in records:
-            if status in (Status.PENDING, Status.AWAITED) and row not in found:
+            if status in (Status.PENDING, Status.AWAITED, Status.FIRST_USE) and row not in found:
+                awaited, first_use = status != Status.PENDING, status == Status.FIRST_USE
                 found[row] = PendingCollective(
-                    groups[row], sequence, OPERATIONS[operation], nbytes, status == Status.AWAITED
+                    groups[row], sequence, OPERATIONS[operation], nbytes, awaited, first_use
                 )
         return tuple(found.values())
 

@@ -37,6 +37,7 @@ STACK_SIGNAL = signal.SIGRTMIN + 1  # the worker server has every rank write its
 _TICK_NS = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _READ_BYTES = 4096
 _BOUNDARIES_READ = 8
+_COUNTS_MAX = 64  # boundaries in one report: all that a page holds
 _STALLED_SHARE = 0.15  # of the hang timeout, from which a rank's stall is reported
 _STACK_BYTES_MAX = 16 * 1024
 _STACK_POLLS, _STACK_POLL_S = 75, 0.002
@@ -58,6 +59,7 @@ class Observer:
         self.quiet: tuple[QuietRank, ...] = ()  # likewise
         self._idle_interval_s = idle_interval_s(config)
         self.step_s = 0.0  # the longest median step
+        self._counted: int | None = None  # the newest boundary that new_counts() has returned
 
     def add(self, rank: int, pid: int, page: TelemetryPage) -> None:
         """Watch ``rank``; its page stays the caller's. ProcessLookupError: it is gone already."""
@@ -143,6 +145,21 @@ class Observer:
             tuple(row for rank, table in tables for row in table.new_steps(rank)),
             tuple(row for rank, table in tables for row in table.new_digests(rank)),
         )
+
+    def new_counts(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
+        """``TelemetryReport.counts`` of the boundaries that all local ranks have newly reached."""
+        pages = [watched.page for _, watched in sorted(self._watched.items())]
+        newest = min((page[Word.STEP] for page in pages), default=0)
+        rows: list[tuple[int, tuple[int, ...]]] = []
+        for step in range(max(self._counted or 0, newest - _COUNTS_MAX) + 1, newest + 1):
+            counts = tuple((page.boundary(step) or (-1,))[0] for page in pages)
+            if min(counts) < 0:
+                continue
+            if self._counted is None:  # the ranks began in step with each other
+                rows.append((pages[0][Word.BEGAN_STEP], (0,)))
+            rows.append((step, counts if len(set(counts)) > 1 else counts[:1]))
+            self._counted = step
+        return tuple(rows)
 
     def samples(self) -> list[RankSample]:
         """One look at every local rank, for another node's observer."""
@@ -238,7 +255,7 @@ class _Watched:
         step = page[Word.STEP]
         recent = range(max(0, step - _BOUNDARIES_READ + 1), step + 2)
         found = ((each, page.boundary(each)) for each in recent)
-        vitals = self._vitals()
+        vitals, pending = self._vitals(), self.stalls.tables.pending()
         return RankSample(
             rank=self.rank,
             alive=vitals.state not in "ZX",
@@ -254,7 +271,9 @@ class _Watched:
             collectives=page[Word.COLLECTIVES],
             boundaries=tuple((each, entry[0]) for each, entry in found if entry is not None),
             step_median_ns=page[Word.STEP_MEDIAN_NS],
-            pending=bool(self.stalls.tables.pending()),
+            pending=bool(pending),
+            first_use=any(one.first_use for one in pending),
+            loading=bool(page[Word.LOADING_SINCE_NS]),
             gpu_events=page[Word.GPU_EVENTS_PASSED],
             gpu_work=page[Word.GPU_WORK_DONE],
             gpu_behind=bool(page[Word.GPU_STALLED_NS]) and not page[Word.GPU_OPAQUE],

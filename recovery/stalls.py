@@ -74,4 +74,5 @@ class StallTracker:
             groups=self.tables.groups(),
             gpu_stalled_s=min(self._page[Word.GPU_STALLED_NS], now_ns - self._since_ns) / 1e9,
             gpu_opaque=bool(self._page[Word.GPU_OPAQUE]),
+            works=works,
         )

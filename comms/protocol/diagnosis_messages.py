@@ -45,6 +45,8 @@ class ReplicaDigest:
     replicas: int  # identifies the set of ranks and the parameters
     count: int  # ranks in that set
     digest: int
+    collectives: int = -1  # enqueued in the default group; -1: unknown
+    updates: int = -1  # optimizer updates since this generation began; -1: unknown
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,14 @@ class PendingCollective:
     operation: str
     nbytes: int
     awaited: bool = True  # False: asynchronous, and the script has not waited for it yet
+    first_use: bool | None = None  # of its kind in its group, on a GPU; None: in an older log
+
+    @property
+    def may_connect(self) -> bool:
+        """Whether the backend may be setting up connections for it, as NCCL does on demand."""
+        if self.first_use is None:  # these need connections between pairs of ranks
+            return self.sequence == 1 or self.operation in ("gather", "scatter", "all_to_all")
+        return self.sequence == 1 or self.first_use
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +106,7 @@ class StalledRank:
     pending: tuple[PendingCollective, ...] = ()  # the oldest of each group
     gpu_stalled_s: float = 0.0  # for how long its GPU has had work and made no progress
     gpu_opaque: bool = False  # the GPU may be waiting in a collective that `pending` lacks
+    works: bool = False  # its GPU completes kernels, or a new child such as a compiler is busy
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,6 +138,8 @@ class TelemetryReport:
     probe_address: str = ""
     steps: tuple[StepTimes, ...] = ()
     digests: tuple[ReplicaDigest, ...] = ()
+    # Boundaries, with each local rank's collectives in the default group; one count if all agree.
+    counts: tuple[tuple[int, tuple[int, ...]], ...] = ()
     stalled: tuple[StalledRank, ...] = ()
     quiet: tuple[QuietRank, ...] = ()
     findings: tuple[RankFailure, ...] = ()  # of the node's own watchdog, or a backend's timeout

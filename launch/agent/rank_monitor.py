@@ -164,6 +164,7 @@ class RankMonitor:
                 probe_address=self._probe.address if self._probe is not None else "",
                 steps=steps,
                 digests=digests,
+                counts=observer.new_counts(),
                 stalled=stalled,
                 quiet=quiet,
                 findings=findings,

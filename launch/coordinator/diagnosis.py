@@ -31,8 +31,9 @@ AgentMessage = TelemetryReport | ProbeResult | StackReply
 _STACK_S = 0.2  # for the healthy rank's stack, and again for the suspects'
 _UNEQUAL_REPLICAS = (
     ". Their optimizer state is compared too. A restart is not exact unless every rank saves its "
-    "own: if the script makes them differ, set state_is_replicated = False on the DDP model"
+    "own: if they differ on purpose, set state_is_replicated = False on the DDP model"
 )
+_UNEQUAL_CALLS = ". Look for a branch that only some ranks take, or for data of unequal length"
 
 
 class JobDiagnosis:
@@ -132,9 +133,14 @@ class JobDiagnosis:
         stacks |= await self._read_stacks(epoch, found.stacks_of[1:])
         action = "restart" if found.failures else "report"
         # A restart would not bring a cut link back.
-        if found.failures and found.links and not self._swap(found.nodes[-1], epoch, found.text):
-            action = "swap"
+        why_not = ""
+        if found.failures and found.links:
+            why_not = self._swap(found.nodes[-1], epoch, found.text)
+            action = "restart" if why_not else "swap"
         self._announce(epoch, found, action, stacks)
+        if why_not:
+            text = f"node {found.nodes[-1]} is not swapped: {why_not}"
+            self._show(Notice("warning", f"{text}. Training needs the link to return", {}))
         if action == "restart":
             node_of = self._rules.node_of
             for node in {node_of(failure.rank) for failure in found.failures}:
@@ -148,12 +154,13 @@ class JobDiagnosis:
             text = f"{found.text.rstrip('.')}.{hardware_text(hardware)}".removesuffix(".")
             found = replace(found, text=text, evidence=found.evidence | {"hardware": hardware})
         self._log(verdict_event(found, epoch, action, stacks))
-        if action == "report":  # else the incident's line has the same words
-            advice = _UNEQUAL_REPLICAS if found.syndrome is Syndrome.CORRUPTION else ""
-            self._show(Notice("verdict", found.text + advice, {}))
+        # The incident's line comes only after the recovery.  FirstCause shows a watchdog's finding.
+        if all(failure.job_wide for failure in found.failures):
+            self._show(Notice("verdict", _terminal_text(found, action), {}))
         if places := script_lines(stacks):
             in_setup = found.evidence.get("phase") == "starting"  # the step is not restored yet
             when = "in the set-up" if in_setup else f"at step {found.step}"
+            when = "after that" if "collectives" in found.evidence else when
             text = f"hang {when}: {places} (stacks: ftrain report --html)"
             self._show(Notice("verdict", text, {}))
 
@@ -191,3 +198,14 @@ class JobDiagnosis:
         elif (epoch, node) not in self._refused_swaps:
             self._refused_swaps.add((epoch, node))
             self._show(Notice("warning", f"node {node} is not swapped: {why_not}", {}))
+
+
+def _terminal_text(found: Diagnosis, action: str) -> str:
+    """The verdict as it is logged and notified, with what ftrain does and what the user can do."""
+    doing = {"restart": "restarting the ranks: ", "swap": "swapping a node: "}.get(action, "")
+    advice = ""
+    if found.syndrome is Syndrome.MISMATCH or "uneven_updates" in found.evidence:
+        advice = _UNEQUAL_CALLS
+    elif found.syndrome is Syndrome.CORRUPTION and action == "report":
+        advice = _UNEQUAL_REPLICAS
+    return f"{doing}{found.text}{advice}"

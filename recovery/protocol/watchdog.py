@@ -32,13 +32,13 @@ nobody is blamed for what the observer slept through.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from ftrain.comms.protocol.messages import EarlierHangs, FailureKind
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.protocol.diagnosis.collective_counts import deviating
 from ftrain.recovery.protocol.timeouts import Timeout
 
 RESTART = "restart"
@@ -99,6 +99,8 @@ class RankSample:
     child_io_bytes: int = 0
     child_runnable: bool = False
     restore_progress: int = 0  # counts up while a restore reads, or its snapshot is rebuilt
+    loading: bool = False  # waits for its batch
+    first_use: bool = False  # the backend may be connecting for a pending collective
 
 
 @dataclass(frozen=True, slots=True)
@@ -406,8 +408,25 @@ class Watchdog:
             elif track.worked_ns == self._now_ns:
                 how += f"; it is working, which delays the restart ({timeout.setting})"
             else:
-                how += f"; a restart follows at {timeout.seconds:g} s ({timeout.setting})"
+                how += f"; a restart follows {self._restart_time(track, timeout)}"
             yield Verdict(sample.rank, FailureKind.STALL, how, WARN)
+
+    def _restart_time(self, track: _Track, timeout: Timeout) -> str:
+        """When a stalled rank is restarted: at ``timeout``, unless another rule applies first."""
+        sample, latest = track.sample, f"at {timeout.seconds:g} s ({timeout.setting})"
+        job_wide = self._config.diagnosis and len(self._ranks) > 1
+        if track.beat_frozen_ns(self._now_ns) > _BEAT_FRESH_NS:
+            return f"{latest}, or sooner if the GIL stays held"
+        if job_wide and sample.gpu_behind:
+            return f"{latest}, or sooner if its GPU is stuck"
+        loader = Timeout.of(self._config, "loader_stall_s")
+        restartable = sample.loading and sample.steps_done and not self._hangs.at(sample.step)
+        if job_wide and restartable and loader.seconds < timeout.seconds:
+            return (
+                f"at {loader.seconds:g} s ({loader.setting}) if its data loader is idle while "
+                f"other ranks wait, otherwise {latest}"
+            )
+        return latest
 
     def _judge_counts(self) -> Iterator[Verdict]:
         """Ranks that had enqueued another number of collectives than most at the same boundary."""
@@ -419,10 +438,8 @@ class Watchdog:
                 continue
             if len({counts[rank] for rank in wanted}) == 1:
                 continue
-            told = Counter(counts[rank] for rank in wanted)
-            # Most votes win; between equals the higher count, for leaving out is the usual fault.
-            usual = max(told, key=lambda count: (told[count], count))
-            for rank in sorted(rank for rank in wanted if counts[rank] != usual):
+            ranks, usual = deviating({rank: counts[rank] for rank in wanted})
+            for rank in ranks:
                 how = f"{counts[rank]} collectives up to step {step}, other ranks {usual}"
                 yield Verdict(rank, FailureKind.DESYNC, how, RESTART)
             return
@@ -430,7 +447,7 @@ class Watchdog:
     def _judge_waiting(self, timeout: Timeout) -> Iterator[Verdict]:
         """Ranks that are missing from a collective in which all others wait."""
         tracks = self._tracks
-        if not all(track.sample.steps_done for track in tracks.values()):
+        if any(t.sample.first_use or not t.sample.steps_done for t in tracks.values()):
             timeout = self._stall  # compiling, downloading, connecting
         waiting = {r: t for r, t in tracks.items() if t.waits(self._now_ns, timeout.ns)}
         if not waiting or len(tracks) < 2:

@@ -46,6 +46,7 @@ class GpuOperation:
     wait: Span | None = None  # the operation is complete after it
     storage: int = 0  # the address of its result, by which functional collectives are waited for
     in_backward: bool = False
+    first_use: bool = False  # of its kind in its group
 
     @property
     def holding_span(self) -> Span | None:
@@ -60,12 +61,16 @@ class GpuQueue:
         self._tables, self._row = tables, row
         self._open: list[GpuOperation] = []
         self._enqueued = 0
+        self._used: set[tuple[int, int]] = set()  # operations, with their roots
         self._pending: tuple[GpuOperation, int] | None = None  # and its index in the table
 
-    def add(self, operation: int, nbytes: int, call: Span | None) -> GpuOperation:
-        """The host enqueues an operation."""
+    def add(self, operation: int, nbytes: int, call: Span | None, root: int = -1) -> GpuOperation:
+        """The host enqueues an operation.  With another ``root``, it needs other connections."""
         self._enqueued += 1
         self._open.append(added := GpuOperation(self._enqueued, operation, nbytes, call))
+        if (operation, root) not in self._used:
+            self._used.add((operation, root))
+            added.first_use = True
         if len(self._open) > _KEPT:
             del self._open[0]
         return added
@@ -87,7 +92,7 @@ class GpuQueue:
             else:
                 running.append(one)
         self._open[:count] = running
-        self._show(_awaited(running))
+        self._show(_awaited(running), any(one.first_use for one in running))
         backlog_bytes = sum(one.nbytes for one in running)
         completed = entered - len(running)
         self._tables.set_gpu_counts(self._row, self._enqueued, entered, completed, backlog_bytes)
@@ -99,13 +104,15 @@ class GpuQueue:
             one.call = None
         self.poll()
 
-    def _show(self, awaited: GpuOperation | None) -> None:
-        now_ns = time.monotonic_ns()
+    def _show(self, awaited: GpuOperation | None, first_use: bool) -> None:
+        now_ns, status = time.monotonic_ns(), Status.FIRST_USE if first_use else Status.AWAITED
         if self._pending is not None and self._pending[0] is not awaited:
             self._tables.complete(self._pending[1], self._row, self._pending[0].sequence, now_ns)
             self._pending = None
-        if awaited is not None and self._pending is None:
-            fields = awaited.sequence, awaited.operation, awaited.nbytes, Status.AWAITED, now_ns
+        if self._pending is not None:
+            self._tables.set_status(self._pending[1], status)
+        elif awaited is not None:
+            fields = awaited.sequence, awaited.operation, awaited.nbytes, status, now_ns
             self._pending = awaited, self._tables.add_operation(self._row, *fields)
 
 

@@ -35,7 +35,7 @@ from ftrain.runtime.features.catalog import DIAGNOSIS
 from ftrain.runtime.features.patches import Patches, wrap_with
 
 _CPU = torch.device("cpu")
-_WITH_PEER = ("send", "recv_")
+_WITH_PEER = ("send", "recv_", "gather_", "gather_into_tensor_", "scatter_")  # or a root
 _OWN_MODULES = "ftrain.runtime.in_place.", "ftrain.runtime.features.", "ftrain.runtime.diagnosis."
 
 # A call on a GPU: its span, its record, the tensor that it writes, and whether DDP has made it.
@@ -113,7 +113,7 @@ class CollectiveHooks:
             if not (tensors := flat(args[1]) or flat(args[position - 1])):
                 return None
             group, first = unbox_group(args[position]), tensors[0]
-            nbytes, peer = 0, args[3] if has_peer else -1
+            nbytes, peer = 0, args[position + 1] if has_peer else -1
             try:
                 for tensor in tensors:
                     nbytes += tensor.nbytes

@@ -46,7 +46,7 @@ class _DiagnosisObserver(StepObserver):
     def step_ended(self, now_ns: int, collectives: int) -> None:
         if self._telemetry is not None:
             equal = self._lifecycle.stepped and self._lifecycle.in_lockstep
-            self._telemetry.end_step(self._run.step, replicas_equal=equal)
+            self._telemetry.end_step(self._run.step, replicas_equal=equal, collectives=collectives)
 
     def before_finish(self) -> None:
         if self._telemetry is not None:

@@ -160,7 +160,10 @@ class CollectiveRecorder:
     def enqueue_on_gpu(
         self, pg: Any, gpu: torch.device, operation: int, nbytes: int, peer: int, call: Span | None
     ) -> GpuOperation | None:
-        """:meth:`enqueue` for a GPU; an operation without ``call`` can't hold up training."""
+        """:meth:`enqueue` for a GPU; an operation without ``call`` can't hold up training.
+
+        ``peer`` is also the root of a gather or a scatter.
+        """
         with self._lock:
             if (group := self._group(pg, gpu)) is None:
                 return None
@@ -170,7 +173,7 @@ class CollectiveRecorder:
             if stream.gpu_queue is None:
                 stream.gpu_queue = GpuQueue(self._tables, stream.row)
                 self._gpu_streams.append(stream)
-            return stream.gpu_queue.add(operation, nbytes, call)
+            return stream.gpu_queue.add(operation, nbytes, call, peer)
 
     def expect_wait(self, operation: GpuOperation) -> None:
         """The operation is asynchronous."""

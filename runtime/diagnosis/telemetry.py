@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any
 
@@ -61,6 +62,7 @@ class RankTelemetry:
         self._repairs = config.numerics.enabled and not config.fleet.coordinator
         self._checkpoint_every = config.checkpoint.durable_every_steps
         self._comparisons = 0
+        self._collectives, self._updates = -1, 0  # at the newest boundary
         self._update_steps = 0  # since the newest boundary that could have a digest
         self._uncompared: int | None = None  # the boundary that the rank is at, if it has no digest
         self._tables = RankTables(page)
@@ -71,7 +73,7 @@ class RankTelemetry:
         )
         self.snapshot_wait = self._timer.snapshot_wait
         self._batch_size = 0
-        self._digests: deque[StartedDigest] = deque()
+        self._digests: deque[tuple[StartedDigest, int, int]] = deque()  # with those two counts
         self._costs = CostAccount()
         try:
             self._hooks = CollectiveHooks(self._recorder, self._timer, self._costs)
@@ -122,7 +124,7 @@ class RankTelemetry:
         if self._repairs and self._uncompared is not None:
             self._start_digest(self._uncompared)
         if self._repairs and self._digests:
-            self._digests[-1].arrived.synchronize()
+            self._digests[-1][0].arrived.synchronize()
             self._add_digests()
 
     def _is_due(self, step: int) -> bool:
@@ -140,21 +142,24 @@ class RankTelemetry:
         self._schedule.taken(step, time.monotonic(), time.thread_time() - began_s)
         self._costs.add_digest(time.monotonic_ns() - began_ns)
         if started is not None:
-            self._digests.append(started)
+            self._digests.append((started, self._collectives, self._updates))
 
     def _add_digests(self) -> None:
-        while self._digests and self._digests[0].arrived.query():
-            self._tables.add_digest(self._digests.popleft().result())
+        while self._digests and self._digests[0][0].arrived.query():
+            started, collectives, updates = self._digests.popleft()
+            digest = replace(started.result(), collectives=collectives, updates=updates)
+            self._tables.add_digest(digest)
 
     def begin_step(self, batch: Any) -> None:
         """The step has its batch."""
         self._batch_size = _elements(batch, depth=3)
         self._uncompared = None
 
-    def end_step(self, completed: int, replicas_equal: bool) -> None:
+    def end_step(self, completed: int, replicas_equal: bool, collectives: int = -1) -> None:
         """Record the step that made ``completed`` steps, once its snapshot has begun."""
         self._recorder.end_step()
         self._update_steps += 1
+        self._collectives, self._updates = collectives, self._updates + replicas_equal
         self._uncompared = completed if replicas_equal and self._schedule.enabled else None
         if self._uncompared is not None and self._is_due(completed):
             self._start_digest(completed)

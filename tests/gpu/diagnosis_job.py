@@ -56,6 +56,15 @@ def capture_a_graph():
     assert counter.item() == 1
 
 
+def slow_gather(seconds):
+    """The backend keeps the host inside the call, as NCCL does while it connects."""
+    from ftrain.runtime.collective_kernels import intercepting
+
+    one = torch.ones(1, device=device)
+    with intercepting(lambda _, below: lambda *args: time.sleep(seconds) or below(*args)):
+        dist.gather(one, None if rank else [one.clone(), one.clone()])
+
+
 synchronizations = []
 for step in steps:
     if rank == 1 and step == options.get("slow_copy_at"):
@@ -63,6 +72,8 @@ for step in steps:
     if "slow_copy_at" in options and step == options["steps"] - 1:
         torch.cuda.synchronize()
         os.environ["EMULATED_GPU_COPY_BYTES_PER_S"] = "1e9"
+    if step in options.get("slow_gathers_at", ()) and not ftrain.attempt().restarts:
+        slow_gather(8)
     if step == options.get("graph_at"):
         capture_a_graph()
     if step == options.get("evaluation_at") and rank == 0:

@@ -74,6 +74,16 @@ def test_a_gpu_that_waits_for_a_slow_snapshot_is_not_stuck(tmp_path):
     assert max(record["step_s"] for record in step_records(launch)[12:]) > 2
 
 
+@pytest.mark.end_to_end
+def test_only_the_first_gather_gets_time_to_connect(tmp_path):
+    options = {"steps": 12, "slow_gathers_at": [5, 8], "log_from": 0}
+    launch = run(
+        tmp_path, "--nproc-per-node=2", "detection.hang_s=3", "detection.hang_steps=1", **options
+    )
+    [found] = [one for one in launch.events("verdict") if one["action"] == "restart"]
+    assert (found["syndrome"], found["step"]) == ("communication_hang", 8)
+
+
 @pytest.fixture(scope="module")
 def plain_weights(tmp_path_factory):
     folder = tmp_path_factory.mktemp("plain")

@@ -26,6 +26,13 @@ def mismatch_while_spinning():
     one = torch.ones(4)
     spin(dist.broadcast(one, 0, async_op=True) if rank else dist.all_reduce(one, async_op=True))
 
+def mismatch_in_an_evaluation():
+    with session.phase("evaluate"):
+        dist.broadcast(torch.ones(4), 0) if rank else dist.barrier()
+
+def skip():
+    return rank == 1
+
 def evaluation():
     until = time.monotonic() + 3.5
     while rank == 0 and time.monotonic() < until:
@@ -44,7 +51,8 @@ for step, _ in session.steps():
         settings["steps_after_restart"] -= 1
     if str(step) in first_attempt:
         Path(f"bug-{{step}}-{{rank}}").touch()
-        globals()[settings["bugs"][str(step)]]()
+        if globals()[settings["bugs"][str(step)]]():
+            continue
     time.sleep(0.04)
     if settings.get("spin"):
         spin(dist.all_reduce(torch.ones(1), async_op=True))

@@ -137,6 +137,33 @@ def test_a_flipped_bit_a_slow_loader_and_a_flapping_link_are_located(tmp_path):
 
 
 @pytest.mark.end_to_end
+@pytest.mark.waits
+def test_mismatches_and_a_cut_link_are_shown_as_they_are_logged(tmp_path, capsys):
+    bugs = {5: "mismatch_in_an_evaluation", 11: "skip"}
+    tokens = "--local-nodes=2", HANG, "detection.digest_every_steps=1"
+    with job(tmp_path, 10**6, *tokens, bugs=bugs) as launch:
+        wait_for(lambda: len(events(launch.run_dir, "incident")) == 2, 120)
+        train_on(launch.run_dir, 10)
+        with injected(launch, "kind=cut_link", "node=1", "peer=0", "direction=both"):
+            wait_for(lambda: "Training needs the link to return" in launch.shown, 120)
+            verdict(launch.run_dir, "communication_hang")
+    different, skipped, cut = found = hangs(launch.run_dir)[:3]
+    assert "called barrier where rank 1 called broadcast of 16 bytes" in different["text"]
+    assert skipped["syndrome"] == "mismatched_collectives"
+    assert (skipped["ranks"], skipped["step"]) == ([1], 11)
+    assert (cut["location"], cut["nodes"], cut["action"]) == ("link", [0, 1], "restart")
+    causes = [one["cause"] for one in events(launch.run_dir, "incident")]
+    assert causes[:2] == [different["text"], skipped["text"]]
+    assert "from the beginning" not in launch.shown
+    assert "state_is_replicated" not in launch.shown
+    assert commands.main(["diagnose", str(launch.run_dir)]) == 0
+    replayed = capsys.readouterr().out
+    for one in found:
+        assert f"restarting the ranks: {one['text']}" in launch.shown
+        assert one["text"] in replayed
+
+
+@pytest.mark.end_to_end
 def test_a_node_behind_a_cut_link_is_swapped(tmp_path):
     cut = schedule("kind:cut_link,node:1,direction:both,at_step:14,peer:0")
     with job(tmp_path, 24, "--local-nodes=2", "--spares=1", HANG, cut, checks="exact") as launch:

@@ -368,6 +368,20 @@ NO_HANGS = {
     "the first step": waiting(0, 1, 2, 3, first_step=True),
     "a group's first collective": waiting(0, 1, 2, 3, enqueued=1),
     "a very large collective": waiting(0, 1, 2, 3, nbytes=10**9),
+    "abandoned operations after the loop": [
+        *waiting(0, 1, 2, awaited=False, phase=Phase.FINISHED),
+        stalled(3, waits="broadcast", awaited=False, phase=Phase.FINISHED),
+    ],
+    "NCCL's barrier and an all-reduce wait for a rank that works": [
+        *waiting(0, 1, nbytes=4, **EVALUATING),
+        stalled(2, waits="barrier", **EVALUATING),
+    ],
+    "a send and its receive": [
+        stalled(rank, waits=name, world=2, **EVALUATING)
+        for rank, name in enumerate(("send", "recv"))
+    ],
+    "uneven splits": [stalled(r, waits="all_to_all", nbytes=r, **EVALUATING) for r in range(4)],
+    "join() mirrors a slow step": [*waiting(0, 1), *waiting(2, phase=Phase.UNTRACKED)],
     "a rank without telemetry": waiting(0, 1, 2),
     "a frozen rank, which its watchdog reports": [*waiting(0, 1, 2), *waiting(3, frozen=True)],
 }
@@ -395,6 +409,34 @@ def test_a_long_wait_alone_is_no_hang(name):
     job.train(10)
     job.stall(25.0, *NO_HANGS[name])
     assert job.verdicts == []
+
+
+@pytest.mark.parametrize("phase", Phase)
+def test_different_collectives_prove_a_hang_in_any_phase(phase):
+    job = Job()
+    job.stall(3.0, *waiting(0, 1, 3, nbytes=4), stalled(2, waits="barrier", phase=phase))
+    found = job.only()
+    assert found.text.startswith("rank 2 (node 2) called barrier where rank 0 called all_reduce")
+    assert [(one.rank, one.kind) for one in found.failures] == [(2, "desync")]
+    assert found.evidence["waited_s"] == 2.5
+
+
+@pytest.mark.parametrize(
+    ("settings", "loading", "restart_s"),
+    [({"user_stall_s": 40}, False, 40), ({}, True, 30), ({"user_stall_s": 9}, True, 9)],
+)
+def test_an_idle_rank_is_restarted_at_the_announced_time(settings, loading, restart_s):
+    job, states = Job(**settings), [*waiting(0, 1, 2), stalled(3, 6, idle_s=1, loading=loading)]
+    job.stall(restart_s, *states)
+    assert f"it is restarted at {restart_s} s" in job.only().text
+    job.stall(restart_s + 2, *states)
+    assert [one.rank for one in job.verdicts[-1].failures] == [3]
+
+
+def test_an_idle_rank_may_wait_for_one_that_compiles():
+    job = Job(user_stall_s=40)
+    job.stall(50, *waiting(0, 1), stalled(2, 6), stalled(3, 6, idle_s=1))
+    assert not job.only().failures
 
 
 def test_the_telemetry_of_a_node_that_fell_silent_expires():
@@ -472,7 +514,67 @@ def test_reports_of_earlier_ranks_are_ignored():
     assert job.verdicts == []
 
 
+# ---- a skipped collective
+
+
+def skip_in_step_20(job, boundaries=range(31), caught_up_at=99):
+    for rank in range(job.ranks):
+        rows = [(n, (n - (rank == 1 and 20 < n < caught_up_at),)) for n in boundaries]
+        job.report(rank, counts=tuple(rows))
+    assert job.verdicts == []
+
+
+def replicas_differ(job):
+    for rank in range(job.ranks):
+        digest = ReplicaDigest(rank, 30, 9, job.ranks, int(rank == 1), 30 - (rank == 1))
+        job.report(rank, digests=(digest,))
+
+
+def the_watchdog_notices(job):
+    job.report(1, findings=(RankFailure(1, "desync", "29 collectives up to step 30", 0),))
+
+
+def the_calls_differ(job):
+    calls = ["all_reduce", "barrier", "all_reduce"][: job.ranks]
+    job.stall(3, *(stalled(r, waits=c, world=job.ranks, step=30) for r, c in enumerate(calls)))
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("symptom", [replicas_differ, the_watchdog_notices, the_calls_differ])
+def test_each_symptom_of_a_skipped_collective_names_its_rank_and_step(symptom, ranks):
+    skip_in_step_20(job := Job(ranks))
+    symptom(job)
+    replicas_differ(job)
+    found = job.only()
+    assert (found.syndrome, found.ranks, found.step) == (MISMATCH, (1,), 20)
+    assert "fewer collectives than the other ranks in step 20 (" in found.text
+    assert ("called barrier" in found.text) == (symptom is the_calls_differ)
+    assert [(f.rank, f.kind, f.cause) for f in found.failures] == [(1, "desync", found.text)]
+
+
+@pytest.mark.parametrize(
+    ("boundaries", "when"), [((10, 25), "in steps 10 to 24"), ((), "in step 29 or earlier")]
+)
+def test_without_the_counts_of_every_step_a_range_is_named(boundaries, when):
+    skip_in_step_20(job := Job(), boundaries)
+    replicas_differ(job)
+    assert when in job.only().text
+
+
+def test_counts_that_became_equal_again_explain_nothing():
+    skip_in_step_20(job := Job(), caught_up_at=22)
+    the_watchdog_notices(job)
+    assert job.only().step == 30
+
+
 # ---- corruption
+
+
+def test_a_skipped_update_is_named_as_the_reason_why_replicas_differ():
+    job = Job(ranks=2)
+    for rank in range(2):
+        job.report(rank, digests=(ReplicaDigest(rank, 30, 9, 2, rank, 30, 30 - rank),))
+    assert "because rank 1 (node 1) called optimizer.step() in fewer steps" in job.only().text
 
 
 @pytest.mark.parametrize(("replicas", "named"), [(4, (1,)), (3, (1,)), (2, (0, 1))])

@@ -122,6 +122,43 @@ def a_gpu_may_wait_unseen_for_a_rank_that_evaluates(seed):
     job.is_left_alone([with_pair(odd, first.rank, 1), with_pair(evaluating, odd.rank, 0), *rest])
 
 
+def a_gpu_that_waits_unseen_for_a_stuck_one_is_not_named(seed):
+    job = GpuJob(seed)
+    odd, first, *rest = job.behind()
+    stuck = with_pair(job.gpu(first.rank, 6, ""), odd.rank, 0)
+    found = job.restarts_between(2, 3, [with_pair(odd, first.rank, 1), stuck, *rest])
+    assert found.ranks == (first.rank,)
+
+
+def a_gpu_is_stuck_only_once_no_peer_can_release_it(seed):
+    job = GpuJob(seed)
+    odd, first, *rest = job.behind()
+    compiling = job.gpu(first.rank, 6, "", gpu_stalled_s=0)
+    for peer in (
+        [],  # it makes progress
+        [compiling],
+        [replace(compiling, loading=True, idle_s=1)],
+        [replace(compiling, phase=Phase.DECLARED, gpu_stalled_s=1)],
+        [replace(first, works=True)],  # with a prefetch pending
+    ):
+        job.is_left_alone([odd, *peer, *rest])
+    assert job.restarts_between(2, 3, [odd, first, *rest]).ranks == (job.odd,)
+
+
+def a_collective_gets_time_to_connect_only_at_its_first_use(seed):
+    name = ("gather", "all_to_all", "broadcast")[seed % 3]
+    for first_use, ahead, idle_s, timeout_s in (
+        (False, 0, 0, 2.25),
+        (True, 1, 0, 5),
+        (True, 0, 1, 5),
+        (True, 0, 0, 25),
+    ):
+        job = GpuJob(seed, user_stall_s=5)
+        states = job.all_entered(waits=name, group={"ahead": ahead}, idle_s=idle_s)
+        states = [replace(s, pending=(replace(s.pending[0], first_use=first_use),)) for s in states]
+        job.restarts_between(timeout_s - 0.5, timeout_s + 1, states)
+
+
 def one_wait_may_cover_a_completed_transfer(seed):
     job = GpuJob(seed)
     first, second, *rest = job.all_entered()
@@ -173,7 +210,21 @@ def a_host_that_waits_for_a_working_gpu_has_not_stalled(seed):
     assert watchdog_verdicts(lambda r, poll: host(r, poll, **{counter: 1 + poll // 20})) == []
 
 
+def the_watchdog_lets_sleeping_hosts_connect(seed):
+    def timeouts(first_use):
+        fields = {"where": Where.COLLECTIVE, "collectives": 9, "boundaries": ((5, 8),)}
+        verdicts = watchdog_verdicts(lambda r, poll: host(r, poll, first_use=first_use, **fields))
+        return {verdict.evidence.split()[-1] for verdict in verdicts}
+
+    assert timeouts(False) == {"(detection.hang_s)"}
+    assert timeouts(True) == {"(detection.user_stall_s)"}
+
+
 SCENARIOS = [
+    a_gpu_that_waits_unseen_for_a_stuck_one_is_not_named,
+    a_gpu_is_stuck_only_once_no_peer_can_release_it,
+    a_collective_gets_time_to_connect_only_at_its_first_use,
+    the_watchdog_lets_sleeping_hosts_connect,
     a_stuck_gpu_is_the_only_suspect,
     a_gpu_whose_host_has_not_enqueued_the_collective_gets_longer,
     a_gpu_that_is_stuck_again_in_its_first_step_is_not_given_ten_minutes,
@@ -226,6 +277,10 @@ BROKEN = {
     "every absent rank is stuck": (HangRules, "_is_stuck", lambda *_: True),
     "an evaluation's backlog is a hang": (HangRules, "_has_enqueued", lambda *_: True),
     "declared phases are judged": (hangs, "_LOOP_PHASES", tuple(Phase)),
+    "no kernel waits for a peer": (HangRules, "_may_proceed", lambda *_: False),
+    "nothing connects": (PendingCollective, "may_connect", False),
+    "everything connects": (PendingCollective, "may_connect", True),
+    "the watchdog knows no first use": ignoring(first_use=False),
     "every wait is seen": (WaitGraph, "may_wait_unseen", lambda *_: False),
     "every covered operation is open": (WaitGraph, "_gpu_waits_for_a_rank", lambda *_: False),
     "a fixed throughput": groups_without(bytes_per_s=0),

@@ -160,3 +160,24 @@ def test_only_hangs_at_the_same_step_add_up():
         hard = count_trouble(replace(hard, epoch=hard.epoch + 1), None, step, trouble)
         counts.append((hard.hangs.count, hard.hangs.step))
     assert counts == [(1, 10), (1, 10), (2, 11), (3, 11), (1, 50)]
+
+
+@pytest.mark.parametrize(
+    ("fields", "hangs", "expected"),
+    [
+        ({}, 0, "at 600 s (detection.user_stall_s)"),
+        ({"loading": True}, 0, "at 30 s (detection.loader_stall_s) if its data loader is idle"),
+        ({"loading": True}, 1, "at 1200 s"),
+        ({"loading": True, "steps_done": 0}, 0, "at 600 s"),
+        ({"gpu_behind": True}, 0, "at 600 s (detection.user_stall_s), or sooner if its GPU"),
+    ],
+)
+def test_a_warning_announces_the_timeout_that_applies(fields, hangs, expected) -> None:
+    rules = Watchdog(DetectionConfig(), range(2), EarlierHangs(hangs, 5))
+    sample = watchdog.RankSample(rank=0, phase=Phase.BOUNDARY, step=5, steps_done=5)
+    [warning] = [
+        verdict
+        for second in range(1, 40)
+        for verdict in rules.observe(second * 10**9, [replace(sample, gil_beat=second, **fields)])
+    ]
+    assert f"a restart follows {expected}" in warning.evidence

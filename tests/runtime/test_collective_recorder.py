@@ -84,6 +84,26 @@ def test_a_prefetch_is_not_entered_before_an_earlier_operation_in_another_stream
     assert seen() == (2, 2, [])
 
 
+def test_the_first_use_of_each_operation_and_root_is_marked():
+    (tables, queue, seen), stream = gpu_queue(), Stream()
+
+    def first_use(*calls):
+        """While the GPU waits for these pairs of operation and root together."""
+        operations = [queue.add(kind, 64, stream.span(), root) for kind, root in calls]
+        wait = stream.span()
+        for operation in operations:
+            operation.wait = wait
+        stream.run_to(wait.begin)
+        seen()
+        [pending] = tables.pending()
+        assert pending.awaited
+        return pending.first_use
+
+    calls = (0, -1), (0, -1), (5, 0), (5, 0), (5, 1), (0, -1)
+    assert list(map(first_use, calls)) == [True, False, True, False, True, False]
+    assert first_use((7, -1), (0, -1))
+
+
 def test_the_tables_fit_the_page_and_wrap_around():
     tables = RankTables(TelemetryPage(-1))
     assert tables._digests.end <= PAGE_BYTES

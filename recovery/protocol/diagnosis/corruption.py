@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest
+from ftrain.recovery.protocol.diagnosis.collective_counts import deviating, unequal_counts
 from ftrain.recovery.protocol.diagnosis.findings import (
     Diagnosis,
     Location,
@@ -22,7 +23,7 @@ class CorruptionRules:
 
     def __init__(self, node_of: Mapping[int, int]) -> None:
         self._node_of = node_of
-        self._open: dict[int, dict[int, dict[int, int]]] = {}  # replicas -> step -> rank -> digest
+        self._open: dict[int, dict[int, dict[int, ReplicaDigest]]] = {}  # by replicas, step, rank
         self._agreed: dict[int, int] = {}  # replicas -> the newest step with equal digests
         self._reported: set[int] = set()
         self._comparisons: Counter[int] = Counter()  # replicas -> how many found them equal
@@ -33,13 +34,14 @@ class CorruptionRules:
     def digest(self, one: ReplicaDigest) -> Diagnosis | None:
         """Take one rank's digest; a set of replicas gets one verdict until it agrees again."""
         steps = self._open.setdefault(one.replicas, {})
-        digests = steps.setdefault(one.step, {})
-        digests[one.rank] = one.digest
-        if len(digests) < one.count:
+        rows = steps.setdefault(one.step, {})
+        rows[one.rank] = one
+        if len(rows) < one.count:
             if len(steps) > _OPEN_STEPS_MAX:
                 del steps[min(steps)]
             return None
         del steps[one.step]
+        digests = {rank: row.digest for rank, row in rows.items()}
         [(usual, votes)] = Counter(digests.values()).most_common(1)
         if votes == one.count:
             self._agreed[one.replicas] = one.step
@@ -52,6 +54,9 @@ class CorruptionRules:
         if one.replicas in self._reported:
             return None
         self._reported.add(one.replicas)
+        counts = {rank: row.collectives for rank, row in rows.items() if row.collectives >= 0}
+        if len(set(counts.values())) > 1:  # such a state is never committed, so nothing is corrupt
+            return unequal_counts(counts, None, one.step, self._node_of)
         majority = 2 * votes > one.count
         ranks = sorted(rank for rank, digest in digests.items() if digest != usual or not majority)
         agreed = self._agreed.get(one.replicas)
@@ -60,6 +65,14 @@ class CorruptionRules:
             f"the replicated parameters of {name_ranks(ranks, self._node_of)} differ from {others} "
             f"after {one.step} steps"
         )
+        evidence: dict[str, object] = {"replicas": one.count, "agreeing": votes}
+        uneven, updates = deviating({rank: row.updates for rank, row in rows.items()})
+        if uneven:
+            evidence["uneven_updates"] = list(uneven)
+            text += (
+                f", because {name_ranks(uneven, self._node_of)} called optimizer.step() in "
+                f"{'fewer' if rows[uneven[0]].updates < updates else 'more'} steps than the others"
+            )
         if agreed is not None:
             text += f"; they were equal after {agreed}, so later checkpoints may be corrupt"
         return Diagnosis(
@@ -69,5 +82,5 @@ class CorruptionRules:
             ranks=tuple(ranks),
             nodes=nodes_of(ranks, self._node_of),
             step=one.step,
-            evidence={"replicas": one.count, "agreeing": votes, "last_equal_step": agreed},
+            evidence=evidence | {"last_equal_step": agreed},
         )

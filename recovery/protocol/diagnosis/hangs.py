@@ -2,7 +2,8 @@
 
 The evidence is what the backends have completed, so it holds whether a waiting host sleeps or
 spins.  A rank that others wait for while it works, as in an evaluation or a save, is no hang.
-A GPU that has work and makes no progress, outside any collective, is stuck.
+A GPU that has work and makes no progress, outside any collective, is stuck once no other rank can
+release it: libraries such as DeepEP wait for their peers inside their own kernels.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ from ftrain.recovery.protocol.timeouts import HANG_SHARE as HANG_SHARE
 from ftrain.recovery.protocol.timeouts import Timeout
 
 _LOOP_PHASES = (Phase.STEP, Phase.OPTIMIZER, Phase.BOUNDARY)
+_LEFT_PHASES = (Phase.HOLDING, Phase.SAVING, Phase.STOPPED, Phase.FINISHED)  # launch no kernels
+_CONNECT_TIMEOUTS = 5  # times user_stall_s for a host that is busy connecting, as for a compile
+_WATCHDOG_LEAD_S = 1.0  # where a node's watchdog has the same timeout, it reports first
 _SLOWEST_BYTES_PER_S = 10e6  # assumed until a group has shown more
 _SLOW_LINK_MARGIN = 8.0  # an all-reduce sends its bytes twice, and snapshots share the link
 
@@ -45,6 +49,8 @@ class HangRules:
     probed: bool = True  # False: a probe's result is worth waiting for
     hangs: EarlierHangs = field(default_factory=EarlierHangs)
     earlier_step_s: float = 0.0  # the median step before the restart; 0: unknown
+    step: int = 0  # the job's, for suspects that have not stalled
+    world_size: int = 0  # `node_of` lacks the ranks of nodes that have never reported
 
     def judge(self) -> Diagnosis | None:
         """The hang that the evidence proves, if any."""
@@ -68,8 +74,8 @@ class HangRules:
         if first.kind == FailureKind.DESYNC:
             syndrome = Syndrome.MISMATCH
         if first.kind == FailureKind.STALL and all(map(self.graph.waits_of, ranks)):
-            if found := replace(self, timeout_s=0.0, probed=True).judge():
-                return replace(found, failures=found.failures or tuple(findings))
+            if (found := replace(self, timeout_s=0.0, probed=True).judge()) and found.failures:
+                return found
             syndrome, location = Syndrome.COMMUNICATION_HANG, Location.UNKNOWN
         verb = "is out of step" if syndrome is Syndrome.MISMATCH else "hangs"
         if len(ranks) > 1:
@@ -93,18 +99,23 @@ class HangRules:
 
     def _waited_s(self, wait: Wait) -> float:
         """How long all of the operation's ranks have waited for it inside their steps."""
-        states = [self.graph.stalled[rank] for rank in wait.pending]
-        if any(state.phase not in _LOOP_PHASES for state in states):
+        if any(self.graph.stalled[rank].phase not in _LOOP_PHASES for rank in wait.pending):
             return -1.0
-        return min(state.stalled_s for state in states)
+        return self._stalled_s(wait)
+
+    def _stalled_s(self, wait: Wait) -> float:
+        return min(self.graph.stalled[rank].stalled_s for rank in wait.pending)
 
     def _mismatch(self) -> Diagnosis | None:
+        """In any phase.  Outside the steps, a script may abandon asynchronous operations."""
         for wait in self.graph.waits:
-            odd = wait.odd_ranks()
-            if odd and self._waited_s(wait) > HANG_SHARE * self.timeout_s:
-                other = next(
-                    r for r in sorted(wait.pending) if _call(wait, r) != _call(wait, odd[0])
-                )
+            if not (odd := wait.odd_ranks()):
+                continue
+            awaited = any(one.awaited for one in wait.pending.values())
+            waited_s = self._stalled_s(wait) if awaited else self._waited_s(wait)
+            if waited_s > HANG_SHARE * self.timeout_s:
+                others = sorted(wait.pending.keys() - set(odd)) or odd
+                other = next(r for r in others if _call(wait, r) != _call(wait, odd[0]))
                 text = (
                     f"{self._name(odd[:1])} called {_call(wait, odd[0])} where rank {other} called "
                     f"{_call(wait, other)}, as collective {wait.sequence} of the group of "
@@ -116,7 +127,7 @@ class HangRules:
     def _stuck_gpu(self) -> Diagnosis | None:
         roots = self.graph.roots()
         stuck = [rank for rank, wait in sorted(roots.items()) if self._is_stuck(rank, wait)]
-        if not stuck:
+        if not stuck or self._another_may_proceed(stuck):
             return None
         wait, stalled_s = roots[stuck[0]], self.graph.stalled[stuck[0]].gpu_stalled_s
         gpus, verb = ("GPU", "is") if len(stuck) == 1 else ("GPUs", "are")
@@ -127,6 +138,22 @@ class HangRules:
         )
         found = self._restart(Syndrome.NONCOMMUNICATION_HANG, stuck, text, wait)
         return replace(found, evidence=found.evidence | {"section": "gpu"})
+
+    def _another_may_proceed(self, suspects: Collection[int]) -> bool:
+        """Whether the suspects may be waiting, in a way that is not recorded, for another rank."""
+        others = {*range(self.world_size), *self.node_of}.difference(suspects)
+        return any(map(self._may_proceed, others))
+
+    def _may_proceed(self, rank: int) -> bool:
+        """Whether it works, or is held up by neither a collective nor its GPU."""
+        state = self.graph.stalled.get(rank)
+        if state is None or state.works:
+            return True
+        if state.exited or state.phase in _LEFT_PHASES:
+            return False
+        if waits := [wait for wait in self.graph.waits_of(rank) if wait.pending[rank].awaited]:
+            return any(not wait.absent and wait.pending[rank].first_use for wait in waits)
+        return state.phase not in _LOOP_PHASES or state.gpu_stalled_s <= self._hang.seconds
 
     def _is_stuck(self, rank: int, wait: Wait) -> bool:
         state = self.graph.stalled[rank]
@@ -207,9 +234,17 @@ class HangRules:
             return self._extended(self._timeout("user_stall_s"), wait.members)
         if fault is not None and fault.cut:
             return self._hang
-        if wait.sequence == 1:  # the backend may be connecting
-            return self._extended(self._timeout("user_stall_s"), wait.members)
+        if any(one.may_connect for one in wait.pending.values()):
+            return self._extended(self._connect_timeout(wait, states), wait.members)
         return self._extended(replace(self._hang, seconds=self._transfer_s(wait)), wait.members)
+
+    def _connect_timeout(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
+        """Hosts connect inside the call, so one that sleeps or has gone on is not connecting."""
+        timeout = self._timeout("user_stall_s")
+        if any(s.idle_s < 1 and not self._has_enqueued(s.rank, wait) for s in states):
+            setting = f"{_CONNECT_TIMEOUTS} times {timeout.setting}"
+            return Timeout(_CONNECT_TIMEOUTS * timeout.seconds, setting)
+        return timeout
 
     def _transfer_s(self, wait: Wait) -> float:
         """The hang timeout, and more for a large collective."""
@@ -252,6 +287,7 @@ class HangRules:
         roots = self.graph.roots()
         waits = {id(wait): wait for wait in roots.values()}  # thousands of ranks may share one
         waited = {key: (self._waited_s(w), self._name(w.pending)) for key, w in waits.items()}
+        idle = [rank for rank in roots if self.graph.stalled[rank].idle_s > timeout_s]
         for rank, wait in sorted(roots.items()):
             state, (waited_s, who) = self.graph.stalled[rank], waited[id(wait)]
             if waited_s <= timeout_s:
@@ -271,12 +307,17 @@ class HangRules:
             text = f"{name} has been idle {where} for {idle_s:.1f} s, which blocks {waiting}"
             # A loader that stalls again after a restart is slow at this step, and not hung.
             restartable = state.loading and not state.first_step and not self.hangs.at(state.step)
-            timeout = self._timeout("loader_stall_s" if restartable else "user_stall_s")
-            timeout = self._extended(timeout, [rank])
+            timeout = self._extended(self._timeout("user_stall_s"), [rank])
+            if restartable:
+                timeout = min(timeout, self._timeout("loader_stall_s"))
             if restartable and idle_s > timeout.seconds:
                 text += f" ({timeout.setting})"
                 found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
                 return replace(found, evidence=found.evidence | {"section": "data loading"})
+            # The watchdog takes a rank that is idle in a backward pass for one that waits.
+            if idle_s > timeout.seconds + _WATCHDOG_LEAD_S and not self._another_may_proceed(idle):
+                text += f" ({timeout.setting})"
+                return self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
             text += f"; it is restarted at {timeout.seconds:g} s ({timeout.setting})"
             found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
             return replace(found, failures=())
@@ -292,7 +333,7 @@ class HangRules:
             "members": sorted(wait.members),
             "waiting": sorted(wait.pending),
             "absent": sorted(wait.absent),
-            "waited_s": round(self._waited_s(wait), 3),
+            "waited_s": round(self._stalled_s(wait), 3),
         }
         found = self._diagnosis(syndrome, ranks, text, evidence)
         kind = FailureKind.DESYNC if syndrome is Syndrome.MISMATCH else FailureKind.STALL
@@ -310,7 +351,9 @@ class HangRules:
             text=text,
             ranks=suspects,
             nodes=nodes_of(suspects, self.node_of),
-            step=min((stalled[rank].step for rank in suspects if rank in stalled), default=0),
+            step=min(
+                (stalled[rank].step for rank in suspects if rank in stalled), default=self.step
+            ),
             evidence=evidence,
             stacks_of=(*healthy[:1], *suspects[:STACKS_MAX]),
         )
@@ -320,4 +363,5 @@ class HangRules:
 
 
 def _call(wait: Wait, rank: int) -> str:
-    return f"{wait.pending[rank].operation} of {wait.pending[rank].nbytes} bytes"
+    one = wait.pending[rank]
+    return "barrier" if one.operation == "barrier" else f"{one.operation} of {one.nbytes} bytes"

@@ -18,6 +18,7 @@ from ftrain.comms.protocol.error_classes import is_collective_timeout
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.backend_timeouts import BackendTimeoutRules
+from ftrain.recovery.protocol.diagnosis.collective_counts import CollectiveCounts
 from ftrain.recovery.protocol.diagnosis.corruption import CorruptionRules
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
@@ -124,6 +125,7 @@ class _Generation:
         self._stragglers = StragglerRules(config.slow_ratio, self.node_of)
         self._transfers = TransferRules(config.slow_ratio, self.node_of)
         self.corruption = CorruptionRules(self.node_of)
+        self._counts = CollectiveCounts(first.world_size, self.node_of)
         self._judged_s = -math.inf
         self._reported_hangs: set[tuple[tuple[int, ...], int]] = set()
         self._in_transit_s = 0.0  # how long the ranks have been stalled in a transfer
@@ -134,6 +136,8 @@ class _Generation:
             self._probes.add(now_s, message)
         else:
             yield from self._take(now_s, message)
+            if self.over:
+                return
         if (delays := self._probes.finish(now_s, len(self._reports))) is not None:
             yield Measured(delays)
             yield from self._transfers.probed(self._probes.fault, self._in_transit_s > 0)
@@ -168,8 +172,12 @@ class _Generation:
         self.step_s = report.step_s or self.step_s
         (self._stalled_nodes.add if report.stalled else self._stalled_nodes.discard)(report.node)
         (self._quiet_nodes.add if report.quiet else self._quiet_nodes.discard)(report.node)
+        self._counts.add(report)
         for digest in report.digests:
             if found := self.corruption.digest(digest):
+                if found.failures:
+                    yield from self._hang(found)
+                    return
                 yield found
         for row in sorted(report.steps, key=lambda row: row.step):
             if row.step > self._last_step:
@@ -212,6 +220,8 @@ class _Generation:
             fresh or len(self._reports) < 2,
             self._hangs,
             self._earlier_step_s,
+            max(self._counts.newest, self._last_step + 1),
+            self._world_size,
         )
 
     def _quiet_ranks(self, now_s: float) -> list[QuietRank]:
@@ -224,7 +234,7 @@ class _Generation:
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:
         if found.failures:
-            yield found
+            yield self._counts.traced(found)
             yield from self.close()
         elif (found.ranks, found.step) not in self._reported_hangs:
             self._reported_hangs.add((found.ranks, found.step))

@@ -16,6 +16,7 @@ from ftrain.comms.protocol.diagnosis_messages import GroupProgress, PendingColle
 
 _TRANSFERS = ("send", "recv")
 _EQUAL_SIZES = ("all_reduce", "broadcast", "reduce")
+_NCCL_BARRIER = ("all_reduce", 4)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,9 @@ class Wait:
             for rank, one in self.pending.items()
             if one.operation not in _TRANSFERS
         }
+        if self.absent or not self.known:
+            # NCCL's barrier is an all-reduce of one number, so the two may complete together.
+            calls = {r: ("barrier", 0) if c == _NCCL_BARRIER else c for r, c in calls.items()}
         counts = Counter(calls.values()).most_common(2)
         if len(counts) < 2:
             return ()

@@ -44,7 +44,7 @@ _REASONS = (
     (r"can't be restored", ("restore_failure",)),
     (r"died:|raised |can't continue:", ("rank_crash",)),
     (r"failed: .*fork", ("slow_fork_server",)),
-    (r"failed:|\bhang|\bhung|\bwait", ("rank_hang",)),
+    (r"failed:|\bhang|\bhung|\bwait|\bcollective", ("rank_hang",)),
 )
 
 
