@@ -370,6 +370,7 @@ class Coordinator:
         if self._term is not None:
             self._notifier.announce(self._term.notice)
             self._spawn(self._term.watch_reach(self._machine, self._agents))
+            self._spawn(self._term.announce(self._agents))
             hear = partial(self._input, self._machine.receive)
             self._spawn(self._term.contact_predecessor(TICK_S, hear))
         self._spawn(self._discover_checkpoints())
@@ -810,6 +811,8 @@ class Coordinator:
 
     async def _admit(self, request: JoinRequest, channel: Channel) -> JoinAnswer:
         refused = await self._hosts.admit(request, channel)
+        if not refused and self._term is not None:
+            self._term.joined(request.node, request.supervisor)
         member = request.node in self._machine.members
         if not refused and (text := self._names.joined(request, member=member)):
             self._notifier.announce(Notice("info", text, {}), request.node)

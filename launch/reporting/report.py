@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from ftrain.comms.membership.protocol.records import EXIT_SAVED
+from ftrain.comms.membership.protocol.roster import name_nodes
 from ftrain.launch.common.console import summary_text
 from ftrain.launch.common.events import (
     EVENTS_FILE,
@@ -25,6 +26,7 @@ from ftrain.launch.common.events import (
     read_log,
 )
 from ftrain.launch.common.formatting import count_text, end_text, table_text
+from ftrain.launch.common.host_names import with_hosts
 from ftrain.launch.common.run_directory import group_directories, read_run_record
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
 from ftrain.launch.reporting.hosts import JobHosts
@@ -161,6 +163,9 @@ def _show_launch(number: int, launch: LaunchSummary, details: _Details, *, runni
         print(f"  {_hosts_text(launch.hosts)}")
     if (reason := launch.end_reason) and not any(reason in one.text for one in launch.problems):
         print(f"  end: {one_line(reason)}")
+    if launch.exit_code is None and launch.lost_nodes:  # an open incident is not logged yet
+        lost = with_hosts(name_nodes(launch.lost_nodes), launch.hosts)
+        print(f"  lost and not back: {one_line(lost)}")
     for problem in launch.problems:
         print(f"  {problem.text}")
     for resume in launch.resumes:

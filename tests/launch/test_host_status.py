@@ -71,11 +71,13 @@ def test_recent_reports_show_a_running_job(run):
         assert not view.over
 
 
-def test_a_node_that_the_job_has_lost_is_not_shown_training(run):
+def test_a_node_that_the_job_has_lost_is_not_shown_training(run, capsys):
     run.host(0), run.host(1)
     run.log("nodes", 1, data={"lost": [1]})
     assert "1 (gpu1) lost" in run.text
     assert read_status(run.path).protection.node_loss is None
+    show_report(run.path)
+    assert "lost and not back: node 1 (gpu1)" in capsys.readouterr().out
 
 
 def test_silence_is_not_called_a_kill_and_no_local_process_is_taken_for_a_node(run):
