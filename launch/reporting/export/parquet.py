@@ -75,7 +75,7 @@ SCHEMAS = {
         injected=pa.list_(_TEXT),
     ),
     "links": _schema(wall_s=_FLOAT, sender=_INT, receiver=_INT, nbytes=_INT, delay_s=_FLOAT),
-    "quarantines": _schema(node=_INT, cause=_TEXT, began_s=_FLOAT, released_s=_FLOAT),
+    "quarantines": _schema(node=_INT, cause=_TEXT, began_s=_FLOAT, released_s=_FLOAT, host=_TEXT),
     "launches": _schema(
         began_s=_FLOAT,
         running_s=_FLOAT,
@@ -84,6 +84,7 @@ SCHEMAS = {
         coordinator_restarts=_INT,
         time_s=_SECONDS_BY_NAME,
         command=_TEXT,
+        end_reason=_TEXT,
     ),
     "protection": _schema(level=_TEXT, wall_s=_FLOAT, lag_steps=_INT),
     "events": _schema(wall_s=_FLOAT, kind=_TEXT, text=_TEXT, json=_TEXT),
