@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from copy import copy as shallow_copy
+from typing import Any
 
 import torch
 
@@ -26,6 +28,8 @@ class LateTree:
         self._structure: object = None
         self._tree: object = None  # until its size is checked
         self._nbytes = 0
+        self._unread: list[Callable[[], object]] = []
+        self._values: dict[int, object] = {}  # the structures of those that are read, by id
         self._arrived = StreamEvents(())
 
     @classmethod
@@ -53,7 +57,7 @@ class LateTree:
         """Plain bytes, or itself if it has tensors of a GPU.  StateError if it is too large."""
         if self._nbytes and self._copies:
             return self
-        encoded = codec.pack(self._structure, lambda tensor: _LONGEST_NUMBER)
+        encoded = self._pack(lambda tensor: _LONGEST_NUMBER)
         codec.check_size(self._tree, "state", len(encoded))
         self._tree, self._nbytes = None, len(encoded)
         return self if self._copies else encoded
@@ -70,12 +74,33 @@ class LateTree:
         self._gpus.add(tensor.device)
         return copy
 
+    def defer(self, value: codec.Deferred) -> object:
+        """Read it when the tree is first packed; returns what stands for it in the structure."""
+        self._unread.append(value.read)
+        return value.read
+
+    def without_unread(self) -> LateTree:
+        """A tree with None for each deferred value that is not read yet."""
+        other = shallow_copy(self)
+        other._unread = []
+        return other
+
     def __len__(self) -> int:
         return self._nbytes or len(self.packed())
 
     def __bytes__(self) -> bytes:
         self._arrived.synchronize()
-        return codec.pack(self._structure, torch.Tensor.item)
+        return self._pack(torch.Tensor.item)
+
+    def _pack(self, number: Callable[[torch.Tensor], object]) -> bytes:
+        if self._unread:
+            read = {id(one): codec.structure_of(one(), "state") for one in self._unread}
+            self._values, self._unread = read, []
+
+        def value_of(one: Any) -> object:
+            return number(one) if isinstance(one, torch.Tensor) else self._values.get(id(one))
+
+        return codec.pack(self._structure, value_of)
 
 
 def _without_gpus(tree: object) -> object:

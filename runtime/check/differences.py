@@ -20,6 +20,7 @@ import torch
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.fingerprints import StateSample
 from ftrain.runtime.check.digests import SnapshotSampler
+from ftrain.runtime.state.fp8 import is_pickle
 
 _ONE_TENSOR_FACTOR = 30.0  # a gradient that is all rounding noise differs by about its own size
 _ONE_TENSOR_ELEMENTS_MIN = 4
@@ -189,6 +190,8 @@ def small_differences(
         for path, value in old.items():
             if path not in start or not _is_number(value) or _equal(start[path], value):
                 continue  # only what the step changes: set-up code may note a pid or count starts
+            if is_pickle(value):  # it shows only through its effect on training
+                continue
             certain = "groups" in keys or _is_counter_or_tensor(value)
             if (certain and not _MEASUREMENT.search(path)) and _is_far(
                 start[path], value, new.get(path), tolerance

@@ -23,6 +23,7 @@ import xxhash
 
 from ftrain.runtime.check.generators import find_generators, state_holder
 from ftrain.runtime.check.positions import position_of
+from ftrain.runtime.state.fp8 import is_fp8_layer
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.unsaved.library_objects import LibraryObjects
@@ -374,6 +375,8 @@ def _settings(look: Look) -> Iterator[Entry]:
     for layer in look.layers:
         if id(layer) not in look.owners:  # Module.__init__ has set torch's attributes first
             for name, value in islice(vars(layer).items(), len(MODULE_ATTRIBUTES), None):
+                if name.startswith("fp8") and is_fp8_layer(layer):  # each forward pass sets it
+                    continue
                 if is_atom(value) and (id(layer), name) not in KEPT.names:
                     found[type(layer), name].append(value)
     for (kind, name), values in found.items():

@@ -14,7 +14,7 @@ from functools import cache, partial
 import numpy as np
 import torch
 
-from ftrain.checkpoint.capture.late_tree import SmallState, packed
+from ftrain.checkpoint.capture.late_tree import LateTree, SmallState
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import StateTensor
@@ -56,7 +56,8 @@ class LiveSampler:
 
     def start(self, step: int, small: SmallState) -> PendingSample:
         """Enqueue the copies in the current stream; ``small`` is that of the same boundary."""
-        small = packed(small)  # here: the result may be taken in another thread
+        if isinstance(small, LateTree):  # here: the result may be taken in another thread
+            small = small.without_unread().packed()
         parts = [torch.cat([read() for read in views]) for views in self._views.values()]
         copies = [copy_to_host(part) for part in parts]
         arrived = StreamEvents({*gpus_of(parts), *getattr(small, "gpus", ())})

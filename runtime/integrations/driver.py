@@ -116,6 +116,7 @@ class StepDriver:
         self.batches = 0  # that the current step has drawn
         self._earlier_batches: deque[tuple[int, int]] = deque(maxlen=_STEPS_KEPT)  # by step
         self.ends_in_steps = False  # a hook may end training between a batch and its update
+        self.completes_steps = False  # the adapter delays a stop between a step's batches
         self._skipped = False  # the current step is left out, and has had all its batches
         self._checked = 0  # optimizer steps at the last check of the state
         self._bad_state: NumericsError | None = None
@@ -498,6 +499,8 @@ class StepDriver:
             return True
         if self.attributes is not None and self.attributes.needs_every_step:
             return True
+        if self.completes_steps:
+            return False
         return position.multiple > 1 or max(dict(self._earlier_batches).values(), default=0) > 1
 
     @property

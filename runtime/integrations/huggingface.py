@@ -31,6 +31,7 @@ from ftrain.runtime.integrations.huggingface_state import (
 )
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.trl import subclass_of
+from ftrain.runtime.state.modules import has_extra_state
 
 _Call = Callable[..., Any]
 _EPOCH_ARGUMENTS = (
@@ -55,6 +56,7 @@ class HuggingFaceAdapter:
         self._epoch_offset = 0  # Trainer's loop counts from 0 in a resumed run too
         self._steps_in_epoch = 0
         self._told_to_stop = False  # and not out of epochs
+        self._delayed_stops: list[str] = []  # flags of TrainerControl, until the step's update
         self._patches = Patches()
         self._no_update = Patches()  # at the end of a skipped step
         self._grad_norm: Any = None  # of the newest trained step, with diloco.own_pace
@@ -146,6 +148,9 @@ class HuggingFaceAdapter:
             scheduler=trainer.lr_scheduler,
             total_steps=state.max_steps,
         )
+        if driver.group is None and _completes_steps(trainer):
+            driver.completes_steps = True
+            self._patches.wrap(trainer.callback_handler, "on_substep_end", self._on_substep_end)
         if (driver.saved is not None or driver.discarding) and args.eval_on_start:
             args.eval_on_start = False
             self._patches.callback(setattr, args, "eval_on_start", True)
@@ -339,7 +344,21 @@ class HuggingFaceAdapter:
         for name in ("on_pre_optimizer_step", "on_optimizer_step"):
             wrap(trainer.callback_handler, name, lambda *_, **__: trainer.control)
 
+    def _on_substep_end(self, hook: _Call, *arguments: Any, **named: Any) -> Any:
+        """A stop from a signal handler or a thread takes effect as if it had come later."""
+        control = hook(*arguments, **named)
+        for flag in ("should_training_stop", "should_epoch_stop"):
+            if getattr(control, flag):
+                setattr(control, flag, False)
+                self._delayed_stops.append(flag)
+        return control
+
+    def _apply_delayed_stops(self) -> None:
+        while self._delayed_stops:
+            setattr(self._trainer.control, self._delayed_stops.pop(), True)
+
     def _on_step_end(self, hook: _Call, *arguments: Any, **named: Any) -> Any:
+        self._apply_delayed_stops()
         if self._driver.skipping:
             self._no_update.close()
             self._progress.leave_out_step()
@@ -349,6 +368,7 @@ class HuggingFaceAdapter:
         return hook(*arguments, **named)
 
     def _on_epoch_end(self, hook: _Call, args: Any, state: Any, control: Any, **more: Any) -> Any:
+        self._apply_delayed_stops()  # a stream has ended within the step
         stops = control.should_training_stop and state.global_step < state.max_steps
         if stops and not self._epoch_done():
             self._driver.interrupt_epoch()
@@ -395,6 +415,23 @@ class _Draws:
 
     def __next__(self) -> Any:
         return self._driver.next_batch()
+
+
+def _completes_steps(trainer: Any) -> bool:
+    """Whether to delay stops between batches, so that extra state need not be read in advance.
+
+    A subclass or a callback that runs there may stop in order to prevent the update.
+    """
+    hooks = (
+        getattr(getattr(callback, name, None), "__qualname__", "")
+        for callback in trainer.callback_handler.callbacks
+        for name in ("on_step_begin", "on_substep_end")
+    )
+    return (
+        type(trainer).__module__.startswith(("transformers.", "trl."))
+        and all(hook.startswith("TrainerCallback.") for hook in hooks)
+        and any(map(has_extra_state, trainer.model.modules()))
+    )
 
 
 def _create_collator_generator(trainer: Any) -> None:

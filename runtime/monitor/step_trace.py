@@ -10,11 +10,14 @@ from typing import Any
 
 import msgspec
 
+from ftrain.checkpoint.formats.codec import Deferred
 from ftrain.comms.environment import VerifyPlan, verify_plan
 from ftrain.recovery.protocol.divergence import Component, TraceRecord
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepControl
+from ftrain.runtime.state.fp8 import is_fp8_layer, is_pickle, scales_of
 from ftrain.runtime.state.hyperparameters import groups_of
+from ftrain.runtime.state.modules import plain_path
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.values.digests import full_digest as digest
@@ -110,6 +113,12 @@ def _state(run: RunState, *, passive: bool = False) -> Iterator[tuple[Component,
     for name, model in training.models.items():
         for key, buffer in model.named_buffers():
             yield Component.BUFFER, f"{name}/{key}", buffer
+        extra = small["extra"].get(name, {})
+        for path, layer in (one for one in model.named_modules() if is_fp8_layer(one[1])):
+            for key, scale in scales_of(layer).items():  # in place of their pickle
+                yield Component.BUFFER, f"{name}/{path}.{key}", scale
+            if type(saved := extra.get(plain_path(path))) is Deferred or is_pickle(saved):
+                del extra[plain_path(path)]
     for name, value in (*small["objects"].items(), *small["extra"].items()):
         yield Component.OBJECT, name, value
     for key, value in run.user.items():

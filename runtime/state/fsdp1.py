@@ -14,6 +14,8 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Module
 
+from ftrain.runtime.state.fp8 import without_fp8_state
+
 _WRAPPED = "_fsdp_wrapped_module."
 _STATE_DICT_HOOKS = (
     "_state_dict_pre_hooks",
@@ -69,8 +71,9 @@ def without_gathering(model: Module) -> Iterator[None]:
 
 
 def local_state_dict(model: Module) -> dict[str, Any]:
-    """``model.state_dict()``, with this rank's slices in place of what FSDP would gather."""
-    with without_gathering(model):
+    """``model.state_dict()``, with this rank's slices in place of what FSDP would gather, and
+    without FP8 state."""
+    with without_gathering(model), without_fp8_state(model):
         state = model.state_dict()
     for key in [key for key in state if _WRAPPED in key]:
         state[key.replace(_WRAPPED, "")] = state.pop(key)

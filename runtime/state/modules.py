@@ -12,6 +12,12 @@ import torch
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.restore.readback import check_equal
+from ftrain.runtime.state.fp8 import (
+    deferred_extra_state,
+    load_extra_state,
+    read_extra_state,
+    without_fp8_state,
+)
 from ftrain.runtime.state.fsdp1 import fsdp1_units, without_gathering
 from ftrain.runtime.state.overrides import load_module, module_entries, module_overrides
 from ftrain.runtime.state.sharding import is_dtensor, local_part
@@ -66,7 +72,7 @@ class Modules:
         self._holders: list[tuple[str, torch.nn.Module]] = []  # modules with buffers, their paths
         self._special: list[tuple[str, torch.nn.Module]] = []  # with a state of their own
         self._overriding: list[tuple[str, torch.nn.Module]] = []  # with a state_dict of their own
-        self._extra: list[tuple[torch.nn.Module, Any]] = []  # loaded, and not set yet
+        self._extra: list[tuple[str, torch.nn.Module, Any]] = []  # loaded, and not set yet
         self.initial_shapes = {
             name: tuple(buffer.shape) for name, buffer in buffers_of(model.named_modules())
         }
@@ -87,7 +93,7 @@ class Modules:
         self._parameters = [] if self.sharded else [module._parameters for _, module in named]
         self._known = self._tree()
         self._holders = [(path, module) for path, module in named if module._buffers]
-        self._special = [(path, module) for path, module in named if _has_extra_state(module)]
+        self._special = [(path, module) for path, module in named if has_extra_state(module)]
         self._overriding = [(path, module) for path, module in named if module_overrides(module)]
         names = Counter(name for name, _ in buffers_of(self._holders))
         if twins := [name for name, count in names.items() if count > 1]:
@@ -101,20 +107,26 @@ class Modules:
         """The persistent buffers as they are, under plain names."""
         return dict(buffers_of(self._holders))
 
-    def extra_state(self) -> dict[str, Any]:
-        """What modules keep besides (``get_extra_state``), by their plain paths."""
-        return {plain_path(path): module.get_extra_state() for path, module in self._special}
+    def extra_state(self, name: str = "model", deferred_bytes_max: int = 0) -> dict[str, Any]:
+        """What the modules of the model ``name`` keep besides (``get_extra_state``), by their plain
+        paths.  FP8 state is ``Deferred`` if it takes no more than ``deferred_bytes_max``."""
+        special = {plain_path(path): module for path, module in self._special}
+        deferred = deferred_extra_state(special, deferred_bytes_max)
+        return {
+            path: deferred.get(path) or read_extra_state(f"{name}/{path}", module)
+            for path, module in special.items()
+        }
 
     def entries(self) -> dict[str, Any]:
         """What overridden ``state_dict`` methods add, by the modules' plain paths."""
         if not self._overriding:
             return {}
-        with without_gathering(self._model):
+        with without_gathering(self._model), without_fp8_state(self._model):
             return {path: module_entries(module) for path, module in _by_path(self._overriding)}
 
     def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Load what :meth:`entries` gave; the parameters have to be restored already."""
-        with without_gathering(self._model):
+        with without_gathering(self._model), without_fp8_state(self._model):
             for path, module in _by_path(self._overriding):
                 if path in entries:
                     load_module(module, entries[path])
@@ -159,22 +171,22 @@ class Modules:
         for path, live, saved in copied:
             if live.layout is torch.strided and live.dtype is saved.dtype and not live.is_meta:
                 check_equal(path, live, saved)
-        special = {plain_path(path): module for path, module in named if _has_extra_state(module)}
+        special = {plain_path(path): module for path, module in named if has_extra_state(module)}
         if set(special) != set(extra):
             odd = sorted(set(special) ^ set(extra))[0]
             raise StateError(
                 f"the extra state of {name}'s module {odd!r} is only on one side of this script "
                 "and the run"
             )
-        self._extra = [(module, extra[path]) for path, module in special.items()]
+        self._extra = [(f"{name}/{path}", module, extra[path]) for path, module in special.items()]
         if not unfilled:
             self.finish_load()
 
     def finish_load(self) -> None:
         """Set the extra state that :meth:`load` has not."""
         extra, self._extra = self._extra, []
-        for module, state in extra:
-            module.set_extra_state(state)
+        for path, module, state in extra:
+            load_extra_state(path, module, state)
 
     def _tree(self) -> list[object]:
         names = chain.from_iterable(filter(None, self._kept))
@@ -222,6 +234,6 @@ def plain_path(path: str) -> str:
     return plain_name(f"{path}.").removesuffix(".")
 
 
-def _has_extra_state(module: torch.nn.Module) -> bool:
+def has_extra_state(module: torch.nn.Module) -> bool:
     """Whether its class says what it keeps besides parameters and buffers."""
     return type(module).get_extra_state is not torch.nn.Module.get_extra_state

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.formats.codec import DEPTH_MAX, Named, is_plain
+from ftrain.checkpoint.formats.codec import DEPTH_MAX, Deferred, Named, is_plain
 from ftrain.checkpoint.formats.value_types import attributes_of, defined_class, set_attributes
 from ftrain.checkpoint.tensors import Changes, StateTensor, weakened
 from ftrain.comms.errors import StateError
@@ -143,7 +143,7 @@ class Extraction:
         self._known, self._by_id, self._objects = {}, {}, {}
 
     def _walk(self, value: Any, name: str, root: Root, depth: int) -> Any:
-        if type(value) in _ATOMS or type(value) is Named:
+        if type(value) in _ATOMS or type(value) in (Named, Deferred):
             return value
         if type(value) is Captured:
             return self._tensor(value.tensor, name, root, value)

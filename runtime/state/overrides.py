@@ -21,9 +21,10 @@ from torch.optim import Optimizer
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.state.fused_adam import is_fused_adam, load_scales, saved_scales
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
-from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.state.tensor_parts import is_wrapper
+from ftrain.runtime.state.sharding import is_dtensor, local_part
+from ftrain.runtime.state.tensor_parts import is_wrapper, shard_of
 
 _SHARED = ("state", "param_groups")
 _REFERENCE = "ftrain.tensor"  # with a name, it stands for a tensor that is captured anyway
@@ -133,8 +134,20 @@ def optimizer_overrides(optimizer: Optimizer) -> bool:
 
 def optimizer_entries(optimizer: Optimizer, captured: Mapping[str, torch.Tensor]) -> Any:
     """Its ``state_dict``, with references in place of the ``captured`` tensors."""
-    references = {id(tensor): (_REFERENCE, name) for name, tensor in captured.items()}
-    return _replaced(optimizer.state_dict(), lambda value: references.get(id(value), value))
+    if is_fused_adam(optimizer):
+        return saved_scales(optimizer)
+    references = {_identity(tensor): (_REFERENCE, name) for name, tensor in captured.items()}
+    return _replaced(optimizer.state_dict(), lambda value: references.get(_identity(value), value))
+
+
+def _identity(value: Any) -> object:
+    """A ``state_dict`` may wrap the shard of a moment in a new DTensor."""
+    is_state = isinstance(value, torch.Tensor) and not isinstance(value, torch.nn.Parameter)
+    if not (is_state and is_dtensor(value)) or is_wrapper(value):
+        return id(value)
+    local = shard_of(value)
+    memory = local.untyped_storage()._cdata, local.storage_offset(), local.shape, local.stride()
+    return memory, value.dtype, value.shape, value.placements
 
 
 def load_optimizer(
@@ -146,6 +159,9 @@ def load_optimizer(
         marked = type(value) is tuple and len(value) == 2 and type(value[0]) is str
         return captured[value[1]] if marked and value[0] == _REFERENCE else value
 
+    if is_fused_adam(optimizer) and "state" not in entries:  # releases have saved its state_dict
+        load_scales(optimizer, entries)
+        return
     with ExitStack() as stack:
         for one in (optimizer, *inner_optimizers("", optimizer).values()):
             stack.enter_context(_state_preserved(one))

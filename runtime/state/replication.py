@@ -33,6 +33,8 @@ _RANK_INDEPENDENT = (  # modules whose optimizers never ask for the rank
     "deepspeed.ops.lamb.",
     "deepspeed.ops.lion.",
     "apex.optimizers.",
+    "transformer_engine.pytorch.optimizers.fused_adam.",
+    "transformer_engine.pytorch.optimizers.fused_sgd.",
     "bitsandbytes.optim.",
     "lion_pytorch.",
 )

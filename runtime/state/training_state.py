@@ -17,15 +17,16 @@ from typing import Any
 
 import torch
 
-from ftrain.checkpoint.formats.codec import Item, decode_tree, encode_tree
+from ftrain.checkpoint.formats.codec import Deferred, Item, decode_tree, encode_tree
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakened
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.data.position import Stateful
 from ftrain.runtime.interop.description import describe
 from ftrain.runtime.state.fsdp1 import is_flattened
+from ftrain.runtime.state.fused_adam import is_fused_adam, scaled_sharding
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
-from ftrain.runtime.state.modules import Modules, current_name, plain_name, same
+from ftrain.runtime.state.modules import Modules, current_name, plain_name, same, values_in
 from ftrain.runtime.state.nested import (
     INLINE_BYTES_MAX,
     Extraction,
@@ -117,6 +118,7 @@ class TrainingState:
         self.rank = rank
         self.world_size = world_size
         self.adopted_topology = ""  # set if a restore has switched to the layout of an older run
+        self.defers_reading = False  # the newest small tree has values that packing it would read
         self.comparisons = 0  # of DDP's replicas, in this run
         self.unequal = Unequal.NOTHING  # what they found
         self._layout: StateLayout | None = None
@@ -296,7 +298,11 @@ class TrainingState:
 
         numbers = self._nested_numbers(layout) if layout.numbers else {}
         with steps_prevented(self._optimizers.values()):
-            extra = {name: modules.extra_state() for name, modules in self._modules.items()}
+            extra = {
+                name: modules.extra_state(name, SMALL_BYTES_MAX // 2 // len(self._modules))
+                for name, modules in self._modules.items()
+            }
+            self.defers_reading = Deferred in map(type, values_in(extra.values()))
             overridden = self._overridden(layout)
             objects = {name: _state_of(value) for name, value in self.objects.items()}
         return {
@@ -362,6 +368,8 @@ class TrainingState:
         for name, optimizer in self._optimizers.items():
             if is_zero(optimizer):
                 return f"{name} is a {type(optimizer).__name__}"
+            if is_fused_adam(optimizer) and scaled_sharding(optimizer):
+                return f"{name} has fp16 state with a scale for each shard"
         return ""
 
     def import_obstacle(self, model: str) -> str:
@@ -649,7 +657,7 @@ class TrainingState:
         shapes = decode_tree(small["initial_shapes"]) if "initial_shapes" in small else {}
         for name, modules in self._modules.items():
             saved = small.get("extra", {}).get(name, {})
-            extra = nested.insert(saved) if complete(saved) else modules.extra_state()
+            extra = nested.insert(saved) if complete(saved) else modules.extra_state(name)
             unfilled = any(references_in(saved))
             modules.load(name, small["buffers"][name], extra, shapes.get(name), unfilled=unfilled)
 
@@ -745,6 +753,8 @@ class TrainingState:
                 "this rank's was another one in the saved run: launch with as many ranks as then"
             )
         for group, values in zip(optimizer.param_groups, groups, strict=True):
+            if "step" not in values:  # fused optimizers add that count in their first step
+                group.pop("step", None)
             group.update(values)
         kept = kept_by(optimizer)
         kept.clear()

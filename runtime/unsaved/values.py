@@ -36,7 +36,7 @@ from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, is_atom
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}
 _FRAMEWORKS |= {"transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning"}
-_FRAMEWORKS |= {"lightning_fabric", *PACKAGES, *sys.stdlib_module_names}
+_FRAMEWORKS |= {"lightning_fabric", "transformer_engine", *PACKAGES, *sys.stdlib_module_names}
 _TORCHS = {*MODULE_ATTRIBUTES, "state", "param_groups", "defaults"}  # of modules and optimizers
 INSTANCES_MAX = 256  # of one class, in an inventory
 _ITEMS_MAX = 256  # of one container of registered objects
