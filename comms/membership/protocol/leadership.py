@@ -1,13 +1,22 @@
-"""What an elected job coordinator may do while it can't be sure that it still leads."""
+"""An elected job coordinator: news of its predecessor, and its limits without a valid lease."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from ftrain.comms.protocol.messages import Directive
 from ftrain.comms.protocol.ready import Address
+
+
+@dataclass(frozen=True, slots=True)
+class HostProbe:
+    """The result of a new leader's attempt to connect to its predecessor's host."""
+
+    node: int
+    answered: bool
+    election_ticks: int  # the leader's lease, which passes before a silent leader is replaced
 
 
 class LeaderGuard:
