@@ -22,6 +22,7 @@ from megatron.core.optimizer import OptimizerConfig, get_megatron_optimizer
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
+from megatron_stand_ins import te
 
 import ftrain
 from ftrain.runtime.diagnosis.replicas import replica_digest
@@ -33,22 +34,13 @@ FP16 = {"fp16": True, "params_dtype": torch.float16}
 OVERLAP = {"overlap_grad_reduce": True, "overlap_param_gather": True, "bucket_size": 1000}
 
 
-class Scaled(torch.nn.Module):
-    """Keeps its state as Transformer Engine's FP8 layers do: serialized, in a tensor of bytes."""
-
+class Scaled(te.Layer):
     def __init__(self, inner):
         super().__init__()
-        self.inner, self.history = inner, [1.0] * 1024
+        self.inner = inner
 
     def forward(self, hidden):
-        self.history = [0.9 * one for one in self.history]
-        return self.inner(hidden) * self.history[0]
-
-    def get_extra_state(self):
-        return torch.frombuffer(bytearray(json.dumps(self.history).encode()), dtype=torch.uint8)
-
-    def set_extra_state(self, state):
-        self.history = json.loads(state.numpy().tobytes())
+        return self.quantize(self.inner(hidden))
 
 
 def gpt(precision, *, seed=0, graphs=False):
@@ -166,6 +158,8 @@ def tracker_left_out():
         optimizer.step()
 
 
+os.environ[te.CONSENT] = "1"
+sys.modules[te.GUARD] = te
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 torch.distributed.init_process_group("nccl")
 parallel_state.initialize_model_parallel()

@@ -188,6 +188,8 @@ class WrappedOptimizer:
         # Fused optimizers count their steps in the groups that have parameters on the rank.
         counts = [values["step"] for values, members in saved if members and "step" in values]
         for group, (values, members) in zip(self.optimizer.param_groups, saved, strict=True):
+            if "step" not in values:  # a rollback to before the first update
+                group.pop("step", None)
             group.update(values)
             if counts and group["params"] and not members:
                 group["step"] = _copied(counts[0])
