@@ -633,16 +633,16 @@ class NodeGone:
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """The first message of another host's front: what has to be the same on every host."""
+    """The first message of another host's front: what has to be the same on every host.
+
+    Its fields and those of its answer never change: a host of another release must be told so.
+    """
 
     node: int
     facts: tuple[tuple[str, str], ...]  # name, value: versions, the script's digest, settings
     host: str = ""  # its address, to tell apart two launches with the same node rank
     returning: bool = False  # an earlier coordinator has admitted it
     arguments: str = ""  # digest of the script's arguments, which may differ
-    # Node and host name: its own, and the previous coordinator's, whose host may be lost.
-    host_names: tuple[tuple[int, str], ...] = ()
-    supervisor: str = ""  # with etcd: where it listens for a new leader's announcement
 
 
 @dataclass(frozen=True, slots=True)
@@ -652,7 +652,6 @@ class JoinAnswer:
     refused: str = ""  # what differs, as a sentence; empty: welcome
     mark: str = ""  # name of a file that must be seen in the checkpoint directory; "": none
     incarnation: int = 0  # newest of the node's agents that the coordinator knows
-    host_names: tuple[tuple[int, str], ...] = ()  # the coordinator's node and host name
 
 
 @dataclass(frozen=True, slots=True)

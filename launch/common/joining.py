@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -45,7 +45,9 @@ _OWN_KEYS = frozenset(
         "snapshot.interfaces",
     )
 )
+COORDINATOR_HOST = "coordinator_host"  # kind of the notice that names it to an admitted host
 _OWN_GROUPS = ("events", "metrics", "faults")
+_DETAILS = "host details"
 _SEEN_S = 3.0  # a network file system may show a new file late
 _POLL_S = 0.1
 
@@ -99,12 +101,29 @@ def join_request(job: JobSpec) -> JoinRequest:
     launch = job.config.launch
     arguments = hashlib.sha256(ascii(job.argv[1:]).encode()).hexdigest()
     return JoinRequest(
-        launch.node_rank,
-        tuple(sorted(shared.items())),
-        launch.host,
-        arguments=arguments,
-        supervisor=job.election.supervisor if job.election else "",
+        launch.node_rank, tuple(sorted(shared.items())), launch.host, arguments=arguments
     )
+
+
+@dataclass(frozen=True, slots=True)
+class HostDetails:
+    """What a joining host says of itself, in one fact of its request that is not compared."""
+
+    names: dict[int, str]  # by node: its own, and the previous coordinator's, which may be lost
+    supervisor: str = ""  # with etcd: where it listens for a new leader's announcement
+
+    @classmethod
+    def of(cls, request: JoinRequest) -> HostDetails:
+        """Those that the request carries."""
+        try:
+            return msgspec.json.decode(dict(request.facts).get(_DETAILS, ""), type=cls)
+        except wire.BAD_INPUT:
+            return cls({})
+
+    def added_to(self, request: JoinRequest) -> JoinRequest:
+        """The request with them."""
+        fact = _DETAILS, msgspec.json.encode(self).decode()
+        return replace(request, facts=(*request.facts, fact))
 
 
 def difference(joining: JoinRequest, ours: JoinRequest) -> str:
@@ -119,7 +138,7 @@ def difference(joining: JoinRequest, ours: JoinRequest) -> str:
         f"{public_name(name)} is {theirs.get(name, 'not known')} here and "
         f"{wanted.get(name, 'not known')} there"
         for name in dict.fromkeys((*theirs, *wanted))
-        if theirs.get(name) != wanted.get(name)
+        if theirs.get(name) != wanted.get(name) and name != _DETAILS
     ]
     if not said:
         return ""

@@ -15,6 +15,7 @@ from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import JoinRequest
 from ftrain.launch.common.joining import (
+    HostDetails,
     NodeRankAnswer,
     NodeRankRequest,
     difference,
@@ -61,7 +62,7 @@ class HostRegistry:
         if not request.returning:
             await asyncio.sleep(self._began_s + self._newcomers_wait_s - time.monotonic())
         node, deadline_s = request.node, time.monotonic() + RELEASE_S
-        name = dict(request.host_names).get(node, request.host)
+        name = HostDetails.of(request).names.get(node, request.host)
         joining = _Holder(request.host, channel.peer.incarnation, channel, name)
         while (held := self._holder(node)) and held.process != joining.process:
             if time.monotonic() > deadline_s:

@@ -93,7 +93,13 @@ from ftrain.launch.common.events import (
 )
 from ftrain.launch.common.heartbeat import answer_heartbeats
 from ftrain.launch.common.host_names import own_name
-from ftrain.launch.common.joining import arguments_warning, join_request, leave_mark
+from ftrain.launch.common.joining import (
+    COORDINATOR_HOST,
+    HostDetails,
+    arguments_warning,
+    join_request,
+    leave_mark,
+)
 from ftrain.launch.common.notifications import EventNotifications, Run
 from ftrain.launch.common.remote_copies import RemoteCopies
 from ftrain.launch.common.upload_orders import UploadHeartbeat, UploadResult
@@ -810,17 +816,19 @@ class Coordinator:
             self._notifier.unwatch(channel)
 
     async def _admit(self, request: JoinRequest, channel: Channel) -> JoinAnswer:
-        refused = await self._hosts.admit(request, channel)
-        if not refused and self._term is not None:
-            self._term.joined(request.node, request.supervisor)
-        member = request.node in self._machine.members
-        if not refused and (text := self._names.joined(request, member=member)):
-            self._notifier.announce(Notice("info", text, {}), request.node)
-        if not refused and (text := arguments_warning(request, join_request(self._job))):
-            self._notifier.announce(Notice("warning", text, {}), request.node)
-        known = [r.incarnation for r in self._machine.reports if r.node == request.node]
-        names = tuple(own_name(self._job).items())
-        return JoinAnswer(refused, self._mark, max(known, default=0), names)
+        if refused := await self._hosts.admit(request, channel):
+            return JoinAnswer(refused)
+        node, details = request.node, HostDetails.of(request)
+        if self._term is not None:
+            self._term.joined(node, details.supervisor)
+        if text := self._names.joined(node, details.names, member=node in self._machine.members):
+            self._notifier.announce(Notice("info", text, {}), node)
+        if text := arguments_warning(request, join_request(self._job)):
+            self._notifier.announce(Notice("warning", text, {}), node)
+        for own, name in own_name(self._job).items():
+            channel.post(Notice(COORDINATOR_HOST, name, {"node": own}))
+        known = [r.incarnation for r in self._machine.reports if r.node == node]
+        return JoinAnswer("", self._mark, max(known, default=0))
 
     def _on_report(self, report: NodeReport) -> None:
         self._names.hear(report)

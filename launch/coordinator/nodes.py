@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import msgspec
@@ -14,7 +14,7 @@ from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.membership import Membership
 from ftrain.comms.membership.protocol.roster import RAISED_KINDS, name_nodes, name_some
 from ftrain.comms.membership.protocol.transitions import Phase
-from ftrain.comms.protocol.messages import JoinRequest, NodeReport, Notice
+from ftrain.comms.protocol.messages import NodeReport, Notice
 from ftrain.launch.common.events import NodesData, SparesData
 from ftrain.launch.common.formatting import count_text
 from ftrain.launch.common.host_names import host_name, spans_hosts, with_hosts
@@ -35,10 +35,10 @@ class HostNames:
         self._replaced: dict[int, str] = {}  # former hosts, until their incident is closed
         self._quoted: deque[str] = deque(maxlen=_QUOTED_MAX)
 
-    def joined(self, request: JoinRequest, *, member: bool) -> str:
+    def joined(self, node: int, names: Mapping[int, str], *, member: bool) -> str:
         """Take an admitted host's names; returns a message if it replaces another host."""
-        node, before = request.node, self.hosts.get(request.node)
-        for known, host in request.host_names:
+        before = self.hosts.get(node)
+        for known, host in names.items():
             if known == node or known not in self.hosts:
                 self.hosts[known] = host
         if before is None or before == self.hosts[node]:

@@ -33,14 +33,14 @@ from ftrain.comms.environment import (
 from ftrain.comms.errors import AuthenticationError, FtrainError
 from ftrain.comms.job import JobSpec, launch_id
 from ftrain.comms.membership.protocol.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
-from ftrain.comms.protocol.messages import JoinAnswer, NodeGone, Notice, StopRequest
+from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest, NodeGone, Notice, StopRequest
 from ftrain.comms.protocol.waits import Wait, stall_limit
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.fleet_job import END_SIGNAL
 from ftrain.launch.common.health_command import require_runnable
 from ftrain.launch.common.heartbeat import HeartbeatMonitor
 from ftrain.launch.common.host_names import host_name, own_name
-from ftrain.launch.common.joining import find_mark, join_request
+from ftrain.launch.common.joining import COORDINATOR_HOST, HostDetails, find_mark, join_request
 from ftrain.launch.common.leader_address import (
     coordinates_here,
     coordinator_address,
@@ -378,11 +378,7 @@ class JobSupervisor:
                     self._channel, self._served, pause_s = channel, True, 0.02
                     self._waits.own.update(())
                     if self._joins:
-                        names = tuple(
-                            (self._console.hosts | {launch.node_rank: host_name()}).items()
-                        )
-                        request = replace(join_request(self._job), host_names=names)
-                        channel.post(replace(request, returning=self._admitted))
+                        channel.post(self._join_request())
                     for message in self._pending.messages():
                         channel.post(message)
                     await self._listen(channel)
@@ -403,6 +399,12 @@ class JobSupervisor:
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, 0.5)
+
+    def _join_request(self) -> JoinRequest:
+        job = self._job
+        names = self._console.hosts | {job.config.launch.node_rank: host_name()}
+        details = HostDetails(names, job.election.supervisor if job.election else "")
+        return details.added_to(replace(join_request(job), returning=self._admitted))
 
     def _waited_enough(self, outage: _Outage, now_s: float) -> bool:
         """The coordinator is not there: say so, and give up after a while."""
@@ -467,7 +469,6 @@ class JobSupervisor:
             self._processes.fail(why, USAGE)
             return
         self._mark, self._admitted = answer.mark, True
-        self._console.hosts = dict(answer.host_names) | own_name(self._job)
         if not self._agents:
             self._incarnation = answer.incarnation  # also if this host's clock was set back
             self._start_nodes()
@@ -481,6 +482,9 @@ class JobSupervisor:
                 continue
             if message.kind == "wait":
                 self._waits.hear(message)
+            elif message.kind == COORDINATOR_HOST:
+                leader = {cast("int", message.data["node"]): message.text}
+                self._console.hosts = leader | own_name(self._job)
             elif message.kind == STOP_DEADLINE:
                 self._stop_deadline_s = time.monotonic() + cast("float", message.data["left_s"])
             elif message.kind == "end":

@@ -12,6 +12,7 @@ from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.common.console import Console
 from ftrain.launch.common.events import parse_event
 from ftrain.launch.common.host_names import with_hosts
+from ftrain.launch.common.joining import HostDetails
 from ftrain.launch.coordinator.nodes import HostNames, NodeChanges
 from ftrain.launch.exporter.collector import _launch_samples
 from ftrain.launch.reporting.diagnosis import report_lines
@@ -56,8 +57,8 @@ class Coordinator:
             assert not self.join(node, f"gpu{node}")
 
     def join(self, node, host, *others):
-        request = JoinRequest(node, (), host_names=((node, host), *others))
-        return self.names.joined(request, member=node < 2)
+        request = HostDetails(dict([(node, host), *others])).added_to(JoinRequest(node, ()))
+        return self.names.joined(node, HostDetails.of(request).names, member=node < 2)
 
     def announce(self, notice):
         notice = self.names.name_notice(notice)

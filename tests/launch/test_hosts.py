@@ -17,8 +17,9 @@ from s3_server import free_port
 
 from ftrain.comms.environment import SECRET_VARIABLE
 from ftrain.comms.job import JobSpec
+from ftrain.comms.protocol.messages import JoinAnswer, JoinRequest
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, SnapshotConfig
-from ftrain.launch.common.joining import arguments_warning, difference, join_request
+from ftrain.launch.common.joining import HostDetails, arguments_warning, difference, join_request
 from ftrain.recovery.node_file import node_file_path, read_node_file
 
 WAITS = """
@@ -97,6 +98,15 @@ def test_every_setting_is_compared_unless_it_is_a_hosts_own() -> None:
     )
     older = replace(ours, facts=tuple(f for f in ours.facts if f[0] != "torch"))
     assert "torch is not known here and " in difference(older, ours)
+
+
+def test_a_host_of_an_earlier_release_can_be_told_to_upgrade():
+    """Messages with other fields would only close the connection."""
+    assert JoinRequest.__match_args__ == ("node", "facts", "host", "returning", "arguments")
+    assert JoinAnswer.__match_args__ == ("refused", "mark", "incarnation")
+    ours = JoinRequest(0, (("ftrain", "0.4.0"),))
+    assert "install the same version" in difference(JoinRequest(1, (("ftrain", "0.3.0"),)), ours)
+    assert difference(HostDetails({1: "gpu1"}).added_to(ours), ours) == ""
 
 
 @pytest.mark.end_to_end
