@@ -465,6 +465,21 @@ def test_ranks_that_were_restarted_behind_a_cut_link_wait_for_it():
     assert job.verdicts == []
 
 
+@pytest.mark.parametrize("still_cut", [True, False])
+def test_a_set_up_that_waits_for_a_cut_link_is_not_blamed_on_a_rank(still_cut):
+    job = Job(ranks=2)
+    job.delays = {(0, 1): CUT}
+    job.stall(3.0, *waiting(0, 1, world=2))
+    job.epoch, job.verdicts, job.delays = 2, [], job.delays if still_cut else {}
+    for second in range(4, 60):
+        job.now_s += 1
+        job.report(0, quiet=(QuietRank(rank=0, idle_s=second),))
+        job.report(1, quiet=(QuietRank(rank=1, waiting_s=second),))
+    assert job.only().links == ((0, 1),) * still_cut
+    assert ("allow_idle" in job.only().text) != still_cut
+    assert not job.only().failures
+
+
 def test_a_hung_loader_is_reported_and_restarted_once_for_each_step():
     job, states = Job(), [*waiting(0, 1, 2), stalled(3, 6, loading=True, idle_s=1, step=5)]
     job.stall(3.0, *states)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ftrain.comms.protocol.diagnosis_messages import (
     ProbeOrder,
@@ -15,12 +15,13 @@ from ftrain.comms.protocol.diagnosis_messages import (
     TelemetryReport,
 )
 from ftrain.comms.protocol.error_classes import is_collective_timeout
+from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.backend_timeouts import BackendTimeoutRules
 from ftrain.recovery.protocol.diagnosis.collective_counts import CollectiveCounts
 from ftrain.recovery.protocol.diagnosis.corruption import CorruptionRules
-from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
+from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, Syndrome, TimeLost, failures_of
 from ftrain.recovery.protocol.diagnosis.hangs import HangRules
 from ftrain.recovery.protocol.diagnosis.idle_ranks import IdleRules, LongWait
 from ftrain.recovery.protocol.diagnosis.links import (
@@ -41,6 +42,7 @@ _PROBE_S_MAX = 3.0  # for all agents to answer
 _PROBE_AT_SHARE = 0.3  # of the hang timeout, so that the result is there in time
 _QUICK_PROBES = 4  # in a row that find nothing; the pause then doubles
 _PROBE_PAUSE_S = (2.0, 300.0)
+_SET_UP_PROBE_S = 10.0  # between probes, while ranks wait to connect after a communication hang
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +132,9 @@ class _Generation:
         self._reported_hangs: set[tuple[tuple[int, ...], int]] = set()
         self._in_transit_s = 0.0  # how long the ranks have been stalled in a transfer
         self._probes = _Probes()
+        # From a communication hang until ranks complete a step again.
+        self._suspects_link: bool = previous is not None and previous._suspects_link
+        self._set_up_probed_s = -math.inf
 
     def receive(self, now_s: float, message: TelemetryReport | ProbeResult) -> Iterator[Output]:
         if isinstance(message, ProbeResult):
@@ -151,12 +156,34 @@ class _Generation:
             found = rules.explain(findings) if findings else rules.judge()
             quiet = self._quiet_ranks(now_s)
             self._backend_timeouts.observe(now_s, rules.graph, quiet)
-            if (found := found or self._idle.judge(quiet)) is None:
+            if (found := found or self._idle_ranks(quiet)) is None:
                 yield from self._idle.long_wait(quiet)
             yield from self._hang(found) if found is not None else ()
             stalled = self._in_transit_s > _PROBE_AT_SHARE * rules.timeout_s and not rules.probed
             if not self.over and (stalled or self._transfers.wants_probe):
                 yield from self._probe(now_s, urgent=stalled)
+            due = now_s - self._set_up_probed_s >= _SET_UP_PROBE_S
+            if not self.over and self._suspects_link and due and len(quiet) == self._world_size:
+                self._set_up_probed_s = now_s
+                yield from self._probe(now_s, urgent=True)
+
+    def _idle_ranks(self, quiet: list[QuietRank]) -> Diagnosis | None:
+        """Ranks that were restarted behind a cut link are idle because of it."""
+        found, fault = self._idle.judge(quiet), self._probes.fault
+        if found is None or not self._suspects_link or fault is None or not fault.cut:
+            return found
+        text = f"{fault.name} is cut: the restarted ranks wait for it"
+        ranks = tuple(sorted(rank for rank, node in self.node_of.items() if node in fault.nodes))
+        return replace(
+            found,
+            syndrome=Syndrome.COMMUNICATION_HANG,
+            text=text,
+            location=fault.location,
+            ranks=ranks,
+            nodes=fault.nodes,
+            links=fault.links,
+            failures=found.failures and failures_of(FailureKind.STALL, ranks, text, self.node_of),
+        )
 
     def close(self) -> Iterator[TimeLost]:
         if not self.over:
@@ -188,7 +215,7 @@ class _Generation:
         rows[row.rank] = row
         if len(rows) == self._world_size:
             weight = min(row.step - self._last_step, _WEIGHT_MAX) if self._last_step >= 0 else 1
-            self._last_step = row.step
+            self._last_step, self._suspects_link = row.step, False
             self._open_steps = {s: rest for s, rest in self._open_steps.items() if s > row.step}
             complete = [rows[rank] for rank in sorted(rows)]
             yield from self._stragglers.step(complete, weight)
@@ -234,6 +261,7 @@ class _Generation:
 
     def _hang(self, found: Diagnosis) -> Iterator[Output]:
         if found.failures:
+            self._suspects_link = found.syndrome is Syndrome.COMMUNICATION_HANG
             yield self._counts.traced(found)
             yield from self.close()
         elif (found.ranks, found.step) not in self._reported_hangs:
