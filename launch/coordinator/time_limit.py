@@ -11,6 +11,7 @@ from collections.abc import Callable
 from ftrain.comms.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.membership import Membership
+from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import Notice, StopRequest, VersionId
 from ftrain.launch.common.events import WrittenData
 from ftrain.launch.common.formatting import age_text
@@ -106,7 +107,7 @@ class TimeLimit:
         return max((report.step_max for report in self._machine.member_reports()), default=0)
 
     def _saves_steps(self) -> bool:
-        has_session = self._machine.counted_step < 0 and self._step() > 0
+        has_session = self._machine.phase is Phase.RUNNING and self._machine.counted_step < 0
         return has_session and self._job.config.checkpoint.enabled
 
     def _write_s(self) -> float:

@@ -281,6 +281,8 @@ class FleetSupervisor:
     def _group_arguments(self, number: int) -> list[str]:
         overrides = to_overrides(self._config)  # the files may have changed since the launch
         own = [o for o in overrides if not o.startswith(_OWN)]
+        if self._config.fleet.groups > 1:  # they are on one host, and can't share a port
+            own = [o for o in own if not o.startswith("launch.rdzv_endpoint=")]
         leader = self._job.leader_file if self._job.store.endpoints else ""
         kept = [o for o in overrides if o.startswith(_KEPT)]
         arguments = [

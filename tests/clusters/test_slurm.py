@@ -11,8 +11,6 @@ from launch_checks import Expected, check_launch
 from launching import INTERVAL, wait_for
 from slurm_cluster import SlurmCluster
 
-from ftrain.comms.disk_faults import DiskFault, disk_fault
-
 pytestmark = [pytest.mark.end_to_end, pytest.mark.waits]
 
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "NODE_FAIL", "TIMEOUT")
@@ -58,6 +56,12 @@ class SlurmRun(Run):
             SPARES=str(spares),
             **variables,
         )
+
+    def submit_groups(self, *options):
+        text = (RECIPES.parents[1] / "docs/replica_groups.md").read_text()
+        (script,) = re.findall(r"```\n(#!/bin/bash\n#SBATCH.*?)```", text, re.DOTALL)
+        (path := self.folder / "groups.sbatch").write_text(script)
+        self.number = self.slurm.run("sbatch", "--parsable", *options, path, cwd=self.folder)
 
     def without_ftrain_on_the_host(self):
         """A PATH for the batch script."""
@@ -147,28 +151,35 @@ def test_without_a_warning_the_job_stops_before_its_extended_limit(run):
 
 
 def test_a_job_that_runs_into_its_limit_is_requeued_only_after_saved_progress(run):
-    run.submit("checkpoint.every_steps=3", nodes=1, spares=0, options=[NO_WARNING])
-    run.wait_for(lambda: run.events("published"))
-    with disk_fault(run.run_dir / "state", "slow", DiskFault(bytes_per_s=1)):
-        (run.folder / "train.py").write_text("import time; time.sleep(600)")
-        run.limit(minutes=1)
-        wait_for(lambda: run.job["Restarts"] == "1", 180)
-        assert run.exit_codes() == []
+    script = run.folder / "train.py"  # without snapshots, a stop waits for its endless step
+    script.write_text(script.read_text().replace("0.3 + step / 40", "600 if step == 5 else 0.3"))
+    settings = ("snapshot=off", "checkpoint.every_steps=3", "launch.stop_grace_s=10")
+    run.submit(*settings, nodes=1, spares=0, options=["--time=2", NO_WARNING])
+    wait_for(lambda: run.job["Restarts"] == "1", 240)
     wait_for(lambda: len(run.events("launch")) == 2, 180)
+    run.wait_for(lambda: len(run.events("running")) == 2)
+    run.limit(minutes=1)
     run.ends("TIMEOUT", restarts=1)
+    assert run.exit_codes() == []
     assert run.shown.count("Not requeued: this allocation saved no new step") == 1
 
 
-def test_replica_groups_stop_before_the_limit_and_resume(run):
+@pytest.mark.parametrize("hosts", [1, 3])
+def test_replica_groups_stop_before_the_limit_and_resume(run, hosts):
     (run.folder / "train.py").write_text(REPLICA_GROUP)
-    run.submit("--replica-groups=2", nodes=1, spares=0, options=["--time=2", NO_WARNING])
+    if hosts == 1:
+        run.submit("--replica-groups=3", nodes=1, spares=0, options=["--time=2", NO_WARNING])
+    else:
+        run.submit_groups("--time=2")
+    run.wait_for(lambda: list(run.folder.glob("trains-*")))
     run.wait_for(lambda: run.job["Restarts"] == "1")
     run.limit(minutes=60)
     run.hurry()
     run.ends("COMPLETED", restarts=1)
-    assert run.shown.count("stopped (time limit)") == 2
-    assert "resumes at step" in run.shown
-    run.check()
+    assert run.shown.count("stopped (time limit)") == 3
+    newest = max(map(int, re.findall(r"\(time limit\).* step (\d+)", run.shown)))
+    assert f"resumes at step {newest} " in run.shown
+    check_launch(run.folder, run.shown, Expected())
 
 
 @pytest.mark.parametrize("lost", ["n0", "n1"], ids=["batch host", "no spare"])
@@ -188,11 +199,8 @@ def test_a_job_that_cannot_go_on_is_requeued(run, lost):
 
 
 def test_the_script_for_replica_groups_survives_a_node(run):
-    text = (RECIPES.parents[1] / "docs/replica_groups.md").read_text()
-    (script,) = re.findall(r"```\n(#!/bin/bash\n#SBATCH.*?)```", text, re.DOTALL)
-    (run.folder / "groups.sbatch").write_text(script)
     (run.folder / "train.py").write_text(REPLICA_GROUP)
-    run.number = run.slurm.run("sbatch", "--parsable", "groups.sbatch", cwd=run.folder)
+    run.submit_groups()
     run.wait_for(lambda: len(list(run.folder.glob("trains-*"))) == 3)
     run.slurm.kill("n1")
     run.wait_for(lambda: run.job["NumNodes"] == "2")

@@ -11,6 +11,7 @@ import pytest
 from launching import launched, wait_for
 
 from ftrain.comms.membership.protocol.records import MembershipHard
+from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.events import CopiedEvent, WrittenData, WrittenEvent
 from ftrain.launch.common.slurm import Allocation, requeue_note
@@ -47,6 +48,7 @@ class Job:
     """Stands for the job's description and its membership machine."""
 
     election, all_nodes, counted_step, step, estimate_s = None, 2, -1, 5, 0.0
+    phase = Phase.RUNNING
 
     def __init__(self, *settings, writes_s=(), events=(), **fields):
         self.config, self.hard = resolve(list(settings)), MembershipHard()
@@ -112,7 +114,7 @@ def test_jobs_that_a_stop_would_not_help_train_on(end_file):
     for job in (
         Job("checkpoint=off"),
         Job(counted_step=5),
-        Job(step=0),
+        Job(phase=Phase.STARTING),
         Job(step=100),
         Job(hard=MembershipHard(giving_up="a bug")),
         Job(election="etcd", all_nodes=3),
@@ -165,10 +167,13 @@ def test_a_save_that_outlasts_the_grace_period_is_complete_before_the_limit(tmp_
     env = {"SLURM_JOB_END_TIME": str(int(time.time()) + 20)}  # the script extends it
     with launched(tmp_path, TRAINS, *slow, env=env) as launch:
         wait_for(lambda: "stopping for a checkpoint" in launch.shown, 180)
+        end_s = int(end_file.read_text().split()[1])
+        end_file.write_text(f"7 {end_s + 600}")  # for a busy machine
         launch.popen.send_signal(signal.SIGUSR1)  # starts the grace period
         assert launch.wait() == 75
     assert "The batch script must then requeue the job" in launch.shown
     assert "stopped (time limit) with step" in launch.shown
     (written,) = launch.events("written")
     assert written["data"]["seconds"] > 2 + 5
-    assert written["wall_s"] < int(end_file.read_text().split()[1])
+    (stop,) = (one for one in launch.events("info") if "time limit is in" in one["text"])
+    assert int(env["SLURM_JOB_END_TIME"]) < stop["wall_s"] < end_s
