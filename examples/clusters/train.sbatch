@@ -74,7 +74,6 @@ requeue() {
 # preemption, Slurm decides whether the job runs again.
 cancelled=false
 on_term() {
-    interrupted=true
     if [[ $(job_info %r) != TimeLimit ]]; then
         cancelled=true
     elif made_progress; then
@@ -102,12 +101,11 @@ srun "${tolerant[@]}" "${container[@]}" --open-mode=append --output=slurm-%j-nod
     --spares="$spares" --nproc-per-node="${RANKS_PER_NODE:-gpu}" \
     --rdzv-endpoint="${endpoint:-$head}:29400" --rdzv-id="$SLURM_JOB_ID" \
     launch.drain=true launch.stop_grace_s=150 launch.replace_timeout_s=30 "$@" &
-launch=$! interrupted=true
-while $interrupted; do
-    interrupted=false
-    wait $launch
-    code=$?
-done
+launch=$!
+# Traps run between the sleeps. A signal that interrupts `wait` can make bash lose the exit code.
+while kill -0 $launch 2>/dev/null; do sleep 0.3; done
+wait $launch
+code=$?
 
 # srun reports its tasks' highest code, which may be that of one drained or killed node.
 # The event log has the job's own.
