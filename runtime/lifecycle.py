@@ -797,8 +797,8 @@ class StepLifecycle:
         for optimizer in self.run.training.hookable():
             hooks.enter_context(optimizer.register_step_pre_hook(self._on_optimizer_step))
             hooks.enter_context(optimizer.register_step_post_hook(self._after_optimizer))
-        if scaler is not None:
-            hooked = hook_scaler(scaler, self._before_scaler, self._dropped, self._after_scaler)
+        for one in filter(None, [scaler, *getattr(self.run.training, "inner_scalers", ())]):
+            hooked = hook_scaler(one, self._before_scaler, self._dropped, self._after_scaler)
             hooks.enter_context(hooked)
         return hooks
 

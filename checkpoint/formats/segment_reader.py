@@ -8,12 +8,14 @@ from dataclasses import dataclass
 import xxhash
 
 from ftrain.checkpoint.formats.codecs import codec_of
+from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.formats.header import PAGE_BYTES, ImageIdentity
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
 from ftrain.checkpoint.formats.segment import (
     HEADER,
     TRAILER_BYTES,
     Footer,
+    Head,
     decode_footer,
     decode_head,
     padded,
@@ -21,7 +23,7 @@ from ftrain.checkpoint.formats.segment import (
     require_head,
     size_of_head,
 )
-from ftrain.checkpoint.formats.summary import Summary, summarise
+from ftrain.checkpoint.formats.summary import Summary, has_small, summarise
 from ftrain.checkpoint.scatter import Home, bring_home, interleaved
 from ftrain.checkpoint.storage.files import ReadableFile, page_buffer
 from ftrain.comms.errors import CorruptionError, StateError
@@ -248,15 +250,37 @@ def read_head(file: ReadableFile) -> FileHead:
     """
     trailer = _read_trailer(file)
     at, _, digest = place_of_footer(trailer, file.nbytes, file.where)
-    if head := bytearray(size_of_head(trailer)):
-        file.read_into(at, [memoryview(head)])
-        require_head(memoryview(head), trailer, file.where)
-        found = decode_head(bytes(head), file.where)
-        if isinstance(found.summary, Summary):
-            return FileHead(file.where, file.nbytes, digest.hex(), found.identity, found.summary)
+    if (found := _decoded_head(file, trailer, at)) and isinstance(found.summary, Summary):
+        return FileHead(file.where, file.nbytes, digest.hex(), found.identity, found.summary)
     reader = SegmentReader(file)
     summary = summarise(reader.plan, [row.xxh3 for row in reader.footer.chunks[reader.chunks :]])
     return FileHead(file.where, file.nbytes, reader.digest, reader.identity, summary)
+
+
+def read_small(file: ReadableFile) -> bytes:
+    """The small state, verified; raises as :class:`SegmentReader`.
+
+    It lies just before the footer, which has to be parsed only if the file is compressed or old.
+    """
+    trailer = _read_trailer(file)
+    at, _, _ = place_of_footer(trailer, file.nbytes, file.where)
+    head = _decoded_head(file, trailer, at)
+    if head and isinstance(head.summary, Summary) and padded(head.small_bytes) < at:
+        if small := memoryview(bytearray(head.small_bytes)):
+            file.read_into(at - padded(len(small)), [small])
+        size = head.chunk_bytes
+        digests = [digest_of(small[start:][:size]).hex() for start in range(0, len(small), size)]
+        if has_small(head.summary, digests):
+            return bytes(small)
+    return SegmentReader(file).small
+
+
+def _decoded_head(file: ReadableFile, trailer: bytes, at: int) -> Head | None:
+    if not (head := memoryview(bytearray(size_of_head(trailer)))):
+        return None
+    file.read_into(at, [head])
+    require_head(head, trailer, file.where)
+    return decode_head(bytes(head), file.where)
 
 
 def _read_trailer(file: ReadableFile) -> bytes:

@@ -85,6 +85,11 @@ def needed_parts(shares: Iterable[Share]) -> list[PartRow]:
     return [PartRow(share.key, share.part, share.parts, "") for share in shares]
 
 
+def has_small(summary: Summary, digests: Sequence[str]) -> bool:
+    """Whether the file's small state is the one whose chunks have these digests."""
+    return summary.small == _digest(digests)
+
+
 def summarise(
     plan: ImagePlan, small_digests: Sequence[str], parts: Sequence[PartRow] | None = None
 ) -> Summary:

@@ -37,7 +37,7 @@ from ftrain.checkpoint.formats.manifest import (
     file_name,
     open_files,
 )
-from ftrain.checkpoint.formats.segment_reader import FileHead, read_head
+from ftrain.checkpoint.formats.segment_reader import FileHead, read_head, read_small
 from ftrain.checkpoint.formats.segment_writer import (
     plan_file,
     write_file,
@@ -339,10 +339,9 @@ class DurableStore:
         manifest = _new_manifest(fence, version, run_id, topology, world_size, files)
         if lost_stages:
             manifest = replace(manifest, lost_stages=lost_stages)
-        written = DurableVersion(manifest_path(self._folder(fence, version.step)), manifest)
-        with closing(written.open(0)) as first:
-            streak = overflows.saved_streak(decode_entry(first.small, overflows.STATE_KEY) or {})
-        if streak is not None:
+        with closing(LocalFile(self._folder(fence, version.step) / file_name(0))) as first:
+            saved = decode_entry(read_small(first), overflows.STATE_KEY)
+        if streak := overflows.saved_streak(saved or {}):
             manifest = replace(manifest, extra={overflows.MANIFEST_KEY: streak.step})
         return self._publish(root, manifest, heads)
 

@@ -89,6 +89,9 @@ class EngineState(TrainingState):
         )
         self._partitioned = {n: PartitionedOptimizer(n, e, self._names) for n, e in wrapped.items()}
         self._step_hooks: list[Any] = [EngineStepHooks(engine) for engine in wrapped.values()]
+        # Without a wrapper, only the engine's GradScaler shows an update that it skips.
+        unwrapped = (engine for name, engine in self._stepping.items() if name not in wrapped)
+        self.inner_scalers = [engine.torch_autocast_z0_gradscaler for engine in unwrapped]
         self._skeleton = b""
         self._seen_steps: dict[str, int] = {}
         self.hyperparameters = Hyperparameters(self._with_inner() | self._inner(), self.objects)

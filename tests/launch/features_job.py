@@ -31,6 +31,7 @@ IN_STEPS = {
     5: "runtime.trackers.history:History.step_ended",
     6: "runtime.budget.observer:BudgetObserver._measure",
     7: "runtime.check.observer:step_digest",
+    8: "runtime.numerics.overflows:OverflowObserver._judge",
 }
 
 

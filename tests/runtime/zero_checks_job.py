@@ -222,21 +222,23 @@ def load_weights_from_the_checkpoint_engine():
 
 
 def report_lasting_overflows():
-    """The scale falls from far too high, which is healthy.  From update 30 on, all overflow."""
-    dynamic = {"enabled": True, "initial_scale_power": 40, "hysteresis": 1}
+    """ZeRO-2's scale falls from far too high, which is healthy.  From update 30 on, all overflow."""
+    dynamic = {"enabled": True, "initial_scale_power": 16, "hysteresis": 1}
     cases = {
         "0-fp16": {"fp16": dynamic},
         "0-fp16-fused": {"fp16": dynamic},
-        "2-fp16": {"fp16": {"enabled": True, "loss_scale": 8}},
+        "2-fp16": {"fp16": dynamic | {"initial_scale_power": 42}},
         "3-fp16": {"fp16": {"enabled": True, "loss_scale": 8}},
         "0-fp32": {"torch_autocast": {"enabled": True, "dtype": "float16"}},
         "1-fp32": {"torch_autocast": {"enabled": True, "dtype": "float16"}},
     }
     for variant, options in cases.items():
         engine = make_engine(variant, gradient_accumulation_steps=1, **options)
+        if variant == "2-fp16":
+            engine.optimizer.loss_scaler.raise_error_at_min_scale = False
         config = [f"launch.run_dir=overflows-{variant}", "checkpoint.every_steps=29"]
         session = ftrain.Session(
-            model=engine, optimizer=engine.optimizer, total_steps=75, config=config
+            model=engine, optimizer=engine.optimizer, total_steps=85, config=config
         )
         with session, contextlib.redirect_stderr(io.StringIO()) as shown:
             for step, _ in session.steps():
@@ -246,7 +248,7 @@ def report_lasting_overflows():
             assert shown.getvalue().count("learning has") == 1, (variant, shown.getvalue())
             assert "learning has stopped at step 30" in shown.getvalue(), variant
             kept = DurableStore(f"overflows-{variant}/checkpoints").versions()
-            assert [one.step for one in kept] == [75, 58, 29]
+            assert [one.step for one in kept] == [85, 58, 29]
 
 
 if __name__ == "__main__":
