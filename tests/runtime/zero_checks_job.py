@@ -222,7 +222,7 @@ def load_weights_from_the_checkpoint_engine():
 
 
 def report_lasting_overflows():
-    """ZeRO-2's scale falls from far too high, which is healthy.  From update 30 on, all overflow."""
+    """ZeRO-2's scale falls from far too high, which is healthy.  From step 30, all overflow."""
     dynamic = {"enabled": True, "initial_scale_power": 16, "hysteresis": 1}
     cases = {
         "0-fp16": {"fp16": dynamic},
