@@ -135,6 +135,7 @@ def test_the_time_limit_comes_a_node_dies_and_the_job_is_cancelled(run):
     assert run.events("published")[-1]["version"]["step"] == run.steps()[-1] + 1
 
 
+@pytest.mark.timeout(600)
 def test_without_a_warning_the_job_stops_before_its_extended_limit(run):
     run.submit("launch.stop_grace_s=30", spares=0, options=["--time=2", NO_WARNING])
     run.trains(generations=1)
@@ -150,14 +151,18 @@ def test_without_a_warning_the_job_stops_before_its_extended_limit(run):
     assert weights_in(run.folder) == undisturbed_weights()
 
 
+@pytest.mark.timeout(600)
 def test_a_job_that_runs_into_its_limit_is_requeued_only_after_saved_progress(run):
     script = run.folder / "train.py"  # without snapshots, a stop waits for its endless step
     script.write_text(script.read_text().replace("0.3 + step / 40", "600 if step == 5 else 0.3"))
     settings = ("snapshot=off", "checkpoint.every_steps=3", "launch.stop_grace_s=10")
-    run.submit(*settings, nodes=1, spares=0, options=["--time=2", NO_WARNING])
-    wait_for(lambda: run.job["Restarts"] == "1", 240)
+    run.submit(*settings, nodes=1, spares=0, options=[NO_WARNING])
+    run.wait_for(lambda: run.events("published") and 5 in run.steps())
+    run.limit(minutes=1)
+    wait_for(lambda: run.job["Restarts"] == "1", 180)
+    run.limit(minutes=60)
     wait_for(lambda: len(run.events("launch")) == 2, 180)
-    run.wait_for(lambda: len(run.events("running")) == 2)
+    run.wait_for(lambda: run.steps().count(5) == 2)
     run.limit(minutes=1)
     run.ends("TIMEOUT", restarts=1)
     assert run.exit_codes() == []
