@@ -33,19 +33,19 @@ def adam(net):
 
 
 def session(net, plain, prepare=lambda *objects: objects):
-    rows = ROWS.cuda() if torch.cuda.is_available() else ROWS
-    model, optimizer = prepare(net.to(rows.device), adam(net))
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    model, optimizer = prepare(net.to(device), adam(net))
     if not plain:
         run = ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS)
     for step, _ in enumerate(range(STEPS)) if plain else run.steps():
-        for batch in rows[4 * step : 4 * step + 4].split(2):
+        for batch in ROWS[4 * step : 4 * step + 4].to(device).split(2):
             (loss := model(batch)["loss"]).backward()
         optimizer.step()
         optimizer.zero_grad()
         if not plain:
             run.log(loss=loss)
         if step % 3 == 2:  # just before a snapshot
-            model.eval()(rows)
+            model.eval()(batch)
             model.train()
 
 

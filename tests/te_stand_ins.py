@@ -4,8 +4,8 @@ The classes carry its module names.  There is no package to import, which framew
 use.  ``sys.modules[GUARD] = te_stand_ins`` adds the guard that versions before 2.18 lack.
 """
 
+import io
 import os
-import pickle
 import sys
 from collections import Counter
 
@@ -87,15 +87,18 @@ class Layer(torch.nn.Module):
             for key, scaling in self.fp8_meta.items()
             if key in DIRECTIONS
         }
-        varying = bytes(os.urandom(1)[0])  # neither the bytes nor their number are reproducible
-        return torch.frombuffer(bytearray(pickle.dumps((varying, state))), dtype=torch.uint8)
+        varying = "?" * 64 * os.urandom(1)[0]  # neither the bytes nor their number are reproducible
+        torch.save((varying, state), file := io.BytesIO())
+        framed = bytearray(b"\x80" + file.getvalue() + b".")  # it only looks like a pickle
+        return torch.frombuffer(framed, dtype=torch.uint8)
 
     def set_extra_state(self, state):
         data, name = state.numpy().tobytes(), type(self).__name__
         if not data or (GUARD in sys.modules and not should_load_extra_state_pickle(data, name)):
             return
         self.fp8_meta["fp8_checkpoint"] = True
-        for direction, tensors in pickle.loads(data)[1].items():
+        _, directions = torch.load(io.BytesIO(data[1:-1]), weights_only=True)
+        for direction, tensors in directions.items():
             for key, saved in tensors.items():
                 getattr(self.scaling(direction), key).copy_(saved)
 

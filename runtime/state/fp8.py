@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any
 
 import torch
@@ -24,6 +24,10 @@ _CONSENT = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 _REMEDY = (
     f"Transformer Engine pickles it, and loads that only with {_CONSENT}=1. If you trust everyone "
     "who can write to the run's checkpoints, set that variable on all hosts and launch again"
+)
+_NO_RESTART = (
+    "this job could not restart, because of the FP8 state of {}: {}. Or use a recipe without "
+    "delayed scaling"
 )
 _DIRECTIONS = ("scaling_fwd", "scaling_bwd")
 _INITIAL = {"scale": 1.0, "amax_history": 0.0}
@@ -64,6 +68,8 @@ def read_extra_state(path: str, module: Module) -> Any:
     """``module.get_extra_state()``; StateError if Transformer Engine would refuse to load it."""
     if not is_fp8_layer(module):
         return module.get_extra_state()
+    if scales_of(module) and (obstacle := _loader_obstacle()):
+        raise StateError(_NO_RESTART.format(path, obstacle))
     meta = _metas(module).get("", {})
     if hidden := meta.get(_IS_SAVED) is False and bool(scales_of(module)):
         meta[_IS_SAVED] = True
@@ -73,10 +79,7 @@ def read_extra_state(path: str, module: Module) -> Any:
         if hidden:
             meta[_IS_SAVED] = False
     if _lacks_consent() and any(map(_is_refused, _pickles_in(state))):
-        raise StateError(
-            f"this job could not restart, because of the FP8 state of {path}: {_REMEDY}. Or use a "
-            "recipe without delayed scaling"
-        )
+        raise StateError(_NO_RESTART.format(path, _REMEDY))
     return state
 
 
@@ -84,10 +87,11 @@ def load_extra_state(path: str, module: Module, state: Any) -> None:
     """``module.set_extra_state(state)``; StateError if Transformer Engine refuses it."""
     try:
         module.set_extra_state(state)
-    except RuntimeError as error:
-        if _CONSENT not in str(error):
+    except Exception as error:  # all but the two refusals are raised again
+        why = _REMEDY if _CONSENT in str(error) else _is_unpickling(error) and _loader_obstacle()
+        if not (why and is_fp8_layer(module)):
             raise
-        raise StateError(f"the saved FP8 state of {path} was refused: {_REMEDY}") from None
+        raise StateError(f"the saved FP8 state of {path} was refused: {why}") from None
     if isinstance(state, torch.Tensor) and not state.numel():  # from before its first FP8 pass
         for name, tensor in scales_of(module).items():
             tensor.fill_(_INITIAL[name.partition(".")[2]])
@@ -111,6 +115,34 @@ def _pickles_in(state: Any) -> Iterator[torch.Tensor]:
 def _lacks_consent() -> bool:
     allowed = getattr(sys.modules.get(_GUARD), "unsafe_pickle_extra_state_enabled", None)
     return allowed is not None and not allowed()
+
+
+def _loader_obstacle() -> str:
+    """Why no pickled tensor can be loaded in this process; else ""."""
+    loader = getattr(torch.storage, "_load_from_bytes", None)
+    owner = getattr(loader, "__module__", "torch").partition(".")[0]
+    if owner == "torch" or not _refuses_tensors(loader):
+        return ""
+    return (
+        f"{owner} lets torch load pickled tensors only with weights_only=True, which torch "
+        f"{torch.__version__} can't do. Use an older torch, or a version of {owner} that supports "
+        "this one"
+    )
+
+
+@cache
+def _refuses_tensors(loader: Any) -> bool:
+    """Tries it on a tensor that is made here."""
+    tensor: Any = torch.ones(1, device="cpu")
+    try:
+        loader(*tensor._typed_storage().__reduce__()[1])
+    except Exception as error:  # of another library's function, and only a refusal matters
+        return _is_unpickling(error)
+    return False
+
+
+def _is_unpickling(error: Exception) -> bool:
+    return type(error).__name__ == "UnpicklingError"
 
 
 def _is_refused(state: torch.Tensor) -> bool:
@@ -140,9 +172,9 @@ def deferred_extra_state(modules: Mapping[str, Module], bytes_max: int) -> dict[
 
     Returns none if their tensors take more than ``bytes_max``, or are on several devices.
     """
-    if _lacks_consent():
-        return {}
     layers = {path: one for path, one in modules.items() if _can_copy(one)}
+    if not layers or _lacks_consent() or _loader_obstacle():
+        return {}
     tensors = [tensor for one in layers.values() for tensor in scales_of(one).values()]
     kinds = {(one.device, one.dtype) for one in tensors}
     if len(kinds) != 1 or sum(one.nbytes for one in tensors) > bytes_max:

@@ -132,6 +132,29 @@ def test_a_refused_restore_leaves_the_checkpoint(monkeypatch):
     assert Job().protected(8, first=4) == Job().train(range(8))
 
 
+class UnpicklingError(Exception):
+    pass
+
+
+def test_a_loader_that_refuses_all_tensors_is_reported_like_missing_consent(monkeypatch):
+    """Megatron replaces torch's loader by one that works only with an older torch."""
+
+    def refuse(*_):
+        raise UnpicklingError
+
+    monkeypatch.setattr(torch.storage, "_load_from_bytes", lambda data: None)
+    job = Job()
+    job.train(range(1))
+    image = image_of(job.state())
+    monkeypatch.setattr(torch.storage, "_load_from_bytes", refuse)
+    monkeypatch.setattr(te.Layer, "set_extra_state", refuse)
+    with pytest.raises(ftrain.StateError, match=r"could not restart.*Use an older torch"):
+        job.state().describe()
+    with pytest.raises(ftrain.StateError, match=r"was refused.*Use an older torch"):
+        put_back(image, Job().state())
+    Job("current").protected(2)
+
+
 @pytest.mark.parametrize("options", [{}, {"model": Overriding}, {"layer": Counting}])
 def test_a_loop_that_ends_without_an_update_saves_the_scales_of_its_last_one(options):
     job = Job(**options)
