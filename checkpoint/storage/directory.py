@@ -36,12 +36,10 @@ def explained(folder: Path, nbytes: int) -> Iterator[None]:
     except OSError as error:
         advice = "change that, or set checkpoint.dir"
         if error.errno in _NO_ROOM:
-            advice = (
-                f"{nbytes} bytes were needed, {free_bytes(folder)} are free; make room, or set "
-                "checkpoint.dir"
-            )
+            room = f"{free_bytes(folder)} are free; make room, or set checkpoint.dir"
+            advice = f"{nbytes} bytes were needed, {advice_for(error, room)}"
         raise RunDirectoryError(
-            f"{folder} can't be written to ({error.strerror}): {advice_for(error, advice)}"
+            f"{folder} can't be written to ({error.strerror}): {advice}"
         ) from error
 
 
