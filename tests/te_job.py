@@ -4,7 +4,6 @@ It writes its weights and the number of pickles that it has made to ``result.jso
 """
 
 import json
-import os
 import sys
 from pathlib import Path
 
@@ -110,8 +109,6 @@ def lightning(net, plain):
 
 if __name__ == "__main__":
     sys.modules[te.GUARD] = te
-    if "refuse_restart" in sys.argv and os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
-        del os.environ[te.CONSENT]  # as on a spare host
     globals()[sys.argv[1]](net := Net(), "plain" in sys.argv)
     weights = [one.tolist() for one in net.parameters()]
     Path("result.json").write_text(json.dumps({"weights": weights, **te.calls}))

@@ -62,6 +62,7 @@ from ftrain.launch.worker.agent_link import (
     NextGeneration,
     RankAudit,
     RankCannotPark,
+    RankCannotRestart,
     RankDataset,
     RankLearning,
     RankParked,
@@ -327,6 +328,8 @@ class RankRunner:
             self._coordinator.notify("numerics", message.text, **asdict(finding))
         elif isinstance(message, RankAudit):
             self._coordinator.notify("audit", str(message.verdict), **asdict(message.verdict))
+        elif isinstance(message, RankCannotRestart):
+            self._coordinator.notify("cannot_restart", message.text)
         elif isinstance(message, RankDataset):
             self._coordinator.notify("dataset", message.text)
         elif isinstance(message, WarmRankFailed):

@@ -38,7 +38,7 @@ _WARNINGS = (
     "spike",
     "spares",
 )
-_STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31", "lapse": "31"}
+_STYLES = {**dict.fromkeys(_WARNINGS, "33"), "error": "31", "lapse": "31", "cannot_restart": "31"}
 
 
 class Console:

@@ -582,6 +582,10 @@ class DatasetEvent(TextEvent, frozen=True, kw_only=True, tag="dataset"):
     """The data is not that of the restored snapshot or checkpoint."""
 
 
+class CannotRestartEvent(TextEvent, frozen=True, kw_only=True, tag="cannot_restart"):
+    """The job trains and saves, but a restore would be refused."""
+
+
 class ErrorEvent(TextEvent, frozen=True, kw_only=True, tag="error"):
     """The reason why the launch failed."""
 
@@ -606,7 +610,13 @@ class FleetEvent(TextEvent, frozen=True, kw_only=True, tag="fleet"):
 
 
 ProblemEvent = (
-    WarningEvent | ErrorEvent | FailedStartEvent | UnrecoveredEvent | DatasetEvent | LapseEvent
+    WarningEvent
+    | ErrorEvent
+    | FailedStartEvent
+    | UnrecoveredEvent
+    | DatasetEvent
+    | LapseEvent
+    | CannotRestartEvent
 )
 
 EVENT_TYPES: dict[str, type[Event]] = {

@@ -25,7 +25,7 @@ from ftrain.recovery.protocol.lapses import FINAL
 
 MESSAGE_BYTES_MAX = 64 * 1024
 _TEXT_CHARACTERS_MAX = 2000  # Slack shows 3,000
-_EVENT_KINDS = ("incident", "failed_start", "verdict", "quarantine", "spike")
+_EVENT_KINDS = ("incident", "failed_start", "verdict", "quarantine", "spike", "cannot_restart")
 _LEARNING_ACTIONS = ("learning_stopped", "learning_resumed")  # the others come with an incident
 _EVENT_FIELDS = ("step", "restart_s", "steps_recomputed", "samples_lost", "check", "syndrome")
 LONG_WAIT_S, LONG_ROUTINE_WAIT_S = 60.0, 900.0

@@ -72,6 +72,7 @@ from ftrain.launch.common.earlier_run import new_run_advice
 from ftrain.launch.common.events import (
     EVENTS_FILE,
     AuditEvent,
+    CannotRestartEvent,
     CopiedEvent,
     CopyFailedEvent,
     Event,
@@ -876,6 +877,9 @@ class Coordinator:
             self._rewinds.update_steps = event.data.update_steps
             if is_known(event.data, self._account.diagnosis.spikes):
                 return
+        summary = self._events.summary.launches[self._launch]
+        if isinstance(event, CannotRestartEvent) and notice.text in summary.restart_obstacles:
+            return  # every rank reports it
         if isinstance(event, SaveEvent) and notice.data.get("repeated"):
             durable = self._machine.hard.durable
             if durable is not None and durable.step >= event.data.step - 1:  # counted from 1
@@ -1025,7 +1029,8 @@ class Coordinator:
         rows = self._account.rows(time.time(), max(0, hard.restarts - 1))
         code = effect.exit_code
         saved = effect.exit_code == 75 and hard.durable is not None
-        told = "the next launch" in effect.reason
+        refused = self._events.summary.launches[self._launch].restart_obstacles
+        told = "the next launch" in effect.reason or refused
         again = "; the same command resumes from there" if saved and not told else ""
         if not effect.exit_code and any(r.updates.paused for r in self._machine.member_reports()):
             again = ", but the trainer has only paused: the same command continues the run"

@@ -173,6 +173,7 @@ class RunStatus:
     reason: str = ""  # why it has ended, or why its state is unknown
     coordinator_up: bool | None = None  # None: unknown
     spares: tuple[int, ...] | None = None  # the idle ones, of a running job that was given some
+    restart_obstacles: tuple[str, ...] = ()  # why a restore would be refused
 
 
 def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = None) -> RunStatus:
@@ -216,6 +217,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         reason=hosts.doubt or reason if over else "",
         coordinator_up=hosts.coordinator_up,
         spares=spares,
+        restart_obstacles=launch.restart_obstacles if launch and code != 0 else (),
     )
 
 
@@ -411,9 +413,11 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
     state = "state unknown" if unknown else "running" if past is None else "not running"
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
     lines = (*status.diagnosis.lines(), *map(lapse_text, status.lapses), *map(str, status.trainers))
+    lines += tuple(map(one_line, status.restart_obstacles))
     findings = "".join(f"\n{line}" for line in lines)
     if past is not None:
-        resumable = single_job and not unknown and past.exit_code != UsageError.exit_code
+        refused = past.exit_code == UsageError.exit_code or status.restart_obstacles
+        resumable = single_job and not (unknown or refused)
         reason = one_line(status.reason)
         text = _past_text(past, resumable=resumable, doubt=reason if unknown else "")
         if reason and past.exit_code:

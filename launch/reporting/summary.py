@@ -21,6 +21,7 @@ from ftrain.comms.background import FileQueue
 from ftrain.comms.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.events import (
+    CannotRestartEvent,
     CopiedEvent,
     CopyFailedEvent,
     DatasetEvent,
@@ -227,6 +228,11 @@ class LaunchSummary:
     def hosts(self) -> dict[int, str]:
         """The newest host of each node."""
         return self.account.diagnosis.hosts
+
+    @property
+    def restart_obstacles(self) -> tuple[str, ...]:
+        """Why a restore would be refused."""
+        return tuple(one.text for one in self.problems if isinstance(one, CannotRestartEvent))
 
     def time_split(self, now_s: float | None = None) -> TimeSplit:
         """The split up to the end; without an end, up to ``now_s`` or else the last event."""

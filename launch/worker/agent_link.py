@@ -49,6 +49,13 @@ class RankLearning:
 
 
 @dataclass(frozen=True, slots=True)
+class RankCannotRestart:
+    """A restore of the rank's state would be refused, and it trains on."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class RankAudit:
     """An audit has ended, and the rank trains on."""
 
@@ -109,6 +116,7 @@ class NextGeneration:
 
 wire.register(RankWaits, RankAudit, RankSpike, RankCannotPark, RankParked, NextGeneration)
 wire.register(RankDataset, RankLearning, RankWarm, WarmUpOutdated, WarmRankFailed)
+wire.register(RankCannotRestart)
 
 
 class AgentLink:
@@ -150,6 +158,10 @@ class AgentLink:
     def report_learning(self, action: Action, step: int, text: str) -> None:
         """Tell the coordinator, through the agent."""
         self._send(RankLearning(action, step, text))
+
+    def report_cannot_restart(self, text: str) -> None:
+        """Tell the coordinator, through the agent."""
+        self._send(RankCannotRestart(text))
 
     def report_audit(self, verdict: Verdict) -> None:
         """Tell the coordinator, through the agent."""

@@ -17,6 +17,7 @@ from torch.nn import Module
 
 from ftrain.checkpoint.formats.codec import Deferred
 from ftrain.comms.errors import StateError
+from ftrain.runtime import rank_process
 
 _PACKAGE = "transformer_engine"
 _GUARD = f"{_PACKAGE}.pytorch._extra_state"  # since version 2.18
@@ -25,13 +26,11 @@ _REMEDY = (
     f"Transformer Engine pickles it, and loads that only with {_CONSENT}=1. If you trust everyone "
     "who can write to the run's checkpoints, set that variable on all hosts and launch again"
 )
-_NO_RESTART = (
-    "this job could not restart, because of the FP8 state of {}: {}. Or use a recipe without "
-    "delayed scaling"
-)
 _DIRECTIONS = ("scaling_fwd", "scaling_bwd")
 _INITIAL = {"scale": 1.0, "amax_history": 0.0}
 _IS_SAVED = "fp8_checkpoint"  # a forward pass without FP8 clears it, although the scales stay
+
+_warned: set[str] = set()  # the obstacles to a restart that this process has reported
 
 
 def is_fp8_layer(module: Module) -> bool:
@@ -64,12 +63,12 @@ def _saves_only_fp8(module: Module) -> bool:
     return type(module).get_extra_state.__module__.startswith(f"{_PACKAGE}.")
 
 
-def read_extra_state(path: str, module: Module) -> Any:
-    """``module.get_extra_state()``; StateError if Transformer Engine would refuse to load it."""
+def read_extra_state(module: Module) -> Any:
+    """``module.get_extra_state()``; warns if Transformer Engine would refuse to load it."""
     if not is_fp8_layer(module):
         return module.get_extra_state()
     if scales_of(module) and (obstacle := _loader_obstacle()):
-        raise StateError(_NO_RESTART.format(path, obstacle))
+        _warn(obstacle)
     meta = _metas(module).get("", {})
     if hidden := meta.get(_IS_SAVED) is False and bool(scales_of(module)):
         meta[_IS_SAVED] = True
@@ -78,9 +77,24 @@ def read_extra_state(path: str, module: Module) -> Any:
     finally:
         if hidden:
             meta[_IS_SAVED] = False
-    if _lacks_consent() and any(map(_is_refused, _pickles_in(state))):
-        raise StateError(_NO_RESTART.format(path, _REMEDY))
+    if _REMEDY not in _warned and _lacks_consent() and any(map(_is_refused, _pickles_in(state))):
+        _warn(_REMEDY)
     return state
+
+
+def _warn(obstacle: str) -> None:
+    """The job trains on, as it would under torchrun: what it saves is complete."""
+    if obstacle in _warned:
+        return
+    _warned.add(obstacle)
+    text = (
+        "this job can't restart after a failure or a stop, because of its FP8 state: "
+        f"{obstacle}. Or use a recipe without delayed scaling. Its checkpoints are complete"
+    )
+    if (launcher := rank_process.launcher()) is None:
+        sys.stderr.write(f"ftrain: {text}\n")
+    else:
+        launcher.report_cannot_restart(text)
 
 
 def load_extra_state(path: str, module: Module, state: Any) -> None:
@@ -173,8 +187,8 @@ def deferred_extra_state(modules: Mapping[str, Module], bytes_max: int) -> dict[
     Returns none if their tensors take more than ``bytes_max``, or are on several devices.
     """
     layers = {path: one for path, one in modules.items() if _can_copy(one)}
-    if not layers or _lacks_consent() or _loader_obstacle():
-        return {}
+    if not layers or (not _warned and (_lacks_consent() or _loader_obstacle())):
+        return {}  # reading it gives the warning
     tensors = [tensor for one in layers.values() for tensor in scales_of(one).values()]
     kinds = {(one.device, one.dtype) for one in tensors}
     if len(kinds) != 1 or sum(one.nbytes for one in tensors) > bytes_max:

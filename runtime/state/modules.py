@@ -107,14 +107,15 @@ class Modules:
         """The persistent buffers as they are, under plain names."""
         return dict(buffers_of(self._holders))
 
-    def extra_state(self, name: str = "model", deferred_bytes_max: int = 0) -> dict[str, Any]:
-        """What the modules of the model ``name`` keep besides (``get_extra_state``), by their plain
-        paths.  FP8 state is ``Deferred`` if it takes no more than ``deferred_bytes_max``."""
+    def extra_state(self, deferred_bytes_max: int = 0) -> dict[str, Any]:
+        """What modules keep besides (``get_extra_state``), by their plain paths.
+
+        FP8 state is ``Deferred`` if it takes no more than ``deferred_bytes_max``.
+        """
         special = {plain_path(path): module for path, module in self._special}
         deferred = deferred_extra_state(special, deferred_bytes_max)
         return {
-            path: deferred.get(path) or read_extra_state(f"{name}/{path}", module)
-            for path, module in special.items()
+            path: deferred.get(path) or read_extra_state(module) for path, module in special.items()
         }
 
     def entries(self) -> dict[str, Any]:

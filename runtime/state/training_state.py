@@ -299,7 +299,7 @@ class TrainingState:
         numbers = self._nested_numbers(layout) if layout.numbers else {}
         with steps_prevented(self._optimizers.values()):
             extra = {
-                name: modules.extra_state(name, SMALL_BYTES_MAX // 2 // len(self._modules))
+                name: modules.extra_state(SMALL_BYTES_MAX // 2 // len(self._modules))
                 for name, modules in self._modules.items()
             }
             self.defers_reading = Deferred in map(type, values_in(extra.values()))
@@ -657,7 +657,7 @@ class TrainingState:
         shapes = decode_tree(small["initial_shapes"]) if "initial_shapes" in small else {}
         for name, modules in self._modules.items():
             saved = small.get("extra", {}).get(name, {})
-            extra = nested.insert(saved) if complete(saved) else modules.extra_state(name)
+            extra = nested.insert(saved) if complete(saved) else modules.extra_state()
             unfilled = any(references_in(saved))
             modules.load(name, small["buffers"][name], extra, shapes.get(name), unfilled=unfilled)
 

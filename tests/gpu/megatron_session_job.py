@@ -27,7 +27,6 @@ from megatron_stand_ins import te
 import ftrain
 from ftrain.runtime.diagnosis.replicas import replica_digest
 from ftrain.runtime.session import driven
-from ftrain.runtime.state import fp8
 
 STEPS, RANK = 6, int(os.environ["RANK"])
 BF16 = {"bf16": True, "params_dtype": torch.bfloat16}
@@ -161,7 +160,6 @@ def tracker_left_out():
 
 os.environ[te.CONSENT] = "1"
 sys.modules[te.GUARD] = te
-fp8._refuses_tensors = lambda loader: False  # the stand-in does not use Megatron's loader
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 torch.distributed.init_process_group("nccl")
 parallel_state.initialize_model_parallel()

@@ -7,7 +7,9 @@ import pytest
 import te_job
 import te_stand_ins as te
 from framework_runs import libraries_for, start_python
-from launching import run_launch
+from launching import rows, run_launch
+
+from ftrain.launch.reporting.status import read_status, status_text
 
 pytestmark = pytest.mark.end_to_end
 
@@ -54,16 +56,17 @@ def test_trainer_completes_its_step_instead_of_reading_extra_state_in_advance(fo
     assert stopped["weights"] != resumed["weights"] == expected["weights"]
 
 
-def test_missing_consent_ends_a_launch_with_one_error_and_keeps_its_state(folder):
+def test_missing_consent_is_notified_and_a_refused_restart_keeps_the_state(folder):
     expected = without_launcher(folder, "session", "plain")
-    first = run_launch(folder, arguments=["session"], code=2)
-    assert "this job could not restart" in first.shown
-    assert len(first.events("formation")) == 1
-    second = run_launch(folder, KILL, arguments=["session", "refuse_restart"], env=CONSENT, code=2)
-    assert len(second.events("formation")) == 2
+    first = run_launch(folder, KILL, "notify.command=tee -a sent", arguments=["session"], code=2)
+    (warning,) = first.events("cannot_restart")
+    assert rows(folder / "sent")[0]["kind"] == "cannot_restart"
+    assert warning["text"] in first.shown
+    assert warning["text"] in status_text(read_status(first.run_dir), single_job=True)
+    assert len(first.events("formation")) == 2
+    assert ["was refused" in one["text"] for one in first.events("error")] == [True]
+    second = run_launch(folder, arguments=["session"], code=2)
+    assert len(second.events("formation")) == 1
     assert ["was refused" in one["text"] for one in second.events("error")] == [True]
-    third = run_launch(folder, arguments=["session"], code=2)
-    assert len(third.events("formation")) == 1
-    assert ["was refused" in one["text"] for one in third.events("error")] == [True]
     assert "resumes at step 6" in run_launch(folder, arguments=["session"], env=CONSENT).shown
     assert result(folder)["weights"] == expected["weights"]

@@ -17,14 +17,17 @@ from ftrain.runtime.collective_kernels import OPERATORS
 from ftrain.runtime.features import catalog as private
 
 ROOT = Path(__file__).parents[2]
-# Of Python, NumPy, Hydra and transformers.  The adapters' frameworks have a version check.
-# They deal with other packages.
+# Of Python, NumPy, Hydra, transformers and Transformer Engine.
+# The adapters' frameworks have a version check.  They deal with other packages.
 NOT_TORCH = ("config", "integrations", "libraries", "megatron", "trackers")
 OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2member_map_ _missing_
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_undone _get_layout
     _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module
-    _init_weights _send_bytes _abc_ _name_ _abc_impl _reset_state _resolvers _is_hf_initialized"""
+    _init_weights _send_bytes _abc_ _name_ _abc_impl _reset_state _resolvers _is_hf_initialized
+    _fp8_metas _scales"""
 OPTIONAL = (
+    *("_load_from_bytes", "_typed_storage"),  # only for a warning about FP8 state
+    "_optimizer_",  # begins the names of state_dict hooks, which may be absent
     "_opt_called",  # only left out of a comparison
     "_dump_nccl_trace_json",  # of nccl_counts(), which is empty without it
     *("_set_storage_data_ptr_access_error_msg", "_clear_storage_data_ptr_access_error_msg"),

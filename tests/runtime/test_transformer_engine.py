@@ -1,6 +1,7 @@
 """FP8 state and FusedAdam, with stand-ins.  The reference is a run without ftrain."""
 
 import os
+import re
 import sys
 from unittest import mock
 
@@ -29,6 +30,7 @@ def _consent(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, te.GUARD, te)
     monkeypatch.setenv(te.CONSENT, "1")
+    monkeypatch.setattr("ftrain.runtime.state.fp8._warned", set())
     te.calls.clear()
 
 
@@ -103,13 +105,17 @@ class Job:
 
 
 @pytest.mark.parametrize("layer", [te.Linear, Counting])
-def test_missing_consent_is_an_error_after_the_first_step(monkeypatch, layer):
+def test_missing_consent_is_reported_once_after_the_first_step(monkeypatch, capsys, layer):
     monkeypatch.delenv(te.CONSENT)
-    job = Job(layer=layer)
-    with pytest.raises(ftrain.StateError, match=f"could not restart.*model/0.*{te.CONSENT}=1"):
-        job.protected(100)
-    assert job.optimizer.param_groups[0]["step"] == 1
+    job, said = Job(layer=layer), []
+    with job.session(6) as session:
+        for step, _ in session.steps():
+            said.append(capsys.readouterr().err.count(f"{te.CONSENT}=1"))
+            job.train([step])
+    assert said == [0, 1, 0, 0, 0, 0]
     assert te.CONSENT not in os.environ
+    monkeypatch.setenv(te.CONSENT, "1")
+    assert Job(layer=layer).protected(9, first=6) == Job(layer=layer).train(range(9))
 
 
 @pytest.mark.parametrize("recipe", ["current", "custom", "delayed"])
@@ -136,7 +142,7 @@ class UnpicklingError(Exception):
     pass
 
 
-def test_a_loader_that_refuses_all_tensors_is_reported_like_missing_consent(monkeypatch):
+def test_a_loader_that_refuses_all_tensors_is_reported_like_missing_consent(monkeypatch, capsys):
     """Megatron replaces torch's loader by one that works only with an older torch."""
 
     def refuse(*_):
@@ -148,8 +154,8 @@ def test_a_loader_that_refuses_all_tensors_is_reported_like_missing_consent(monk
     image = image_of(job.state())
     monkeypatch.setattr(torch.storage, "_load_from_bytes", refuse)
     monkeypatch.setattr(te.Layer, "set_extra_state", refuse)
-    with pytest.raises(ftrain.StateError, match=r"could not restart.*Use an older torch"):
-        job.state().describe()
+    job.state().describe()
+    assert re.search(r"can't restart.*Use an older torch", capsys.readouterr().err)
     with pytest.raises(ftrain.StateError, match=r"was refused.*Use an older torch"):
         put_back(image, Job().state())
     Job("current").protected(2)
