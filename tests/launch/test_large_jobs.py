@@ -62,7 +62,8 @@ def test_a_rank_of_the_largest_job_can_start_a_program():
 
 
 def test_a_job_beyond_the_limits_is_refused(monkeypatch):
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
+    limits, real = {resource.RLIMIT_NOFILE: (1024, 4096)}, resource.getrlimit
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: limits.get(kind) or real(kind))
     require_supported_size(LaunchConfig(nnodes=256, nproc_per_node=8))
     with pytest.raises(UsageError, match=r"needs 8448 open files.*allows 4096.*ulimit"):
         require_supported_size(LaunchConfig(nnodes=1024, nproc_per_node=8))

@@ -28,7 +28,7 @@ def launched(tmp_path, monkeypatch):
         formation = SimpleNamespace(snapshots=True, launch="")
         context = SimpleNamespace(smp_socket="there", step_holds=False, formation=formation)
         generation.environment = SimpleNamespace(
-            context=context, config=generation.environment.config
+            context=context, config=generation.environment.config, rank=0, local_world_size=1
         )
         return session, optimizer
 
