@@ -83,6 +83,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The loss is NaN or infinite
+      - alert: FtrainLearningStopped
+        expr: ftrain_learning_stopped == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The loss scaler skips every update
       - alert: FtrainApproximateRestore
         expr: increase(ftrain_restores_total{source="checkfree"}[15m]) > 0
         labels: {severity: warning}

@@ -80,6 +80,8 @@ class _Row:
         remarks += ["pinned"] * self.pinned
         if self.version.lost_stages:
             remarks.append(self.version.incompleteness)
+        if (since := self.version.overflows_since) is not None:
+            remarks.append(f"updates skipped since step {since}")
         if not self.counts:
             remarks.append(str(self.mark or "not of the run's history"))
         verified = "" if self.found is None else ("no" if self.found else "yes")

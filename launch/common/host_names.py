@@ -48,7 +48,7 @@ def with_hosts(
     replaced: Mapping[int, str] | None = None,
     quoted: Iterable[str] = (),
 ) -> str:
-    """``text`` with the host after the first mention of each node.
+    """``text`` with the host after the first mention of each node, and in lists of nodes.
 
     Args:
         replaced: the former hosts of nodes, for the mentions of their loss.
@@ -71,7 +71,7 @@ def with_hosts(
         def number(found: re.Match[str]) -> str:
             node = int(found[0])
             host = former.get(node) or hosts.get(node, "")
-            first = (node, host) not in seen
+            first = (node, host) not in seen or "odes" in mention[0]  # all of a list
             seen.add((node, host))
             if not (host and first) or _HAS_NAME.match(line, mention.start() + found.end()):
                 return found[0]

@@ -18,6 +18,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from ftrain.comms.background import BRIEF_S
+from ftrain.comms.membership.protocol.roster import name_some
 from ftrain.comms.process import start_ticks
 from ftrain.comms.protocol.waits import Wait
 from ftrain.launch.common.events import WaitData, WaitEvent
@@ -26,6 +27,7 @@ from ftrain.launch.common.host_names import host_name, node_text
 from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
 
 POLL_S = 0.25
+_HOSTS_OWN = {"rendezvous", "coordinator"}  # waits of single hosts
 _QUIET_S, _ROUTINE_QUIET_S = 2.0, 10.0  # shorter waits are not reported
 _CHANGE_S = 5.0  # between two reports of a wait whose subject changes
 _REMINDER_S = 60.0  # the first; the interval then doubles
@@ -192,4 +194,10 @@ def read_waits(run_dir: Path) -> tuple[WaitData, ...]:
     alive = [file for file in files if file and file.presence is Presence.ALIVE]
     alive.sort(key=lambda file: (file.local, file.written_s))
     found = {wait.name: wait for file in alive for wait in file.content}
+    for name in _HOSTS_OWN & found.keys():  # the job may go on without these hosts
+        waiting = [file for file in alive if any(wait.name == name for wait in file.content)]
+        if not all(file.local for file in waiting):
+            hosts = name_some(sorted({file.host for file in waiting}), ", ")
+            what = found[name].what.replace("this host", "that host")
+            found[name] = replace(found[name], what=f"{hosts} to reach {what}")
     return tuple(sorted(found.values(), key=lambda wait: wait.since_s))

@@ -1034,6 +1034,8 @@ class Coordinator:
         again = "; the same command resumes from there" if saved and not told else ""
         if not effect.exit_code and any(r.updates.paused for r in self._machine.member_reports()):
             again = ", but the trainer has only paused: the same command continues the run"
+        if (stopped := self._account.diagnosis.learning_stopped_at) is not None:
+            again = f", but nothing was learned since step {stopped}: roll the run back"
         complete = complete_at(hard, self._progress.total_steps) if effect.exit_code == 0 else 0
         text = f"ftrain: {effect.reason}{self._repair.note_on(hard.durable) or again}"
         if complete:

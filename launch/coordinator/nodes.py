@@ -116,8 +116,8 @@ class NodeChanges:
         parts = [f"spare node {node} {self._loss(node)}" for node in lost]
         parts = [name_some(parts, "; ")] if lost else []
         if not spares and (before or self._took_over):
-            then = "shrinks the job" if self._job.elastic else "pauses the job until it is replaced"
-            parts.append(f"no spare is left, so the next lost node {then}")
+            then = "shrink the job" if self._job.elastic else "pause the job until it is replaced"
+            parts.append(f"no spare is left, so the next lost node may {then}")
         elif lost:
             parts.append(f"{count_text(len(spares), 'spare')} left")
         elif last and last.text and not before:

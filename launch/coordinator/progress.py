@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -10,19 +11,26 @@ from ftrain.launch.coordinator.parity_coverage import protected_everywhere
 from ftrain.launch.reporting.incidents import IncidentRecord
 from ftrain.launch.reporting.summary import Account
 
+_RATE_SAMPLES = 20
+
 
 class Rate:
-    """Steps per second between two samples."""
+    """Steps per second over the last samples that showed progress; a step may span many."""
 
     def __init__(self) -> None:
-        self._last: tuple[int, float] | None = None
+        self._advances: deque[tuple[int, float]] = deque(maxlen=_RATE_SAMPLES)
 
     def update(self, step: int, now_s: float) -> float:
-        """The rate since the previous sample; 0 at the first."""
-        last, self._last = self._last, (step, now_s)
-        if last is None or now_s <= last[1]:
+        """The rate with this sample; 0 at the first, and while the job stands still."""
+        advances = self._advances
+        if advances and step < advances[-1][0]:
+            advances.clear()
+        if not advances or step > advances[-1][0]:
+            advances.append((step, now_s))
+        (first, began_s), (_, last_s) = advances[0], advances[-1]
+        if last_s <= began_s or now_s - last_s > 2 * (last_s - began_s) / (len(advances) - 1):
             return 0.0
-        return max(0.0, (step - last[0]) / (now_s - last[1]))
+        return (step - first) / (last_s - began_s)
 
 
 class LastStep:

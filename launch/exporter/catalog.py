@@ -31,6 +31,7 @@ HELP = {
     "recomputed_steps_total": "Steps that were repeated after a restore.",
     "recovery_phase_seconds_total": "Time spent in each phase of recovery.",
     "verdicts_total": "Verdicts of diagnosis, by type of problem.",
+    "learning_stopped": "1 while the loss scaler skips every update.",
     "numerics_decisions_total": "Decisions about failed steps, by action.",
     "spikes_total": "Spikes of the loss or the gradient norm.",
     "lost_samples": "Samples in the batches that this launch has decided to skip.",

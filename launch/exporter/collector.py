@@ -153,7 +153,8 @@ class JobSource:
             self._add(parse_event(fields))
         yield "coordinator_up", {}, coordinator_up(self._path / "state")
         launch = self._summary.latest
-        if launch is not None and launch.account.began_s >= self._since_s:
+        # A leader may have joined after the launch began.
+        if launch is not None and launch.last_event_s >= self._since_s:
             yield from _launch_samples(launch, now_s)
             yield from _diagnosis_samples(launch.account.diagnosis, now_s)
             yield from _hardware_samples(launch.account.diagnosis)
@@ -250,6 +251,7 @@ def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
     for phase in Phase:
         yield "job_phase", {"phase": phase.value}, phase == launch.phase
     yield "coordinator_restarts_total", {}, max(0, launch.coordinators - 1)
+    yield "learning_stopped", {}, launch.account.diagnosis.learning_stopped_at is not None
     if launch.spares is not None:
         yield "spares", {}, len(launch.spares.data.nodes)
     for node, host in launch.hosts.items():

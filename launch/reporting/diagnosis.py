@@ -10,6 +10,7 @@ from pathlib import PurePath
 
 from msgspec.structs import replace
 
+from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.protocol.messages import HardwareFinding, Skip
 from ftrain.launch.common.events import (
     AuditEvent,
@@ -100,6 +101,7 @@ class DiagnosisSummary:
     hardware_counts: Counter[tuple[int, HardwareFinding]] = field(default_factory=Counter)
     hosts: dict[int, str] = field(default_factory=dict)  # the newest of each node
     hardware_hosts: dict[tuple[int, HardwareFinding], str] = field(default_factory=dict)
+    learning_stopped_at: int | None = None  # the step, while a loss scaler skips every update
     _slow: dict[_Key, Finding] = field(default_factory=dict)  # the newest for each culprit
 
     @property
@@ -124,6 +126,8 @@ class DiagnosisSummary:
 
     def add(self, event: Event) -> None:
         """Fold in the next event of the launch."""
+        if isinstance(event, FormationEvent):  # new ranks report it again
+            self.learning_stopped_at = None
         if isinstance(event, FormationEvent) and self.planned is None:
             plan = event.formation.restore
             start = plan.version.step if plan.version is not None else 0
@@ -141,6 +145,8 @@ class DiagnosisSummary:
                 self.spikes.append(event)
             case NumericsEvent(data=decision):
                 self.decisions.append(event)
+                stopped = decision.action is Action.LEARNING_STOPPED
+                self.learning_stopped_at = decision.step if stopped else None
                 if decision.skip is not None:
                     self.skipped[decision.skip] = decision.samples_lost
                 for skip in decision.withdrawn:

@@ -240,7 +240,7 @@ class JobHistory:
         if finding.is_slow and not live:  # the launch may have been killed
             ended_s = ended_s or self.launches[launch - 1].ended_s
         ended = (one for one in self.incidents if one.generation == event.epoch)
-        pause_s = next((one.pause_s for one in ended if event.action == "restart"), None)
+        pause_s = next((one.pause_s for one in ended if event.action != "report"), None)
         return Verdict(
             number=number,
             launch=launch,

@@ -7,7 +7,7 @@ This module joins those files with the event log and with the processes of this 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -51,6 +51,7 @@ class HostRecord:
     hosts: int  # that the job trains on
     began_s: float  # Unix time
     nodes: tuple[NodeStatus, ...] = ()
+    losses: dict[int, str] = field(default_factory=dict)  # by rank; JSON numbers lack NaN and inf
     coordinator_up: bool | None = None  # None: another host coordinates
     exit_code: int | None = None  # of this host's launch; the job may go on without it
     ends: tuple[HostEnd, ...] = ()  # also of earlier launches
@@ -152,6 +153,9 @@ class JobHosts:
                 node = nodes.get(number)
                 if node and (node.age_s is not None or node.absence):
                     nodes[number] = replace(node, ranks=(), absence=LOST)
+            back = {node.host for node in nodes.values() if node.agent_pid and not node.absence}
+            if len(back) > 1:  # a lost host may have returned as another node
+                nodes = {k: n for k, n in nodes.items() if n.absence != LOST or n.host not in back}
         return tuple(nodes[number] for number in sorted(nodes))
 
     def _unreported(self, launch: LaunchSummary) -> dict[int, str]:
@@ -200,10 +204,12 @@ def _reported_nodes(host: Status[HostRecord]) -> Iterator[NodeStatus]:
     absence = f"has left (exit code {record.exit_code})" if record.exit_code is not None else ""
     if host.presence is Presence.SILENT:
         absence = f"unknown: no report for {age_text(host.age_s)}"
+    losses = {rank: float(text) for rank, text in record.losses.items()}
     starting = NodeStatus(record.node_rank, 0, 0, 0, 0, 0, (), absence="starting")
     for node in record.nodes or (starting,):
         gone = NodeStatus(node.node, node.incarnation, node.epoch, 0, 0, 0, (), absence=absence)
-        known = node if host.presence is Presence.ALIVE else gone
+        ranks = tuple(replace(r, loss=losses.get(r.rank, r.loss)) for r in node.ranks)
+        known = replace(node, ranks=ranks) if host.presence is Presence.ALIVE else gone
         yield replace(known, host=host.host, age_s=host.age_s)
 
 

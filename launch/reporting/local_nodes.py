@@ -110,7 +110,7 @@ def _rank(agent_pid: int, rank: NodeRank, pid: int) -> RankStatus:
             loss=page.loss if page[Word.LOSS_BITS] else None,
             step_s=page[Word.STEP_MEDIAN_NS] / 1e9,
             fleet_sent_bytes=page[Word.FLEET_SENT_BYTES],
-            snapshot_step=page[Word.CAPTURED_STEP] - 1,
+            snapshot_step=max(page[Word.CAPTURED_STEP], page[Word.COMMITTED_STEP]) - 1,
             captures_skipped=page[Word.CAPTURES_SKIPPED],
             snapshot_wait_s=page[Word.BARRIER_NS] / 1e9,
             committed_step=page[Word.COMMITTED_STEP] - 1,

@@ -124,6 +124,10 @@ def _show_fleet(path: Path, groups: Sequence[Path]) -> None:
             elif isinstance(event, _Finding) and event.text:
                 lines.append((event.wall_s, f"{group.name}: {one_line(event.text)}"))
     print(f"{count_text(len(groups), 'replica group')} of {read_run_record(groups[0]).script}\n")
+    for group in groups:
+        launches = RunSummary.read(group / EVENTS_FILE).launches.values()
+        named = (launch for launch in launches if launch.hosts)
+        lines += [(one.account.began_s, f"{group.name}: {_hosts_text(one.hosts)}") for one in named]
     for wall_s, text in sorted(lines):
         print(f"{_date(wall_s)}  {text}")
     print(f"\n{groups_text(groups)}")

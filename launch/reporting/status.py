@@ -22,9 +22,11 @@ from ftrain.comms.protocol.messages import Mtbf, Repair
 from ftrain.launch.common.checkpoint_location import versions_folder
 from ftrain.launch.common.events import (
     EVENTS_FILE,
+    FleetEvent,
     StepRecord,
     TextEvent,
     WaitData,
+    read_log,
     read_records,
 )
 from ftrain.launch.common.formatting import age_text, count_text, end_text, table_text
@@ -77,10 +79,13 @@ class SavedStatus:
     @classmethod
     def of(cls, summary: RunSummary, now_s: float) -> SavedStatus:
         """The steps and ages at Unix time ``now_s``."""
-        published, copied = summary.published, summary.copied
+        step, copied = summary.disk_step, summary.copied
+        saved_s = summary.saved_s.get(step) if summary.published else None
+        if copied and saved_s is not None and copied.step > step:  # the run was rolled back
+            copied = None
         return cls(
-            durable_step=published.version.step if published else -1,
-            durable_age_s=max(0.0, now_s - published.wall_s) if published else 0.0,
+            durable_step=-1 if saved_s is None else step,
+            durable_age_s=0.0 if saved_s is None else max(0.0, now_s - saved_s),
             copied_step=copied.step if copied else -1,
             copied_age_s=max(0.0, now_s - copied.wall_s + copied.behind_s) if copied else 0.0,
             copies_failed=summary.copies_failed,
@@ -192,7 +197,9 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
     record = hosts.run if hosts.run and not recorded else read_run_record(path)
     world_size = summary.world_size or record.world_size
     running = hosts.state is RunState.RUNNING
-    spares = launch.spares.data.nodes if running and launch and launch.spares else None
+    spares = None  # during a restart, one may be taking a place
+    if running and launch and launch.spares and launch.phase == "running":
+        spares = launch.spares.data.nodes
     nodes = with_spares(hosts.nodes, world_size, spares or ())
     found = launch.account.diagnosis if launch else DiagnosisSummary()
     code, reason = (launch.exit_code, launch.end_reason) if launch else (None, "")
@@ -289,9 +296,9 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
             print(status_text(status, single_job=len(found) == 1))
         if diloco := read_diloco(groups or [Path(run_dir)]):
             print(diloco_text(diloco))
-        for fleet in Path(run_dir).glob("fleet*") if groups else ():
-            for wait in read_waits(fleet):
-                print(f"fleet: {wait_text(wait, time.time())}")
+        if groups and any(status.past is None for status in found.values()):
+            for line in fleet_lines(Path(run_dir)):
+                print(line)
         pasts = [status.past for status in found.values() if status.past is not None]
         if len(pasts) == len(found) > 1 and any(past.exit_code != 0 for past in pasts):
             step = max(0, *(past.durable_step for past in pasts))
@@ -302,6 +309,16 @@ def show_status(run_dir: str, *, as_json: bool) -> int:
             if any(status.state is RunState.UNKNOWN for status in found.values()):
                 print("(a group whose state is unknown may still run on another host)")
     return 0 if any(status.past is None for status in found.values()) else 1
+
+
+def fleet_lines(run_dir: Path) -> Iterator[str]:
+    """The newest change of a fleet's members, and what its coordinator waits for."""
+    fleets, now_s = list(run_dir.glob("fleet*")), time.time()
+    events = (event for fleet in fleets for event in read_log(fleet / EVENTS_FILE))
+    changes = (one for one in events if isinstance(one, FleetEvent) and one.members is not None)
+    if newest := max(changes, key=lambda event: event.wall_s, default=None):
+        yield f"fleet, {age_text(now_s - newest.wall_s)} ago: {one_line(newest.text)}"
+    yield from (f"fleet: {wait_text(wait, now_s)}" for one in fleets for wait in read_waits(one))
 
 
 def left_behind_text(run_dir: Path, launched: Collection[Path]) -> str:
@@ -420,7 +437,7 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
         resumable = single_job and not (unknown or refused)
         reason = one_line(status.reason)
         text = _past_text(past, resumable=resumable, doubt=reason if unknown else "")
-        if reason and past.exit_code:
+        if reason and (past.exit_code or status.diagnosis.numerics) and not unknown:
             text += f"\nlast message: {reason}"
         return head + text + findings
     if line := saved_text(status.saved):

@@ -330,6 +330,7 @@ class RunSummary:
     copies_failed: int = 0  # since the last successful upload
     withdrawn: set[VersionId] = field(default_factory=set)
     disk_step: int = -1  # that a restore without snapshots would go back to; -1: unknown
+    saved_s: dict[int, float] = field(default_factory=dict)  # Unix time, by checkpointed step
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> RunSummary:
@@ -375,9 +376,12 @@ class RunSummary:
                 self.written = event
             case PublishedEvent():
                 self.published, self.disk_step = event, event.version.step
+                self.saved_s[self.disk_step] = event.wall_s
             case FormationEvent() if not event.formation.restore.in_memory:
                 version = event.formation.restore.version
                 self.disk_step = version.step if version else 0
+                if version is not None:  # the log may lack its event
+                    self.saved_s.setdefault(version.step, event.wall_s)
             case CopiedEvent():
                 self.copied, self.copies_failed = event, 0
             case CopyFailedEvent():

@@ -15,11 +15,10 @@ from rich.text import Text
 from ftrain.launch.common.events import EVENTS_FILE, parse_event
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.run_directory import group_directories
-from ftrain.launch.common.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import printable
 from ftrain.launch.reporting.follow import LogFollower
 from ftrain.launch.reporting.hosts import RunState, fleet_coordinator_up
-from ftrain.launch.reporting.status import read_status, status_text
+from ftrain.launch.reporting.status import fleet_lines, read_status, status_text
 from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 
 _REFRESH_S = 1.0
@@ -55,15 +54,14 @@ class LiveView:
             lines.append(f"{path.name}: {head}" if groups else head)
             if past is None and (up := status.coordinator_up) is not None:
                 lines.append(f"coordinator: {self._coordinator_text(path, up=up)}")
-            if launch is not None:
+            if launch is not None and status.state is not RunState.UNKNOWN:
                 lines += _launch_lines(launch, time.time() if past is None else None)
             lines += [*rest, ""]
         if alive:
             self._alive_s = time.monotonic()
             if fleets := [job.parent for job in self._path.glob("fleet*/job.json")]:
                 text = self._coordinator_text(self._path, up=any(map(fleet_coordinator_up, fleets)))
-                waits = (wait for fleet in fleets for wait in read_waits(fleet))
-                text += "".join(f"\nfleet: {wait_text(wait, time.time())}" for wait in waits)
+                text = "\n".join((text, *fleet_lines(self._path)))
                 lines.insert(0, f"fleet coordinator: {text}\n")
         limit_s = _SILENT_S if unknown else _GONE_S
         self.over = not alive and (ended or time.monotonic() > self._alive_s + limit_s)

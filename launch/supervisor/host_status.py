@@ -63,6 +63,7 @@ class HostStatus:
         return replace(
             record,
             nodes=tuple(node for node in nodes if node.agent_pid),
+            losses={r.rank: str(r.loss) for n in nodes for r in n.ranks if r.loss is not None},
             coordinator_up=up,
             ends=self._earlier_ends + record.ends,
         )

@@ -426,7 +426,7 @@ class JobSupervisor:
             )
             return True
         what = f"the coordinator at {where}"
-        if self._job.election is None and (host := self._console.hosts.get(0)):
+        if self._job.election is None and (host := self._console.hosts.get(0, "")) not in where:
             what += f" ({host})"
         if self._job.election is not None:
             what += ", or the election of another one in etcd"

@@ -125,7 +125,7 @@ def report_fleet_end(
     for number, one in sorted(group_codes.items()):
         groups.setdefault(_KINDS.get(one, "failed"), []).append(str(number))
     parts = [f"{kind}: replica group {', '.join(numbers)}" for kind, numbers in groups.items()]
-    reason = "all replica groups of this launch" if len(parts) == 1 else "; ".join(parts)
+    reason = "all groups of this launch have ended" if len(parts) == 1 else "; ".join(parts)
     reason += f"; {unsaved}" if unsaved else ""
     _post_ending(Ending(notification=_end(run, code, reason)))
 

@@ -25,8 +25,9 @@ from ftrain.runtime.state.sharding import local_part
 from ftrain.runtime.state.step_hooks import StepHooks
 
 _ADVICE = (
-    "The last checkpoint from before that step, if there is one, is kept. Go back with `ftrain "
-    "checkpoints rollback`, and use bfloat16 or a lower learning rate, or fix the data"
+    "The last checkpoint from before that step, if there is one, is kept, and `ftrain checkpoints "
+    "list RUN` shows it. Stop the job, go back with `ftrain checkpoints rollback RUN --step N`, "
+    "and use bfloat16 or a lower learning rate, or fix the data"
 )
 
 

@@ -28,6 +28,7 @@ HOSTS = {0: "a", 1: "gpu-node-1.example", 2: "c"}
         ("node 2 takes the place of node 0", "node 2 (c) takes the place of node 0 (a)"),
         ("rank 4 (node 2), rank 5 (node 2) died", "rank 4 (node 2 on c), rank 5 (node 2) died"),
         ("between nodes 0 and 2.", "between nodes 0 (a) and 2 (c)."),
+        ("node 2: nodes 0 and 2", "node 2 (c): nodes 0 (a) and 2 (c)"),
         ("nodes 0, 2, 7", "nodes 0 (a), 2 (c), 7"),
         ("Node 1: x", "Node 1 (gpu-node-1.example): x"),
         ("node 0:\nValueError: node 2", "node 0 (a):\nValueError: node 2"),

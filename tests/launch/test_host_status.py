@@ -12,8 +12,14 @@ from launching import wait_for
 from status_files import edit, write_as_other_host
 
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.job import JobSpec, write_job
+from ftrain.comms.protocol.messages import Formation, RestoreLevel, RestorePlan, VersionId
+from ftrain.configs.schema import FtrainConfig
+from ftrain.launch.common.events import WaitData
 from ftrain.launch.common.run_directory import RunRecord
 from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
+from ftrain.launch.coordinator.progress import Rate
+from ftrain.launch.exporter.collector import JobSource
 from ftrain.launch.reporting.hosts import HostEnd, HostRecord, host_file
 from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
 from ftrain.launch.reporting.report import show_report
@@ -44,6 +50,7 @@ class Run:
             hosts=2,
             began_s=began_s,
             nodes=(NodeStatus(node, 1, 1, 75, 76, 0, (rank,)),),
+            losses={0: "nan"},
             coordinator_up=True if node == 0 else None,
             exit_code=code,
             ends=() if code is None else (HostEnd(code, "why", began_s, self.now_s - age_s),),
@@ -63,7 +70,7 @@ def run(tmp_path):
 def test_recent_reports_show_a_running_job(run):
     run.host(0), run.host(1, age_s=100), run.host(5, age_s=5000, began_s=6000)
     assert "r: running" in run.text
-    assert "0 (gpu0) 0 77 compute" in run.text
+    assert "0 (gpu0) 0 77 compute 0.1 s 40/100 nan" in run.text
     assert "1 (gpu1) unknown: no report for 1." in run.text
     assert "gpu5" not in run.text
     with closing(LiveView(run.path)) as view:
@@ -113,6 +120,44 @@ def test_the_survivors_end_counts_unless_the_job_went_on(run, capsys):
     _, first, second = capsys.readouterr().out.split("\nlaunch ")
     assert ": exit code 75\n  nodes: 0 (gpu0), 1 (gpu1)\n  end: why" in first
     assert "no end recorded" in second
+
+
+def test_a_wait_of_one_host_is_not_shown_as_the_jobs(run):
+    run.host(0)
+    wait = WaitData(name="coordinator", what="the coordinator", since_s=run.now_s, waited_s=3)
+    write_as_other_host(run.path / "state/waits-1.json", [wait], host="gpu1")
+    assert "waiting for gpu1 to reach the coordinator;" in run.text
+
+
+def test_a_rolled_back_checkpoint_is_not_shown(run):
+    run.host(0)
+    for step, age_s in ((3, 600), (130, 300)):
+        run.log("published", age_s, fence=1, version={"epoch": 1, "step": step})
+    restore = RestorePlan(level=RestoreLevel.DURABLE, version=VersionId(1, 3))
+    formation = Formation(
+        epoch=2, places=(), store_host="", store_port=0, restore=restore, restarts=0
+    )
+    run.log("formation", 100, formation=msgspec.to_builtins(formation))
+    assert "checkpoint: step 3, 10." in run.text
+
+
+def test_a_leader_that_joined_late_exports_the_jobs_metrics(run):
+    fields = dict.fromkeys(("run_id", "secret", "script_digest", "coordinator"), "")
+    job = JobSpec(
+        **fields, run_dir=str(run.path), config=FtrainConfig(), argv=(), module=False, front_pid=1
+    )
+    with closing(JobSource(write_job(job), run.now_s - 500)) as source:
+        assert "job_phase" not in {name for name, _, _ in source.samples(run.now_s)}
+        run.log("launch", 100, launch="1")
+        assert "job_phase" in {name for name, _, _ in source.samples(run.now_s)}
+
+
+@pytest.mark.parametrize("step_s", [0.01, 0.45, 7.3])
+def test_the_progress_line_has_the_true_rate(step_s):
+    rate = Rate()
+    shown = [rate.update(int(now_s / step_s), now_s) for now_s in range(200)]
+    assert shown[100:] == pytest.approx([1 / step_s] * 100, rel=0.03)
+    assert rate.update(int(199 / step_s), 260) == 0
 
 
 def test_hosts_with_run_directories_of_their_own(run):

@@ -53,12 +53,15 @@ def test_a_collapse_is_reported_and_both_stores_keep_a_checkpoint_despite_a_kill
     ):
         assert launch.wait(300) == 0
         assert hook.wait_for("learning_stopped")["data"] == {"step": 25}
+        assert "nothing was learned since step 25" in hook.wait_for("finished")["text"]
     text = "learning has stopped at step 25: 36 of the 36 updates since were skipped"
     assert launch.shown.count(text) == len(launch.events("incident")) == 1
     assert steps_in(launch.run_dir / "checkpoints") == steps_in(tmp_path / "remote") == [20, 70, 80]
     for command in ("status", "report"):
         main([command, str(launch.run_dir)])
         assert text in capsys.readouterr().out
+    main(["checkpoints", "list", str(launch.run_dir)])
+    assert capsys.readouterr().out.count("updates skipped since step 25") == 2
 
 
 def test_a_collapse_in_the_first_interval_leaves_a_checkpoint(tmp_path):

@@ -54,8 +54,9 @@ def view_change_notice(
         _told(come - {*old.lost}, "has joined", "have joined"),
     ]
     otherwise = f"all connections are made anew ({why})" if why else "the ring has another order"
-    stands = _listed(new.numbers) or "empty"
-    text = f"{'; '.join(filter(None, changes)) or otherwise}: the fleet is {stands}"
+    groups = _groups(new.numbers).removeprefix("replica ")
+    stands = f"now has {groups}" if new.members else "is empty"
+    text = f"{'; '.join(filter(None, changes)) or otherwise}: the fleet {stands}"
     if new.members and not old.members:
         text = f"the fleet begins with {_groups(new.numbers)}"
     if 0 < len(new.members) < members_min:

@@ -611,7 +611,8 @@ class Membership:
         seats = self._in_place.with_warm_spares(seats, admitted, able)
         self._places = places_of(self._roster.reports(seats))
         if changes := describe_changes(last, seats):
-            self._say("info", changes, {"epoch": epoch})
+            why = "" if last else ": the job starts with the nodes that are ready"
+            self._say("info", changes + why, {"epoch": epoch})
         self._hard = replace(
             self._hard, epoch=epoch, formation=None, base=self._committed.newest, stop_step=-1
         )

@@ -128,12 +128,15 @@ def _notes(run: RunHistory, names: int, rows: int) -> Iterator[str]:
     """The program's trainers, changes of the data, and what the page leaves out."""
     for job in run.jobs:
         yield from map(str, job.trainers)
+        found = job.summary.latest.account.diagnosis if job.summary.latest else None
+        if found and (step := found.learning_stopped_at) is not None:
+            yield f"Nothing was learned since step {step}: the loss scaler skips every update."
         for number, launch in enumerate(job.summary.launches.values(), start=1):
             changes = [one.text for one in launch.problems if isinstance(one, DatasetEvent)]
             if changes:
                 yield f"Launch {number}{f' of {job.name}' if job.name else ''}: {changes[0]}"
     if any(job.state == "no end recorded" for job in run.jobs):
-        yield "A launch recorded no end: it was killed, or it is running on another host."
+        yield "A launch recorded no end: it was killed, or its hosts don't report here."
     if any(job.summary.dropped_events for job in run.jobs):
         yield "Old events were dropped to stay within events.bytes_max: totals are incomplete."
     if any(job.steps.truncated for job in run.jobs):
