@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -38,8 +37,7 @@ def hold(path: Path, what: str, instead: str) -> int:
         if not _lock(fd) and _is_open_in_holder(fd):
             raise BlockingIOError
     except BlockingIOError:
-        pid, host = _holder(fd)
-        holder = f"{pid} on {host}" if host else pid or "not known yet"
+        holder = os.pread(fd, 32, 0).decode(errors="replace").strip() or "not known yet"
         os.close(fd)
         raise RunDirectoryError(
             f"{what} is in use by another process (pid {holder}): wait for it, or {instead}"
@@ -49,14 +47,8 @@ def hold(path: Path, what: str, instead: str) -> int:
         raise
     with suppress(OSError):  # only to be told to others; a full disk may not take it
         os.ftruncate(fd, 0)
-        os.pwrite(fd, os.fsencode(f"{os.getpid()}\n{socket.gethostname()}\n"), 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd
-
-
-def _holder(fd: int) -> tuple[str, str]:
-    """The pid that the file names, and its host unless that is this one."""
-    pid, _, host = os.pread(fd, 128, 0).decode(errors="replace").strip().partition("\n")
-    return pid, "" if host == socket.gethostname() else host
 
 
 def is_locked(fd: int) -> bool:
@@ -81,7 +73,7 @@ def _lock(fd: int) -> bool:
 def _is_open_in_holder(fd: int) -> bool:
     """Whether the process that the file names runs on this host and has the file open."""
     with suppress(OSError, ValueError):
-        pid, name = int(_holder(fd)[0]), os.readlink(f"/proc/self/fd/{fd}")
+        pid, name = int(os.pread(fd, 32, 0)), os.readlink(f"/proc/self/fd/{fd}")
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):  # closed meanwhile
                 if (pid, link.name) != (os.getpid(), str(fd)) and os.readlink(link) == name:
