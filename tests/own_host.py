@@ -8,6 +8,7 @@ import contextlib
 import ctypes
 import functools
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -17,7 +18,7 @@ import time
 
 NAMESPACES = "unshare", "--uts", "--mount", "--pid"
 PASSED_ON = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
-PR_SET_PDEATHSIG, MS_BIND = 1, 4096
+MS_BIND = 4096
 
 
 @functools.cache
@@ -36,13 +37,19 @@ def mount(source, target, kind=None, flags=0):
     assert libc.mount(source.encode(), target.encode(), kind, flags, None) == 0, ctypes.get_errno()
 
 
-def be_init(over):
-    """Process 1 reaps orphans, and stays until the last one has ended."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    os.read(over, 1)
-    with contextlib.suppress(ChildProcessError):
-        time.sleep(0.05)  # for the children of a killed command to become orphans
-        os.wait()
+def be_init(link, command):
+    """Process 1 runs the command, takes its signals from ``link``, and returns its exit code."""
+    mount("proc", "/proc", b"proc")
+    pid = os.posix_spawnp(command[0], command, os.environ, setsigmask=())
+    with contextlib.suppress(ChildProcessError):  # the last orphan has ended
+        while True:
+            ended, status = os.waitpid(-1, os.WNOHANG if pid else 0)
+            if pid and ended == pid:
+                pid, code = 0, os.waitstatus_to_exitcode(status)
+                with contextlib.suppress(OSError):
+                    link.send(bytes([code if code >= 0 else 128 - code]))
+            elif not ended and select.select([link], [], [], 0.05)[0]:
+                os.kill(pid, (link.recv(1) or [signal.SIGKILL])[0])
     os._exit(0)
 
 
@@ -52,28 +59,18 @@ def main(name, address, *command):
         print(known.read(), f"{address} {name}", sep="\n", file=hosts, flush=True)
         mount(hosts.name, "/etc/hosts", flags=MS_BIND)
         signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)
-        over, running = os.pipe()
+        link, theirs = socket.socketpair()
         if (init := os.fork()) == 0:
-            os.close(running)
-            be_init(over)
-        if (pid := os.fork()) == 0:
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-            mount("proc", "/proc", b"proc")
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
-            os.execvp(command[0], command)
-        while (received := signal.sigtimedwait(PASSED_ON, 0.02)) or not has_ended(pid):
-            if received:
-                os.kill(pid, received.si_signo)
-    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    os.close(running)
-    deadline_s = time.monotonic() + 1
+            link.close()
+            be_init(theirs, command)
+        theirs.close()
+        while not select.select([link], [], [], 0)[0]:
+            if received := signal.sigtimedwait(PASSED_ON, 0.05):
+                link.send(bytes([received.si_signo]))
+    deadline_s = time.monotonic() + 5
     while not os.waitpid(init, os.WNOHANG)[0] and time.monotonic() < deadline_s:
         time.sleep(0.01)
-    return code if code >= 0 else 128 - code
-
-
-def has_ended(pid):
-    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    return (link.recv(1) or [128 + signal.SIGKILL])[0]
 
 
 if __name__ == "__main__":

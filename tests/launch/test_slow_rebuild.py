@@ -17,7 +17,7 @@ from ftrain.launch.reporting.status import read_status, status_text
 
 STEPS, WIDTH, TIMEOUT_S, REBUILD_S = 12, 1400, 8, 14
 STATE_BYTES = 12 * (WIDTH + 42) * WIDTH // NODES
-PROGRESS = re.compile(r"rebuilt from parity; node 3: .* of .* MB at .*B/s, about .* left")
+PROGRESS = re.compile(r"rebuilt from parity; node 3 \(gpu3\): .* of .* MB at .*B/s, about .* left")
 SCRIPT = SOURCE.replace(
     "session = ftrain.Session(model=model, optimizer=optimizer, total_steps=steps)\n",
     f"""

@@ -18,7 +18,7 @@ from fake_job import FakeJob, gone, wait_for
 
 from ftrain.comms.errors import ConfigError, RunDirectoryError
 from ftrain.comms.job import read_job
-from ftrain.comms.process import oom_kills
+from ftrain.comms.process import oom_kills, pid_namespace
 from ftrain.configs.schema import FaultConfig, FaultsConfig
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.faults import NodeFile, NodeRank, read_node_files
@@ -317,7 +317,8 @@ def test_node_file_is_read_back_and_rubbish_passed_over(tmp_path: Path) -> None:
     write_node_file(tmp_path, file)
     node_file_path(tmp_path, 1).write_text("{")
     [read] = read_node_files(tmp_path)
-    assert dataclasses.replace(read, starts={}) == file
+    assert read.namespace == pid_namespace()
+    assert dataclasses.replace(read, starts={}, namespace="") == file
     assert list(read.starts) == [os.getpid()]
 
 
