@@ -50,7 +50,7 @@ class OverflowObserver(StepObserver):
         self._streak: Streak | None = None
         self._unread: deque[_Unread] = deque()
         self._current: tuple[torch.Tensor, int] | None = None  # this step's values and hysteresis
-        self._rewinds = self._reported = False
+        self._rewinds = self._reported = self._wants_checkpoint = False
 
     def loop_started(self) -> None:
         """Continue the restored streak."""

@@ -30,10 +30,12 @@ from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.runtime.deepspeed.shot import Room, Shot
 from ftrain.runtime.deepspeed.tree import Folder
 from ftrain.runtime.monitor.late_records import LateRecords
+from ftrain.runtime.numerics.overflows import OverflowObserver
 from ftrain.runtime.process_group import Agreement
 from ftrain.runtime.replicas.marks import Marks
 from ftrain.runtime.replicas.staging import copy_all, host_buffer
 from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.state.loss_scale import ScaledUpdate
 
 GPU = torch.device("cuda", 0)
 CHUNK_BYTES = 64 * 1024
@@ -393,3 +395,13 @@ def transfer_follows_the_donors_kernels(delay_s):
 
 def transfer_follows_the_newcomers_kernels(delay_s):
     _transfer_to_a_joining_group(0, delay_s)
+
+
+def last_overflow_is_read_once_it_has_arrived(delay_s):
+    observer, scale = OverflowObserver(mock.MagicMock()), filled(1)
+    number = write_late(scale, delay_s)
+    observer._add(ScaledUpdate((scale,), scale))
+    observer.before_snapshot()
+    observer.numerics_error(last=True, stopping=False)
+    assert observer._streak is not None
+    assert observer._streak.lowest_scale == number

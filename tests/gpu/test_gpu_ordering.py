@@ -64,6 +64,8 @@ NEEDED_BY = {
     "late_tree _of StreamEvents": s.small_state_waits_for_its_tensors,
     "marks set StreamEvents": s.gradient_is_staged_after_backward,
     "marks wait synchronize": s.gradient_is_staged_after_backward,
+    "overflows before_snapshot StreamEvents": s.last_overflow_is_read_once_it_has_arrived,
+    "overflows numerics_error synchronize": s.last_overflow_is_read_once_it_has_arrived,
     "process_group _start StreamEvents": s.agreement_waits_for_its_result,
     "process_group wait synchronize": s.agreement_waits_for_its_result,
     "restorer _map thread_initializer": s.restore_follows_the_initialization,
