@@ -55,7 +55,7 @@ def be_init(link, command):
 
 def main(name, address, *command):
     socket.sethostname(name)
-    with open("/etc/hosts") as known, tempfile.NamedTemporaryFile("w") as hosts:
+    with open("/etc/hosts") as known, tempfile.NamedTemporaryFile("w", delete=False) as hosts:
         print(known.read(), f"{address} {name}", sep="\n", file=hosts, flush=True)
         mount(hosts.name, "/etc/hosts", flags=MS_BIND)
         signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)
@@ -67,6 +67,8 @@ def main(name, address, *command):
         while not select.select([link], [], [], 0)[0]:
             if received := signal.sigtimedwait(PASSED_ON, 0.05):
                 link.send(bytes([received.si_signo]))
+    with contextlib.suppress(OSError):  # the command may have mounted another file on it
+        os.unlink(hosts.name)
     deadline_s = time.monotonic() + 5
     while not os.waitpid(init, os.WNOHANG)[0] and time.monotonic() < deadline_s:
         time.sleep(0.01)

@@ -20,6 +20,7 @@ from cluster_run import PATH, RECIPES, SETTINGS, Run, undisturbed_weights, weigh
 from etcd_server import EtcdCluster
 from kubernetes_validate import ValidationError, validate
 from kubernetes_validate.utils import latest_version
+from own_host import on_host
 from s3_server import free_port
 from secured_etcd import authority, certificate
 
@@ -209,7 +210,7 @@ class Pods(Run):
         command = [*map(self._localized, self._container["command"]), *self._more]
         with (self.folder / f"pod-{index}.log").open("a") as log:
             self.pods[index] = subprocess.Popen(
-                [*command, *self._container["args"]],
+                [*on_host(f"pod-{index}"), *command, *self._container["args"]],
                 cwd=self.folder,
                 env={**os.environ, **variables},
                 stdin=subprocess.DEVNULL,
