@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
+from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.launch.common.formatting import age_text
 from ftrain.launch.common.host_names import host_name
 from ftrain.launch.common.run_directory import RunRecord
@@ -27,7 +28,7 @@ class RunState(StrEnum):
     """Whether a job runs."""
 
     RUNNING = "running"
-    WAITING = "waiting"  # a launch is alive but has no agent: it is starting or ending
+    WAITING = "waiting"  # a launch is alive, but it is starting or ending, or lacks nodes
     NOT_RUNNING = "not running"
     UNKNOWN = "unknown"
 
@@ -68,6 +69,16 @@ def read_hosts(run_dir: Path) -> list[Status[HostRecord]]:
     return sorted(filter(None, found), key=lambda host: host.content.node_rank)
 
 
+def other_coordinator(run_dir: Path, node_rank: int, age_s_max: float) -> str:
+    """The name of another host that has recently reported a running coordinator; else ""."""
+    for host in read_hosts(run_dir):
+        leads = host.content.coordinator_up and host.content.exit_code is None
+        is_recent = host.presence is Presence.ALIVE and host.age_s <= age_s_max
+        if leads and is_recent and host.content.node_rank != node_rank:
+            return host.host
+    return ""
+
+
 def fleet_coordinator_up(directory: Path) -> bool:
     """Whether the coordinator that uses this directory of a fleet runs, on whichever host."""
     status = read_status_file(directory / FLEET_STATUS_FILE, str)
@@ -91,9 +102,10 @@ class JobHosts:
         self.nodes = self._read_nodes()
         self.end: HostEnd | None = None  # of the newest launch, if the event log has none
         self.doubt = ""  # why the state is unknown
-        if any(node.agent_pid for node in self.nodes):
+        self.has_agents = any(node.agent_pid for node in self.nodes)
+        if self.has_agents and not (self.launch and self.launch.phase == Phase.GATHERING):
             self.state = RunState.RUNNING
-        elif any(host.presence is Presence.ALIVE for host in self._hosts):
+        elif self.has_agents or any(host.presence is Presence.ALIVE for host in self._hosts):
             self.state = RunState.WAITING
         else:
             if self.launch is None or self.launch.exit_code is None:
@@ -121,7 +133,8 @@ class JobHosts:
     def add_ends(self) -> None:
         """Complete the summary's launches that ended without their coordinator."""
         for launch in self._summary.launches.values():
-            end = self.end if launch is self.launch else self._end_after(launch.last_event_s)
+            own = self._end_of(launch.account.began_s, launch.last_event_s)
+            end = self.end if launch is self.launch else own
             if launch.exit_code is None and end is not None:
                 launch.exit_code, launch.ended_s = end.exit_code, end.ended_s
                 launch.end_reason = end.reason
@@ -165,18 +178,21 @@ class JobHosts:
 
     def _newest_end(self) -> HostEnd | None:
         """A host that was only cut off gives up too, while the others go on."""
-        signs = [host.content.began_s for host in self._hosts]
-        signs += [
+        starts = [host.content.began_s for host in self._hosts]
+        signs = [
             h.written_s
             for h in self._hosts
             if h.content.coordinator_up and h.content.exit_code is None
         ]
-        signs += [self.launch.last_event_s] if self.launch else []
-        return self._end_after(max(signs, default=0.0))
+        if self.launch:
+            starts.append(self.launch.account.began_s)
+            signs.append(self.launch.last_event_s)
+        return self._end_of(max(starts, default=0.0), max(starts + signs, default=0.0))
 
-    def _end_after(self, alive_s: float) -> HostEnd | None:
-        """The end of the launch whose last sign of life was at Unix time ``alive_s``."""
-        ends = (end for end in self._ends if end.began_s <= alive_s <= end.ended_s + _END_SLACK_S)
+    def _end_of(self, began_s: float, alive_s: float) -> HostEnd | None:
+        """The end of the launch with this start and last sign of life, both Unix times."""
+        earliest_s = max(began_s, alive_s - _END_SLACK_S)
+        ends = (end for end in self._ends if end.began_s <= alive_s and end.ended_s >= earliest_s)
         return max(ends, key=lambda end: end.ended_s, default=None)
 
     def _doubt(self) -> str:

@@ -28,8 +28,9 @@ from ftrain.launch.common.events import (
 from ftrain.launch.common.formatting import count_text, end_text, table_text
 from ftrain.launch.common.host_names import with_hosts
 from ftrain.launch.common.run_directory import group_directories, read_run_record
+from ftrain.launch.common.waits import read_waits, wait_text
 from ftrain.launch.reporting.diagnosis import one_line, report_lines
-from ftrain.launch.reporting.hosts import JobHosts
+from ftrain.launch.reporting.hosts import LOST, JobHosts
 from ftrain.launch.reporting.incidents import PHASE_NAMES, RECOVERY_PHASES, SOURCE_NAMES
 from ftrain.launch.reporting.injected import InjectedFaults
 from ftrain.launch.reporting.pauses import PART_NAMES, pause_parts
@@ -52,6 +53,10 @@ def show_report(run_dir: str) -> int:
     if groups := group_directories(path):
         _show_fleet(path, groups)
         return 0
+    waits = [wait_text(wait, time.time()) for wait in read_waits(path)]
+    if waits and not (path / "run.json").exists():
+        print("nothing to report yet: the launch has not reached node 0", *waits, sep="\n")
+        return 0
     record = read_run_record(path)
     events, injected = list(read_log(path / EVENTS_FILE)), InjectedFaults(path)
     summary, details = RunSummary.of(events), _incident_details(events, injected)
@@ -68,7 +73,8 @@ def show_report(run_dir: str) -> int:
         print(f"({count_text(dropped, 'older event')} dropped to stay within events.bytes_max)")
     for number, launch in enumerate(launches, start=1):
         print()
-        _show_launch(number, launch, details, running=hosts.alive and launch is summary.latest)
+        live = hosts if hosts.alive and launch is summary.latest else None
+        _show_launch(number, launch, details, live, waits if live else ())
     if trainers := trainers_of(path):
         print("", *trainers, sep="\n")
     if marked := marked_checkpoints(path):
@@ -154,8 +160,14 @@ def _incident_details(events: Sequence[Event], injected: InjectedFaults) -> _Det
     return details
 
 
-def _show_launch(number: int, launch: LaunchSummary, details: _Details, *, running: bool) -> None:
-    end = "running" if running else "no end recorded"
+def _show_launch(
+    number: int,
+    launch: LaunchSummary,
+    details: _Details,
+    live: JobHosts | None,
+    waits: Sequence[str],
+) -> None:
+    end = live.state if live else "no end recorded"
     if launch.exit_code is not None:
         end = f"exit code {launch.exit_code}"
     restarts = max(0, launch.coordinators - 1)
@@ -167,9 +179,12 @@ def _show_launch(number: int, launch: LaunchSummary, details: _Details, *, runni
         print(f"  {_hosts_text(launch.hosts)}")
     if (reason := launch.end_reason) and not any(reason in one.text for one in launch.problems):
         print(f"  end: {one_line(reason)}")
-    if launch.exit_code is None and launch.lost_nodes:  # an open incident is not logged yet
-        lost = with_hosts(name_nodes(launch.lost_nodes), launch.hosts)
-        print(f"  lost and not back: {one_line(lost)}")
+    # An open incident is not logged yet.  A lost host may be back as another node.
+    lost = [one.node for one in live.nodes if one.absence == LOST] if live else launch.lost_nodes
+    if launch.exit_code is None and lost:
+        print(f"  lost and not back: {one_line(with_hosts(name_nodes(lost), launch.hosts))}")
+    for wait in waits:
+        print(f"  {one_line(wait)}")
     for problem in launch.problems:
         print(f"  {problem.text}")
     for resume in launch.resumes:

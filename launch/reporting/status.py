@@ -196,7 +196,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         return RunStatus("", "", 0, running=False, waits=waits, state=RunState.WAITING)
     record = hosts.run if hosts.run and not recorded else read_run_record(path)
     world_size = summary.world_size or record.world_size
-    running = hosts.state is RunState.RUNNING
+    running = hosts.has_agents
     spares = None  # during a restart, one may be taking a place
     if running and launch and launch.spares and launch.phase == "running":
         spares = launch.spares.data.nodes
@@ -272,7 +272,7 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
 
 def is_running(run_dir: Path) -> bool:
     """Whether an agent of the run is known to be alive, on any host.  Reads no logs."""
-    return JobHosts(run_dir, RunSummary()).state is RunState.RUNNING
+    return JobHosts(run_dir, RunSummary()).has_agents
 
 
 def show_status(run_dir: str, *, as_json: bool) -> int:
@@ -427,7 +427,8 @@ def status_text(status: RunStatus, *, single_job: bool) -> str:
     if status.past is None and not status.running:
         return f"{status.run_id or 'the launch'}: launched, but no ranks run{waits}"
     unknown, past = status.state is RunState.UNKNOWN, status.past
-    state = "state unknown" if unknown else "running" if past is None else "not running"
+    live = RunState.WAITING if status.state is RunState.WAITING else RunState.RUNNING
+    state = "state unknown" if unknown else live if past is None else RunState.NOT_RUNNING
     head = f"{status.run_id}: {state}, {count_text(status.world_size, 'rank')} of {status.script}\n"
     lines = (*status.diagnosis.lines(), *map(lapse_text, status.lapses), *map(str, status.trainers))
     lines += tuple(map(one_line, status.restart_obstacles))

@@ -48,6 +48,7 @@ from ftrain.launch.common.leader_address import (
 )
 from ftrain.launch.common.run_directory import RunDirectory
 from ftrain.launch.common.slurm import STOP_DEADLINE, requeue_note
+from ftrain.launch.reporting.hosts import other_coordinator
 from ftrain.launch.supervisor.host_status import HostStatus
 from ftrain.launch.supervisor.metrics import start_exporter
 from ftrain.launch.supervisor.notifying import end_reason, report_job_end, report_job_start
@@ -56,7 +57,7 @@ from ftrain.launch.supervisor.transfer_help import DownloadWatch
 from ftrain.launch.supervisor.waits import HostWaits
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.injector import missed_faults
-from ftrain.recovery.node_file import node_file_path, read_node_file
+from ftrain.recovery.node_file import NodeFile, node_file_path, read_node_file
 from ftrain.snapshot.protocol.rescue import RESCUE_S_MAX
 
 USAGE = 2
@@ -130,8 +131,10 @@ class JobSupervisor:
         self._draining = False
         self._stop_deadline_s = 0.0  # monotonic; under Slurm it may be after the grace period
         self._joins = listener is None or job.election is not None  # the job can outlive this host
-        self._admitted = self._giving_up = self._was_spare = False
+        self._admitted = self._giving_up = False
+        self._host_only = False  # it has given up, but the job may go on
         self._rescue_text = ""  # what came of the save without a coordinator
+        self._epoch = 0  # of this host's last ranks, once it has given up
         self._coordinator: Service | None = None
         self.saw_end = False
         self.launch = "" if self._joins else launch_id(job_path)  # else the end notice names it
@@ -172,15 +175,23 @@ class JobSupervisor:
         return code
 
     def _report_end(self, code: int) -> None:
-        alone, lines = self._giving_up and not self._was_spare, self._console.newest
+        alone, lines = self._giving_up, self._console.newest
         if self._rescue_text:
             lines = {kind: f"{line}; {self._rescue_text}" for kind, line in lines.items()}
-        job_over = self.saw_end or self.led_last or alone
+        job_over = self.saw_end or self.led_last or (alone and not self._host_only)
         self._status.end(code, end_reason(code, lines, alone=alone), job_over=job_over)
         if unsaved := self._console.unsaved:
             lines = {kind: f"{line}; {unsaved}" for kind, line in lines.items()}
-        reported = self.saw_end or (self._draining and not alone)
-        report_job_end(self._job, code, lines, leads=self.led_last, reported=reported, alone=alone)
+        report_job_end(
+            self._job,
+            code,
+            lines,
+            leads=self.led_last,
+            reported=self.saw_end or (self._draining and not alone),
+            alone=alone,
+            host_only=self._host_only,
+            epoch=self._epoch,
+        )
 
     def _local_nodes(self) -> range:
         launch = self._job.config.launch
@@ -395,7 +406,7 @@ class JobSupervisor:
             if not self._joins:
                 self._waits.own.update([Wait("coordinator", _OWN_COORDINATOR)])
             elif self._waited_enough(outage, loop.time()):
-                await self._give_up()
+                await self._give_up(outage)
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, 0.5)
@@ -421,7 +432,7 @@ class JobSupervisor:
                 advice = "etcd and the other hosts can be reached from here"
             self._console.line(
                 f"ftrain: the coordinator at {where} was unreachable for {limit_s:g} s: see"
-                f" whether {advice}, then launch this node again",
+                f" whether {advice}, then launch again on each host that has ended",
                 "error",
             )
             return True
@@ -433,9 +444,10 @@ class JobSupervisor:
         self._waits.own.update([Wait("coordinator", what, outage.since_s + limit_s - now_s, key)])
         return False
 
-    async def _give_up(self) -> None:
+    async def _give_up(self, outage: _Outage) -> None:
         """Have the agent save what the surviving nodes hold, and exit as it does."""
         self._giving_up, config, code = True, self._job.config, EXIT_FAILED
+        why_host_only = ""
         await self._leave_election()
         for agent in self._agents:  # one, on a host that joins
             if config.snapshot.enabled and config.checkpoint.enabled and agent.alive:
@@ -445,20 +457,28 @@ class JobSupervisor:
                 async with self._waits.own.during(wait):
                     await wait_until(lambda: not any(a.alive for a in self._agents), math.inf)
                 result = agent.child.popen.returncode if agent.child is not None else None
-                code, self._was_spare = EXIT_SAVED if result == EXIT_SAVED else code, result == 0
-                self._rescue_text = briefly(self._read_rescue_text, "")
-        if self._was_spare:
-            self._rescue_text = "this host was a spare: the other nodes report how the job ends"
+                code = EXIT_SAVED if result == EXIT_SAVED else code
+                why_host_only = "this host was a spare" if result == 0 else ""
+        if file := briefly(self._read_node_file, None):
+            self._rescue_text, self._epoch = file.rescue, file.epoch
+        # A coordinator that has written in the second half of the outage has not caused it.
+        age_s_max = (asyncio.get_running_loop().time() - outage.since_s) / 2
+        find = partial(other_coordinator, self._directory.path, config.launch.node_rank, age_s_max)
+        if leader := briefly(find, ""):
+            why_host_only = f"this host is cut off, but the coordinator still runs on {leader}"
+        if why_host_only:
+            self._host_only = True
+            self._rescue_text = f"{why_host_only}: the other hosts report how the job ends"
             self._console.line(f"ftrain: {self._rescue_text}")
         self._processes.finish(code)
 
-    def _read_rescue_text(self) -> str:
+    def _read_node_file(self) -> NodeFile | None:
         path = node_file_path(self._job.run_dir, self._job.config.launch.node_rank)
         try:
             file = read_node_file(path)
         except OSError:
-            return ""
-        return file.rescue if file and file.incarnation == self._incarnation else ""
+            return None
+        return file if file and file.incarnation == self._incarnation else None
 
     async def _join(self, answer: JoinAnswer) -> None:
         """The coordinator knows who we are: start this host's node, or say what is in the way."""

@@ -97,7 +97,15 @@ def end_reason(code: int, lines: Mapping[str, str], *, alone: bool) -> str:
 
 
 def report_job_end(
-    job: JobSpec, code: int, lines: Mapping[str, str], *, leads: bool, reported: bool, alone: bool
+    job: JobSpec,
+    code: int,
+    lines: Mapping[str, str],
+    *,
+    leads: bool,
+    reported: bool,
+    alone: bool,
+    host_only: bool = False,
+    epoch: int = 0,
 ) -> None:
     """Report how this host's launch ended.
 
@@ -106,6 +114,8 @@ def report_job_end(
         leads: this host's coordinator ended the job, or the job can't outlive this host.
         reported: the host that leads knows of this end.
         alone: the coordinator was unreachable, so other hosts may end in the same way.
+        host_only: the job may go on, so its end is for other hosts to report.
+        epoch: of this host's last ranks.  If it was only cut off, a later epoch ends by itself.
     """
     reason = end_reason(code, lines, alone=alone)
     if job.config.fleet.directory and not is_spread(job):
@@ -113,8 +123,8 @@ def report_job_end(
     elif reported and not leads:
         _post_ending(Ending(notification=None))
     else:
-        over = leads or alone or code in (0, EXIT_SAVED)
-        _post_ending(_job_ending(job, code, reason, leads=leads, job_over=over))
+        over = leads or (not host_only and (alone or code in (0, EXIT_SAVED)))
+        _post_ending(_job_ending(job, code, reason, leads=leads, job_over=over, epoch=epoch))
 
 
 def report_fleet_end(
@@ -136,13 +146,13 @@ def _report_group_end(run: Run, code: int, reason: str) -> None:
 
 
 def _job_ending(
-    job: JobSpec, code: int | None, reason: str, *, leads: bool, job_over: bool
+    job: JobSpec, code: int | None, reason: str, *, leads: bool, job_over: bool, epoch: int = 0
 ) -> Ending:
     """Hosts without a coordinator agree on one sender through the checkpoint directory."""
     node, checkpoint = job.config.launch.node_rank, job.config.checkpoint
     claim = ""
     if is_spread(job) and checkpoint.enabled:
-        subject = "end" if job_over else "host"
+        subject = f"end{epoch}" if job_over else "host"
         claim = str(Path(checkpoint.dir, f"{job.run_id}@notified-{subject}"))
     if not leads:
         reason = f"{with_hosts(f'node {node}', own_name(job))}: {reason.removeprefix('ftrain: ')}"

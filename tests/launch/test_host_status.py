@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import time
 from contextlib import closing
@@ -20,7 +21,7 @@ from ftrain.launch.common.run_directory import RunRecord
 from ftrain.launch.common.status_file import Presence, StatusFile, read_status_file
 from ftrain.launch.coordinator.progress import Rate
 from ftrain.launch.exporter.collector import JobSource
-from ftrain.launch.reporting.hosts import HostEnd, HostRecord, host_file
+from ftrain.launch.reporting.hosts import HostEnd, HostRecord, host_file, other_coordinator
 from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
 from ftrain.launch.reporting.report import show_report
 from ftrain.launch.reporting.status import read_status, status_text
@@ -87,6 +88,27 @@ def test_a_node_that_the_job_has_lost_is_not_shown_training(run, capsys):
     assert "lost and not back: node 1 (gpu1)" in capsys.readouterr().out
 
 
+def test_a_job_that_lacks_a_node_is_called_waiting_in_the_report_too(run, capsys):
+    run.host(0)
+    run.log("phase", 9, data={"phase": "gathering", "epoch": 1})
+    wait = WaitData(name="nodes", what="node 1", since_s=run.now_s, waited_s=3)
+    write_as_other_host(run.path / "state/waits-1.json", [wait], host="gpu0")
+    assert (read_status(run.path).state, "r: waiting, 2 ranks" in run.text) == ("waiting", True)
+    show_report(run.path)
+    assert re.search(r": waiting\n.*\n  waiting for node 1; ", capsys.readouterr().out)
+    (run.path / "run.json").unlink()
+    assert show_report(run.path) == 0
+    assert "nothing to report yet" in capsys.readouterr().out
+
+
+def test_only_a_recent_report_of_another_host_shows_that_its_coordinator_runs(run):
+    run.host(0, age_s=8), run.host(1)
+    assert other_coordinator(run.path, 1, 30) == "gpu0"
+    assert other_coordinator(run.path, 1, 5) == other_coordinator(run.path, 0, 30) == ""
+    run.host(0, code=75)
+    assert other_coordinator(run.path, 1, 30) == ""
+
+
 def test_silence_is_not_called_a_kill_and_no_local_process_is_taken_for_a_node(run):
     run.host(0, age_s=300), run.host(1, age_s=200)
     write_node_file(run.path, NodeFile(node=0, incarnation=1, epoch=1, agent_pid=os.getpid()))
@@ -120,6 +142,14 @@ def test_the_survivors_end_counts_unless_the_job_went_on(run, capsys):
     _, first, second = capsys.readouterr().out.split("\nlaunch ")
     assert ": exit code 75\n  nodes: 0 (gpu0), 1 (gpu1)\n  end: why" in first
     assert "no end recorded" in second
+
+
+def test_a_launch_that_is_killed_at_once_does_not_get_the_previous_ones_end(run):
+    run.host(0, age_s=107, code=75)
+    run.log("end", 107, data={"exit_code": 75})
+    run.log("launch", 105, launch="2")
+    run.host(1, age_s=100, began_s=104)
+    assert "state unknown" in run.text
 
 
 def test_a_wait_of_one_host_is_not_shown_as_the_jobs(run):

@@ -10,7 +10,7 @@ import pytest
 from launching import FTRAIN, rows, wait_for
 from namespace_job import SOURCE
 from own_host import on_host
-from test_node_namespaces import hosts  # noqa: F401
+from test_node_namespaces import hosts, ip  # noqa: F401
 
 pytestmark = [pytest.mark.end_to_end, pytest.mark.waits]
 
@@ -82,7 +82,7 @@ def test_status_while_training_in_an_outage_after_a_stop_and_after_all_were_kill
     run.status(training(1), r"2 \(gpu2\) +lost", "no spare is available")
 
     hosts[1].go_dark()
-    run.status(r"1 \(gpu1\) +lost", r"waiting for .*node 1 \(gpu1\)")
+    run.status(": waiting, ", r"1 \(gpu1\) +lost", r"waiting for .*node 1 \(gpu1\)")
     first.popen.send_signal(signal.SIGTERM)
     assert first.wait() == 75
     code, shown = run.ask("status")
@@ -119,6 +119,28 @@ def test_all_tell_the_survivors_end_when_node_0_goes_silent(hosts, tmp_path):  #
     for told in (end, survivor.shown, status, report):
         assert "node 0 (gpu0)" in told
         assert "the surviving nodes saved step" in told
+
+
+@pytest.mark.parametrize("timeout_s", [1, 14])
+def test_a_host_that_is_cut_off_does_not_silence_the_jobs_end(hosts, tmp_path, timeout_s):  # noqa: F811
+    """One second is too short for the host to see that the coordinator still writes."""
+    run = SharedRun(tmp_path, f"launch.rejoin_timeout_s={timeout_s}")
+    first, cut = run.start(hosts[0]), run.start(hosts[1], lapses=("final",))
+    run.train()
+    survivor = run.start(hosts[2])
+    wait_for(lambda: any(event["data"]["nodes"] for event in first.events("spares")))
+    ip("-n", hosts[1].name, "link", "set", "eth0", "down")
+    cut.wait()
+    wait_for(lambda: run.notified("incident"), 180)
+    run.train()
+    if timeout_s > 1:
+        (left,) = run.notified("host_failed", "stopped", "failed")
+        assert "the coordinator still runs on gpu0" in left
+        assert run.notified("host_failed") == [left]
+    hosts[0].go_dark()
+    assert survivor.wait() == 75
+    assert "node 2 (gpu2): " in run.notified("stopped")[-1]
+    assert "the surviving nodes saved step" in run.notified("stopped")[-1]
 
 
 def test_an_incident_names_the_lost_host_and_not_its_replacement(hosts, tmp_path):  # noqa: F811
