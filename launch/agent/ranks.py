@@ -445,7 +445,10 @@ class RankGroup:
     def desertion(self, rank: LocalRank, now_ns: int) -> RankFailure:
         """The failure of a rank that ended with code 0 while others need it."""
         rank.blamed = True
-        cause = "it ended with code 0 while others wait for it in a collective"
+        cause = (
+            "it ended with code 0 while others wait for it in a collective, as happens if it has"
+            " fewer batches or leaves the loop early"
+        )
         return RankFailure(rank.rank, FailureKind.DESYNC, cause, now_ns)
 
     def _latest(self, word: Word) -> int:

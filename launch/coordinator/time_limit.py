@@ -77,7 +77,8 @@ class TimeLimit:
         elif self._trains_since_s:
             await self._refresh(now_s, at_once=self._due(now_s))  # it may have been extended
             if self._due(now_s):
-                left, write = age_text(self._allocation.end_s - now_s), age_text(self._write_s())
+                left = age_text(self._allocation.end_s - now_s)
+                write = age_text(math.ceil(self._write_s()))
                 text = f"ftrain: Slurm's time limit is in {left}: stopping for a checkpoint"
                 self._announce(Notice("info", f"{text}, which may take {write}", {}))
                 self._stop(StopRequest(CAUSE))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import deque
 from dataclasses import astuple, dataclass
 from typing import Any
@@ -26,8 +27,9 @@ from ftrain.runtime.state.step_hooks import StepHooks
 
 _ADVICE = (
     "The last checkpoint from before that step, if there is one, is kept, and `ftrain checkpoints "
-    "list RUN` shows it. Stop the job, go back with `ftrain checkpoints rollback RUN --step N`, "
-    "and use bfloat16 or a lower learning rate, or fix the data"
+    "list {run}` shows it. Stop the job, and go back with `ftrain checkpoints rollback {run} --step"
+    " N`. Then use bfloat16, fix the data, or lower the learning rate, which takes effect with "
+    "checkpoint.override_hyperparameters=true"
 )
 
 
@@ -124,7 +126,8 @@ class OverflowObserver(StepObserver):
                 self._applied(update.step, before)
             elif self._streak.stopped and not self._reported:
                 self._reported, text = True, _stopped_text(self._streak)
-                text = text if self._rewinds else f"{text}. {_ADVICE}"
+                advice = _ADVICE.format(run=shlex.quote(self._generation.environment.run_dir))
+                text = text if self._rewinds else f"{text}. {advice}"
                 self._report(Action.LEARNING_STOPPED, self._streak.step, text)
 
     def _applied(self, step: int, ended: Streak | None) -> None:

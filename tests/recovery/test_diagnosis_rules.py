@@ -580,6 +580,7 @@ def test_counts_that_became_equal_again_explain_nothing():
     skip_in_step_20(job := Job(), caught_up_at=22)
     the_watchdog_notices(job)
     assert job.only().step == 30
+    assert not job.only().stacks_of, "the ranks have run on"
 
 
 # ---- corruption

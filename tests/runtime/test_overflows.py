@@ -1,6 +1,7 @@
 """A loss scaler that skips every update, in a script without a launcher."""
 
 import math
+import re
 
 import pytest
 import torch
@@ -48,6 +49,7 @@ def test_a_collapse_is_reported_in_each_launch_and_the_checkpoint_before_it_stay
         train(steps, range(25, 99), fused=fused)
         (line,) = [one for one in capsys.readouterr().err.splitlines() if "learning" in one]
         assert f"learning has stopped at step 25: {updates} of the {updates} updates" in line
+        assert re.search(r"`ftrain checkpoints rollback \S*run --step N`", line)
         assert checkpoints() == [20, steps - 10, steps]
     assert main(["checkpoints", "prune", "run", "--keep-last=1"]) == 0
     assert checkpoints() == [20, 90]

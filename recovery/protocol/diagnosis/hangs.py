@@ -82,6 +82,8 @@ class HangRules:
             verb = "are out of step" if syndrome is Syndrome.MISMATCH else "hang"
         text = f"{self._name(ranks)} {verb}: {first.cause}"
         found = self._diagnosis(syndrome, ranks, text, {"watchdog": first.kind})
+        if syndrome is Syndrome.MISMATCH and not self.graph.waits:  # the ranks have run on
+            found = replace(found, stacks_of=())
         return replace(found, location=location, failures=tuple(findings))
 
     def _timeout(self, key: str) -> Timeout:
