@@ -33,7 +33,7 @@ def test_all_nodes_then_an_epoch_then_run() -> None:
     job = Job()
     job.say(0)
     assert (job.machine.phase, job.effects) == (Phase.GATHERING, [])
-    assert job.machine.reason == "waiting for 2 nodes: node 1 has not reported yet"
+    assert job.machine.reason == "waiting for 1 of 2 nodes: node 1 has not reported yet"
     job.say(1)
     (form,) = job.effects
     assert (form.epoch, [p.first_rank for p in form.places]) == (1, [0, 1])

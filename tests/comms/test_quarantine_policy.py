@@ -354,7 +354,7 @@ def test_a_node_that_fails_its_check_after_one_failure_is_replaced():
     job.say(0, failures=(RankFailure(0, "signal", "SIGKILL", 5),))
     job.rest(health_check=1)
     job.rest(1)
-    assert job.machine.reason == "waiting for 2 nodes: node 1 is running its health check"
+    assert job.machine.reason == "waiting for 1 of 2 nodes: node 1 is running its health check"
     job.rest(0, 2, unhealthy="its health command failed")
     job.run()
     assert job.state == ((0, 2), [1])

@@ -132,7 +132,7 @@ def test_two_lost_with_one_spare_wait_for_the_second() -> None:
     job.give(NodeGone(1, 1, "SIGKILL"))
     job.give(NodeGone(0, 1, "SIGKILL"))
     assert job.machine.phase is Phase.GATHERING
-    assert job.machine.reason == "waiting for 2 nodes: node 1 was lost: SIGKILL"
+    assert job.machine.reason == "waiting for 1 of 2 nodes: node 1 was lost: SIGKILL"
     back(job, 0)
     assert formed(job) == ([(0, 0), (2, 1)], [0, 2])  # its own seat was still free for it
 
@@ -170,7 +170,7 @@ def test_a_new_coordinator_keeps_the_seat_of_who_has_not_reported_yet() -> None:
 def test_nodes_that_start_slowly_find_their_seats_free() -> None:
     job = Job(spares=1)
     job.say(0, 2)
-    assert job.machine.reason == "waiting for 2 nodes: node 1 has not reported yet"
+    assert job.machine.reason == "waiting for 1 of 2 nodes: node 1 has not reported yet"
     for _ in range(LEASE + 1):
         job.say(0, 2)
         job.tick()

@@ -54,7 +54,7 @@ def test_the_deadline_for_a_lost_node_is_the_real_one(ticks):
     lose_node_1(job)
     wait = wait_of(job)
     assert (wait.what, wait.key) == (
-        "2 nodes: node 1 was lost: SIGKILL",
+        "1 of 2 nodes: node 1 was lost: SIGKILL",
         "launch.replace_timeout_s",
     )
     assert (wait.left_s, wait.routine) == (ticks or math.inf, False)

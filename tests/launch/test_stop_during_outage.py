@@ -47,7 +47,9 @@ def test_the_next_launch_resumes_with_the_undisturbed_weights(tmp_path, kind):
     nodes, timeout = f"--local-nodes={NODES}", f"launch.replace_timeout_s={int(kind == 'fsdp')}"
     with launched(tmp_path, source, nodes, *OUTAGE, *bounded, timeout, lapses=("final",)) as launch:
         if kind == "ddp":
-            wait_for(lambda: f"waiting for {NODES} nodes: node 1 was lost" in launch.shown, 120)
+            wait_for(
+                lambda: f"waiting for 1 of {NODES} nodes: node 1 was lost" in launch.shown, 120
+            )
             wait_for(lambda: [wait.name for wait in read_status(launch.run_dir).waits] == ["nodes"])
             status = status_text(read_status(launch.run_dir), single_job=True)
             for text in (status, launch.shown):

@@ -581,7 +581,8 @@ class Membership:
             self._save_the_end()
         elif empty:
             missing = name_some([self._why_missing(node) for node in empty], "; ")
-            what = f"{self._nodes} node{'s' * (self._nodes > 1)}: {missing}"
+            some = f"{len(empty)} of " if len(empty) < self._nodes else ""
+            what = f"{some}{self._nodes} node{'s' * (self._nodes > 1)}: {missing}"
             self._await_nodes(what, *self._vacancy_deadline(empty))
         elif not self._in_place.stopped(self._roster, self._hard.epoch):
             self._explain("waiting for the nodes to have no rank alive")
