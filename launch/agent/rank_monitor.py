@@ -118,7 +118,8 @@ class RankMonitor:
                 self._coordinator.notify("warning", text)
             elif rank.alive and not rank.blamed:
                 rank.blamed = True
-                found.append(RankFailure(rank.rank, verdict.kind, verdict.evidence, now_ns))
+                kind, cause = verdict.kind, verdict.evidence
+                found.append(RankFailure(rank.rank, kind, cause, now_ns, step=verdict.step))
             elif rank.status == 0 and not rank.blamed:
                 found.append(group.desertion(rank, now_ns))
         self._findings += found

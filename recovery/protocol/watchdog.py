@@ -111,6 +111,7 @@ class Verdict:
     kind: FailureKind  # STOPPED, GIL, DESYNC or STALL
     evidence: str  # plain words
     action: str  # RESTART: stop the group and start it again; WARN: say so, with its stack
+    step: int = -1  # DESYNC: after which the ranks' counts of collectives were unequal
 
 
 class Stillness:
@@ -441,7 +442,7 @@ class Watchdog:
             ranks, usual = deviating({rank: counts[rank] for rank in wanted})
             for rank in ranks:
                 how = f"{counts[rank]} collectives up to step {step}, other ranks {usual}"
-                yield Verdict(rank, FailureKind.DESYNC, how, RESTART)
+                yield Verdict(rank, FailureKind.DESYNC, how, RESTART, step - 1)
             return
 
     def _judge_waiting(self, timeout: Timeout) -> Iterator[Verdict]:

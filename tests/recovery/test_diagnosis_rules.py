@@ -580,7 +580,16 @@ def test_counts_that_became_equal_again_explain_nothing():
     skip_in_step_20(job := Job(), caught_up_at=22)
     the_watchdog_notices(job)
     assert job.only().step == 30
-    assert not job.only().stacks_of, "the ranks have run on"
+
+
+def test_a_watchdogs_finding_names_the_step_before_the_other_nodes_have_reported():
+    job = Job(ranks=2)
+    finding = RankFailure(1, "desync", "20 collectives up to step 21, other ranks 21", 0, step=20)
+    job.report(1, counts=((26, (25,)),), findings=(finding,))
+    found = job.only()
+    assert (found.syndrome, found.ranks, found.step, found.stacks_of) == (MISMATCH, (1,), 20, ())
+    assert "collectives than the other ranks in step 20 or earlier (" in found.text
+    assert [(f.rank, f.cause, f.job_wide) for f in found.failures] == [(1, found.text, True)]
 
 
 # ---- corruption

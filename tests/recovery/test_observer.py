@@ -209,6 +209,7 @@ def test_other_nodes_counts_of_a_boundary_that_no_sample_shows() -> None:
         [verdict] = observer.poll(time.monotonic_ns())
         assert (verdict.rank, verdict.kind) == (0, "desync")
         assert verdict.evidence == "42 collectives up to step 21, other ranks 43"
+        assert verdict.step == 20
     finally:
         observer.close()
         page.close()

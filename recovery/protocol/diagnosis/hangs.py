@@ -82,8 +82,14 @@ class HangRules:
             verb = "are out of step" if syndrome is Syndrome.MISMATCH else "hang"
         text = f"{self._name(ranks)} {verb}: {first.cause}"
         found = self._diagnosis(syndrome, ranks, text, {"watchdog": first.kind})
-        if syndrome is Syndrome.MISMATCH and not self.graph.waits:  # the ranks have run on
-            found = replace(found, stacks_of=())
+        if syndrome is Syndrome.MISMATCH and first.step >= 0:
+            # The other nodes' counts may not be here yet.  Stacks are of later steps.
+            text = (
+                f"{self._name(ranks)} called another number of collectives than the other ranks in "
+                f"step {first.step} or earlier ({first.cause})"
+            )
+            failures = failures_of(FailureKind.DESYNC, ranks, text, self.node_of)
+            return replace(found, text=text, step=first.step, failures=failures, stacks_of=())
         return replace(found, location=location, failures=tuple(findings))
 
     def _timeout(self, key: str) -> Timeout:
