@@ -461,7 +461,7 @@ class JobSupervisor:
                 why_host_only = "this host was a spare" if result == 0 else ""
         if file := briefly(self._read_node_file, None):
             self._rescue_text, self._epoch = file.rescue, file.epoch
-        # A coordinator that has written in the second half of the outage has not caused it.
+        # A coordinator that reported during the outage's second half has survived it.
         age_s_max = (asyncio.get_running_loop().time() - outage.since_s) / 2
         find = partial(other_coordinator, self._directory.path, config.launch.node_rank, age_s_max)
         if leader := briefly(find, ""):

@@ -115,7 +115,8 @@ def report_job_end(
         reported: the host that leads knows of this end.
         alone: the coordinator was unreachable, so other hosts may end in the same way.
         host_only: the job may go on, so its end is for other hosts to report.
-        epoch: of this host's last ranks.  If it was only cut off, a later epoch ends by itself.
+        epoch: that of this host's last ranks.  One end is sent for each epoch, so a host that was
+            only cut off does not suppress the end of the hosts that went on.
     """
     reason = end_reason(code, lines, alone=alone)
     if job.config.fleet.directory and not is_spread(job):
