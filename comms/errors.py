@@ -7,6 +7,7 @@
      │   ├─ ConfigError            2   a configuration key or value is wrong
      │   ├─ SessionError           2   the training script uses Session wrongly
      │   └─ RestartDiffersError    2   a restart is not exact, and recovery.check is stop
+     ├─ StartedOverError           1   a restarted script would overwrite its own checkpoints
      ├─ RunDirectoryError (OSError) 2  the run directory is unusable, locked or another run's
      ├─ MemoryShortError (MemoryError) 2  the snapshot slots do not fit
      │   └─ NoSnapshotsError       2   so the launcher restarts the ranks without snapshots
@@ -61,6 +62,10 @@ class SessionError(UsageError):
 
 class RestartDiffersError(UsageError):
     """A repeated step differs from its first run, and ``recovery.check`` is ``stop``."""
+
+
+class StartedOverError(FtrainError):
+    """A restarted script has not resumed, and would overwrite its own checkpoints."""
 
 
 class RunDirectoryError(FtrainError, OSError):

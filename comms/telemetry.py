@@ -140,6 +140,9 @@ class Word(IntEnum):
     RESUMED = 131  # 1 = the state of the restore plan is in the script's objects
     KEEP_EPOCH = 132  # of a snapshot that needs a checkpoint before the next trainer begins
     KEEP_STEP = 133  # its boundary, written last; 0 = none
+    SCRIPT_START = 134  # a messages.ScriptStart, of a script that runs no Session loop
+    SCRIPT_START_STEP = 135  # its count before its first step
+    COUNTED_STEP_NS = 136  # its mean step time
 
 
 _OUTLIVING = (

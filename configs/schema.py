@@ -47,6 +47,9 @@ class LaunchConfig:
     tee: str = "3"  # torchrun's Std: 0 none, 1 stdout, 2 stderr, 3 both, or "0:1,1:3"
     redirects: str = "0"
     max_restarts: int = 3  # in a row without getting any further
+    resume_from: str = ""  # a glob of the script's own checkpoints
+    resume_args: str | None = None  # added to its arguments if that matches; {path}, {step}
+    start_over: str = "auto"  # stop | continue; auto becomes continue if max_restarts is set
     attach: bool = False  # attach the first supported trainer that starts to train
     preload: tuple[str, ...] = ()  # modules imported once by the fork server
     preload_imports: bool = True  # also the libraries that the script imports first, if safe

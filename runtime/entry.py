@@ -32,17 +32,19 @@ def before_script(
         return
     from ftrain.runtime.compiler.caches import share_compile_caches
     from ftrain.runtime.data.worker_signals import protect_forked_workers
-    from ftrain.runtime.experiment.weights import watch_loads
+    from ftrain.runtime.experiment.weights import watch_loads, were_loaded
     from ftrain.runtime.initial_weights import skipping
     from ftrain.runtime.integrations.automatic import report_unprotected_steps, report_unused_state
     from ftrain.runtime.monitor.main_thread import start_sampling
     from ftrain.runtime.monitor.step_counter import start_counting
+    from ftrain.runtime.own_checkpoints.saves import watch_saves
 
     protect_forked_workers()
     if context is None:
         return
     rank = rank_environment().rank
-    start_counting(context, rank, report_unprotected_steps, report_unused_state)
+    reports = report_unprotected_steps, report_unused_state
+    watch_saves(context, rank, start_counting(context, rank, *reports, were_loaded))
     watch_loads()
     start_sampling(context)
     share_compile_caches(run_handoff(context.config), rank)

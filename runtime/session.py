@@ -24,6 +24,7 @@ from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.config.installation import require_hydra
 from ftrain.runtime.data.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.data.epochs import EpochLoop
+from ftrain.runtime.data.notices import stream_notice
 from ftrain.runtime.data.position import open_data
 from ftrain.runtime.experiment.ownership import Experiment
 from ftrain.runtime.experiment.program import PROGRAM
@@ -33,6 +34,7 @@ from ftrain.runtime.features.switches import disable, is_on
 from ftrain.runtime.generation import note, unsaved
 from ftrain.runtime.in_place.rank import installed
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.own_checkpoints.adoption import start_of
 from ftrain.runtime.pipeline.stage import STAGE, find_stage
 from ftrain.runtime.process_group import peer_failed
 from ftrain.runtime.rank_process import mark_loaded, mark_session
@@ -82,6 +84,10 @@ class Session:
             after the last one of :meth:`epochs`.
         total_updates: like ``total_steps``, but in optimizer :attr:`updates`, for a loop that
             accumulates gradients.  With both, the first that is reached ends training.
+        start_step: the steps completed in a checkpoint that the script has loaded itself.  A new
+            run continues there, also in its data; a run that has its own state ignores it.
+        start_updates: the :attr:`updates` among those steps.  None: the optimizer's own count if
+            that shows gradient accumulation, else ``start_step``.
         seed: decides a DataLoader's order and its workers' random numbers, whatever else the script
             draws.  None: the order is that of plain PyTorch.
         shard_data: False: each replica group iterates all of its own ``data``, which the script
@@ -125,6 +131,8 @@ class Session:
         override_hyperparameters: bool = False,
         shard_data: bool | None = None,
         config: Any = None,
+        start_step: int | None = None,
+        start_updates: int | None = None,
         **objects: Any,
     ) -> None:
         global _current
@@ -160,6 +168,7 @@ class Session:
         position = wrapped or open_data(data, seed, os.getpid(), rank=rank, world_size=world_size)
         assign_data(position, environment, shard_data)
         run = RunState(training, position, total_steps, None, saving.data_stage, total_updates)
+        run.start = start_of(start_step, start_updates, passes or 1, replicas)
         self._run, training.owner = run, Experiment(run, environment, directory, call)
         PROGRAM.begin(is_trainer=call is not None)
         batch = Batch.of(batch_policy, accumulate)
@@ -172,7 +181,7 @@ class Session:
         _current = weakref.ref(self._lifecycle)
         mark_session()
         _directories.add(directory)
-        _note_if_complete(environment, self._run)
+        _note_start(environment, self._run)
 
     # ---- loops
 
@@ -597,8 +606,10 @@ def checkpoint_directory(environment: RankEnvironment) -> str:
     return os.path.realpath(directory)
 
 
-def _note_if_complete(environment: RankEnvironment, run: RunState) -> None:
-    """Under the launcher, the coordinator says this."""
+def _note_start(environment: RankEnvironment, run: RunState) -> None:
+    """Under the launcher, the coordinator says that a run is complete."""
+    if environment.rank == 0 and run.data.rereads_stream:
+        note(stream_notice(run.data.data))
     is_complete = 0 < (run.total_steps or 0) <= run.step and not run.training.owner.is_trainer
     if is_complete and environment.context is None and environment.rank == 0:
         key = "checkpoint.dir" if environment.config.checkpoint.dir else "launch.run_dir"

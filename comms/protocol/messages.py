@@ -66,6 +66,7 @@ class FailureKind(StrEnum):
     USAGE = "usage"  # the script misuses ftrain, so a restart would not help
     RESIZE = "resize"  # the same, but caused by the job's new size
     UNSAVED = "unsaved"  # it finished, but its last checkpoint was not written
+    STARTED_OVER = "started_over"  # the script has not loaded its own checkpoint
     RESTORE = "restore"  # the snapshot or checkpoint could not be restored
     LOSS = "loss"  # not finite soon after a restore
     OOM = "oom"  # killed for lack of host memory
@@ -83,6 +84,15 @@ class FailureKind(StrEnum):
     CORRUPTION = "corruption"  # replicas, or two runs of a step, differ
 
     __repr__ = str.__repr__
+
+
+class ScriptStart(IntEnum):
+    """How a script without a Session loop has started; a higher value is better evidence."""
+
+    UNKNOWN = 0
+    NEW_CHECKPOINT = 1  # at an unknown step, with weights that no earlier start had
+    STARTED_OVER = 2
+    RESUMED = 3
 
 
 class CheckOutcome(StrEnum):
@@ -223,6 +233,7 @@ class Phases:
     stepped_ns: int = 0  # the last rank completed its first step
     began_step: int = 0  # boundary from which they train
     rebuild_weights: tuple[tuple[int, float], ...] = ()  # CheckFree: stage, first source's weight
+    script_start: ScriptStart = ScriptStart.UNKNOWN
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,6 +407,7 @@ class NodeReport:
     warm: WarmState | None = None
     warm_failure: str = ""  # why the ranks of `epoch`, some of them warm ones, have to start anew
     transfers: tuple[Transfer, ...] = ()  # the long ones that are under way
+    counted_step_s: float = 0.0  # the mean time of the steps in `counted_step`
 
     @property
     def needs_reset(self) -> str:
@@ -528,6 +540,19 @@ class EarlierHangs:
 
 
 @dataclass(frozen=True, slots=True)
+class OwnCheckpoint:
+    """A file or folder that ``--resume-from`` matches."""
+
+    path: str
+    step: str  # the last number in its name; "": none
+    modified_ns: int
+    # Only the chosen match has these:
+    digest: str = ""  # for other hosts to compare
+    newest: str = ""  # the newest match, with which the start may have failed
+    has_older: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Formation:
     """One group's membership in one epoch."""
 
@@ -549,6 +574,10 @@ class Formation:
     launch: str = ""  # the `ftrain launch` that it belongs to
     hangs: EarlierHangs = EarlierHangs()  # they extend the hang timeouts
     warm_up: bool = False  # with `standby`: `new_ranks` free all, and wait to become any ranks
+    own_checkpoint: OwnCheckpoint | None = None  # for --resume-args
+    matched_ns: int = 0  # the Unix time at which --resume-from was matched
+    script_steps: int = 0  # that a script without a Session loop had reached before this start
+    script_steps_s: float = 0.0  # the time that they take
 
     @property
     def world_size(self) -> int:

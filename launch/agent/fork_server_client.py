@@ -79,7 +79,9 @@ class ForkServerClient:
         launch = job.config.launch
         # With a virtual local rank, an import in the server would see other GPUs than in a rank.
         imports_max = _IMPORTS_MAX * (launch.preload_imports and not launch.virtual_local_rank)
-        self._preload = Preload(job.argv, job.module, launch.preload, imports_max)
+        self._preload = Preload(
+            job.argv, job.module, launch.preload, imports_max, bool(launch.resume_args)
+        )
         self._imports_max = imports_max  # lowered to exclude an unsafe import
         self._importing: Preloading | None = None  # what the server is busy with
         self._import_timer: asyncio.TimerHandle | None = None

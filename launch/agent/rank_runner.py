@@ -527,7 +527,8 @@ class RankRunner:
                 self._stepped(group)
             self.monitor.end()  # sends the last steps' telemetry before the job can end
             helped = self._job.asks_for_help and group.counted_step <= 0
-            if self._node == 0 and group.unprotected and not helped:  # said once is enough
+            is_known = helped or self._job.config.launch.resume_from
+            if self._node == 0 and group.unprotected and not is_known:  # said once is enough
                 self._coordinator.notify("warning", _NO_SESSION)
             self.report_progress()
             self._machine.ranks_done(group.epoch, group.stopped_at())
@@ -539,7 +540,7 @@ class RankRunner:
         if self.group is not None and not self._killing:
             if self._machine.every_update:
                 self.group.snapshot_every_update()
-            self._machine.counted(self.group.counted_step)
+            self._machine.counted(self.group.counted_step, self.group.counted_step_s)
             self._machine.traffic(*self.group.fleet_bytes(), waiting=self.group.awaits_fleet)
             self._machine.cost(self.group.protection_cost())
             self._machine.updated(self.group.updates())

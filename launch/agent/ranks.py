@@ -34,6 +34,7 @@ from ftrain.comms.protocol.messages import (
     RankFailure,
     Repair,
     RestartCheck,
+    ScriptStart,
     Updates,
     VersionId,
 )
@@ -299,6 +300,12 @@ class RankGroup:
 
     def phases(self) -> Phases:
         """When the parts of this start happened."""
+        start, began_step = 0, min(rank.page[Word.BEGAN_STEP] for rank in self.ranks)
+        if self.counted_step >= 0:
+            pages = (rank.page for rank in self.ranks)
+            start, began_step = max(
+                (p[Word.SCRIPT_START], p[Word.SCRIPT_START_STEP]) for p in pages
+            )
         return Phases(
             noticed_ns=self.noticed_ns,
             stopped_ns=self.stopped_ns,
@@ -307,7 +314,8 @@ class RankGroup:
             formed_ns=self._latest(Word.FORMED_NS),
             restored_ns=self._latest(Word.RESTORED_NS),
             stepped_ns=self._latest(Word.FIRST_STEP_NS),
-            began_step=min(rank.page[Word.BEGAN_STEP] for rank in self.ranks),
+            began_step=began_step,
+            script_start=ScriptStart(start),
             rebuild_weights=tuple(
                 (rank.page[Word.REBUILD_STAGE], weight / WEIGHT_ONE)
                 for rank in self.ranks
@@ -361,6 +369,11 @@ class RankGroup:
         counted = self._latest(Word.COUNTED_STEP)
         ended_without = self.all_done and self.unprotected and not self._latest(Word.RESTORED_NS)
         return counted if counted or ended_without or self.terminated else -1
+
+    @property
+    def counted_step_s(self) -> float:
+        """The mean time of those steps."""
+        return self._latest(Word.COUNTED_STEP_NS) / _SECOND_NS if self.counted_step > 0 else 0.0
 
     def hold(self, park: Park = Park.NO) -> None:
         """Tell every rank to hold at its next boundary; ``park``: for a recovery in place."""

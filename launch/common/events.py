@@ -227,6 +227,13 @@ class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
     check_reason: str = ""
     same_data: bool | None = None
     hardware: tuple[str, ...] = ()
+    script_start: str = ""
+    own_checkpoint_step: int = 0
+
+    @property
+    def steps_known(self) -> bool:
+        """Whether ``steps_recomputed`` is a count."""
+        return self.progress_known or self.script_start in ("resumed", "started_over")
 
 
 class ResumeEvent(TextEvent, frozen=True, kw_only=True, tag="resume"):

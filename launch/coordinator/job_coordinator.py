@@ -33,7 +33,7 @@ from ftrain.comms.background import FileQueue, briefly, off_loop
 from ftrain.comms.channel import Channel, Identity, serve
 from ftrain.comms.disk_faults import obey_disk_faults
 from ftrain.comms.driver import BackgroundDriver
-from ftrain.comms.errors import FtrainError, IncompleteError, RemoteProtocolError
+from ftrain.comms.errors import FtrainError, IncompleteError, RemoteProtocolError, UsageError
 from ftrain.comms.job import JobSpec, launch_id, read_job
 from ftrain.comms.membership.protocol.effects import (
     Announce,
@@ -118,6 +118,7 @@ from ftrain.launch.coordinator.job_election import JobTerm, stand_for_election
 from ftrain.launch.coordinator.lapses import JobLapses
 from ftrain.launch.coordinator.nodes import HostNames, NodeChanges
 from ftrain.launch.coordinator.notifier import Notifier
+from ftrain.launch.coordinator.own_checkpoints import choose_checkpoint, first_start_notice
 from ftrain.launch.coordinator.ownership import JobOwnership
 from ftrain.launch.coordinator.parity_coverage import ParityCoverage
 from ftrain.launch.coordinator.progress import LastStep, Progress
@@ -509,6 +510,13 @@ class Coordinator:
         if self._phase is Phase.RUNNING or stepped == len(self._machine.members):
             first_step = min((report.phases.began_step for report in reports), default=0)
             self._log(RunningEvent(launch=self._launch, first_step=first_step))
+            formation = self._machine.hard.formation
+            if (
+                formation
+                and not formation.restarts
+                and (said := first_start_notice(formation, reports))
+            ):
+                self._notifier.announce(said)
 
     # ------------------------------------------------------------------ the driver's side
 
@@ -619,20 +627,41 @@ class Coordinator:
             launch=self._launch,
             hangs=self._machine.hard.hangs,
         )
-        formation = effect.in_place(formation)
+        try:
+            formation = await self._with_own_checkpoint(effect.in_place(formation))
+        except FtrainError as error:
+            obstacle = Obstacle(str(error), lasting=isinstance(error, UsageError))
+            self._input(self._machine.formed, effect.epoch, obstacle)
+            return
+        self._announce_formation(formation, decision)
+        self._input(self._machine.formed, effect.epoch, formation)
+
+    async def _with_own_checkpoint(self, formation: Formation) -> Formation:
+        launch, script = self._job.config.launch, self._machine.hard.script
+        if launch.resume_from:
+            now_ns = time.time_ns()
+            chosen, notice = await off_loop(choose_checkpoint, launch, script, self._job.run_dir)
+            formation = replace(formation, own_checkpoint=chosen, matched_ns=now_ns)
+            self._notifier.announce(notice)
+        steps_s = script.step * script.step_s
+        return replace(formation, script_steps=script.step, script_steps_s=steps_s)
+
+    def _announce_formation(self, formation: Formation, decision: RestoreDecision) -> None:
+        restore = formation.restore
         self._log(FormationEvent(formation=formation))
         if self._machine.hard.incident is None:
             self._incidents.expect_resume(formation)
         else:  # only now: the nodes have sent their last results when they stopped
             self._incidents.flush("another failure came first")
-        if effect.restarts == 0:
+        if formation.restarts == 0:
             where, start = self._job.run_dir, begins(restore, self._recovery.state.published)
+            if formation.own_checkpoint is not None and restore.version is None:
+                start = "starts from the script's own checkpoint"
             self._notifier.announce(Notice("info", f"ftrain: run directory {where}; {start}", {}))
             self._advise_interval()
         if restore.version is not None and self._policy.should_report_unusable(decision):
             folder = self._checkpoint_store.directory
             self._warn(not_all_usable_text(folder, decision.unusable, restore.version.step))
-        self._input(self._machine.formed, effect.epoch, formation)
 
     def _decide(
         self, form: Form, durable: Sequence[DurableVersion], problems: Sequence[str]
@@ -840,8 +869,8 @@ class Coordinator:
         self._first_cause.hear(report)
         if report.step_max or report.counted_step >= 0:
             self._account.counted_step = report.counted_step
-        if report.step_s > 0:
-            self._account.step_s = report.step_s
+        if step_s := report.step_s or report.counted_step_s:
+            self._account.step_s = step_s
         # Reading a hung rank's stack may let it take another step, which does not end the hang.
         training = (
             self._machine.phase is Phase.RUNNING and report.epoch > self._diagnosis.hung_epoch
@@ -946,6 +975,9 @@ class Coordinator:
             rebuilt=self._policy.rebuilds.take(incident.restore),
             rebuild=self._job.config.recovery.rebuild,
         )
+        if record.healed_step and not self._job.config.fleet.coordinator:
+            own_step = record.healed_step if record.restore.version is None else 0
+            record = replace(record, healed_step=0, own_checkpoint_step=own_step)
         cause = self._names.close_incident(record.cause)
         record = replace(record, cause=cause, hardware=self._hardware.close_incident())
         self._incident_reported_ns = 0
@@ -1032,6 +1064,8 @@ class Coordinator:
         refused = self._events.summary.launches[self._launch].restart_obstacles
         told = "the next launch" in effect.reason or refused
         again = "; the same command resumes from there" if saved and not told else ""
+        if code == 75 and not saved and self._job.config.launch.resume_from:
+            again = "; the same command resumes from the script's newest checkpoint"
         if not effect.exit_code and any(r.updates.paused for r in self._machine.member_reports()):
             again = ", but the trainer has only paused: the same command continues the run"
         if (stopped := self._account.diagnosis.learning_stopped_at) is not None:

@@ -42,8 +42,9 @@ class LastStep:
 
     def update(self, report: NodeReport, now_ns: int) -> None:
         """Take a report of the current generation that arrived while the job was running."""
-        if report.step_max > self._step:
-            self._step, self._seen_ns, self._step_s = report.step_max, now_ns, report.step_s
+        if (step := max(report.step_max, report.counted_step)) > self._step:
+            self._step, self._seen_ns = step, now_ns
+            self._step_s = report.step_s or report.counted_step_s
 
     def recall(self, last: LastStepAge, now_ns: int) -> None:
         """Take what an agent knows of the time before this coordinator."""

@@ -243,7 +243,7 @@ def _protection_samples(status: ProtectionStatus) -> Iterator[Sample]:
 def _launch_samples(launch: LaunchSummary, now_s: float) -> Iterator[Sample]:
     split = launch.time_split(now_s)
     yield "elapsed_seconds", {}, split.elapsed_s
-    if all(incident.progress_known for incident in launch.incidents):
+    if launch.account.steps_known:
         yield "goodput_seconds", {}, split.goodput_s
         yield "recomputed_steps_total", {}, launch.account.steps_recomputed
     for cause, seconds in split.lost_s.items():

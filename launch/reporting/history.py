@@ -310,7 +310,7 @@ class JobHistory:
             phase_durations_s=durations,
             source=("fleet" if event.healed_step else level) if known else "script",
             reason=plan.reason if plan and known else None,
-            steps_recomputed=event.steps_recomputed if known else None,
+            steps_recomputed=event.steps_recomputed if event.steps_known else None,
             samples_lost=event.samples_lost if known and counted else None,
             check=event.check or None,
             check_reason=event.check_reason or None,

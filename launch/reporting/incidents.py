@@ -17,6 +17,7 @@ from ftrain.comms.membership.protocol.roster import (
     is_consequence,
     name_some,
 )
+from ftrain.comms.membership.protocol.script_progress import script_start
 from ftrain.comms.membership.protocol.transitions import Phase
 from ftrain.comms.protocol.messages import (
     CheckOutcome,
@@ -25,6 +26,7 @@ from ftrain.comms.protocol.messages import (
     RestartCheck,
     RestoreLevel,
     RestorePlan,
+    ScriptStart,
     StageRebuild,
 )
 from ftrain.launch.common.events import (
@@ -70,7 +72,7 @@ class IncidentRecord:
     phases_s: dict[str, float]  # end of each phase, in seconds after the fault was noticed
     healed_step: int = 0  # of a newer state that other replica groups gave it; 0: none did
     progress_known: bool = True  # False: the script runs no Session loop
-    own_checkpoint_step: int = 0  # that such a script loaded, if its checkpoint engine said so
+    own_checkpoint_step: int = 0  # of the script's own checkpoint, if the ranks continue from it
     in_place: bool = False  # the ranks kept their processes
     new_ranks: tuple[int, ...] = ()  # except for these
     fallback: str = ""  # why they did not, despite recovery.in_place
@@ -80,32 +82,37 @@ class IncidentRecord:
     rebuild: str = "average"  # recovery.rebuild
     world_size: int = 0
     hardware: tuple[str, ...] = ()  # findings on any node, at the failure or during the recovery
+    script_start: str = ""  # without a Session loop: "resumed", "started_over" or "unknown"
 
     @property
     def line(self) -> str:
         """The incident in one plain line."""
         return self._recovery_text() + hardware_text(self.hardware)
 
+    def _script_text(self) -> str:
+        lost = f"{count_text(self.steps_recomputed, 'step')} lost"
+        if self.script_start == "resumed":
+            return f"the script resumed at step {self.own_checkpoint_step}, {lost}"
+        if self.script_start == "started_over":
+            return f"the script started over, {lost}"
+        if "stepped" not in self.phases_s:
+            return "the script ended before ftrain had counted a step"
+        return "the script loaded weights of an unknown step, so the steps lost are unknown"
+
     def _recovery_text(self) -> str:
         cause = self.cause.rstrip(".")
         if not self.progress_known:
             where = f"optimizer step {self.step}: " if self.step else ""
             took = f" in {self.restart_s:.2f} s" if "stepped" in self.phases_s else ""
-            if own := self.own_checkpoint_step:
-                return (
-                    f"{where}{cause}. Restarted the script{took} from its own checkpoint of step "
-                    f"{own}; {count_text(max(0, self.step - own), 'step')} recomputed."
-                )
-            return (
-                f"{where}{cause}. Restarted the script{took}; it runs no ftrain.Session loop, so "
-                "ftrain restored nothing and the progress lost is unknown."
-            )
+            return f"{where}{cause}. Restarted{took}; {self._script_text()}."
         pause = (
             f" Training paused for {self.detection_s + self.restart_s:.1f} s, "
             f"{self.detection_s:.1f} s of it before the failure was detected."
         )
         healed = self.healed_step
         source = f"at the fleet's step {healed}" if healed else _source(self.restore)
+        if self.own_checkpoint_step:
+            source = f"from the script's own checkpoint of step {self.own_checkpoint_step}"
         how = "Rolled back in place" if self.in_place else "Restarted"
         path = f" Not in place, because {self.fallback.rstrip('.')}." if self.fallback else ""
         if 0 < self.world_size == len(self.new_ranks):  # on spares that had run their set-up
@@ -205,8 +212,7 @@ def make_record(
         part: (end_ns - begin_ns) / _SECOND_NS for part, end_ns in ends.items() if end_ns > begin_ns
     }
     end_s = phases_s.get("stepped", (closed_ns - begin_ns) / _SECOND_NS)
-    began = min((phases.began_step for _, phases in incident.phases), default=0)
-    return IncidentRecord(
+    record = IncidentRecord(
         step=incident.step,
         cause=incident.cause,
         failures=incident.failures,
@@ -221,12 +227,24 @@ def make_record(
         phases_s=phases_s,
         healed_step=incident.healed_step,
         progress_known=incident.progress_known,
-        own_checkpoint_step=0 if incident.progress_known else began,
         in_place=incident.formation.in_place,
         new_ranks=incident.formation.new_ranks,
         fallback=incident.formation.fallback,
         rebuild=rebuild,
         world_size=incident.formation.world_size,
+    )
+    return record if incident.progress_known else _without_session(record, incident)
+
+
+def _without_session(record: IncidentRecord, incident: Incident) -> IncidentRecord:
+    start, step = script_start(phases for _, phases in incident.phases)
+    known = start in (ScriptStart.RESUMED, ScriptStart.STARTED_OVER)
+    return replace(
+        record,
+        script_start=start.name.lower() if known else "unknown",
+        own_checkpoint_step=step,
+        steps_recomputed=max(0, incident.step - step) if known else 0,
+        healed_step=0,
     )
 
 
@@ -307,6 +325,8 @@ class FailedStarts:
         text = f"{what} failed: {self._newest[1]}"
         number = hard.failures_in_row
         if number > self.max_restarts or hard.stop_cause or hard.giving_up or hard.end_reason:
+            return text
+        if number == before.failures_in_row and hard.script.failed:  # an older checkpoint is next
             return text
         return f"{text}; trying again (restart {number} of {self.max_restarts})"
 

@@ -95,6 +95,7 @@ class Account:
     fleet_bytes: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
     checks: Counter[str] = field(default_factory=Counter)  # incidents and resumes, by outcome
     diagnosis: DiagnosisSummary = field(default_factory=DiagnosisSummary)
+    steps_known: bool = True  # False: a script has resumed by itself at an unknown step
 
     @classmethod
     def read(cls, path: str | os.PathLike[str], launch: str, now_s: float) -> Account:
@@ -151,25 +152,26 @@ class Account:
         elapsed_s, lost_s = split.elapsed_s, split.lost_s
         starts = max(restarts + 1, self.failed_starts)
         failed = f" ({self.failed_starts} of {starts} starts failed)" if self.failed_starts else ""
+        done = max(0, self.step - self.first_step) if self.running_s else 0
+        steps = f"{self.step} ({done} in this launch)"
         if self.counted_step >= 0:
+            steps = f"{self.counted_step} (optimizer steps)" if self.counted_step else "unknown"
+        if self.counted_step == 0 or not self.steps_known:
             return {
-                "steps": f"{self.counted_step} (optimizer steps)"
-                if self.counted_step
-                else "unknown",
+                "steps": steps,
                 "incidents": self.incidents,
                 "restarts": f"{restarts}{failed}",
                 "steps recomputed": "unknown" if restarts else 0,
                 "time": f"{elapsed_s:.1f} s",
                 **self.diagnosis.rows(),
             }
-        done = max(0, self.step - self.first_step) if self.running_s else 0
         others = "".join(
             f", {cause} {lost_s[cause]:.2f}"
             for cause in ("detection", "stragglers", "protection")
             if lost_s[cause] >= 0.005
         )
         return {
-            "steps": f"{self.step} ({done} in this launch)",
+            "steps": steps,
             "incidents": self.incidents,
             "restarts": f"{restarts}{failed}",
             "steps recomputed": self.steps_recomputed,
@@ -185,7 +187,11 @@ class Account:
         }
 
     def _checks_row(self) -> dict[str, str]:
-        return {"restart checks": checks_text(self.checks)} if self.checks else {}
+        return (
+            {"restart checks": checks_text(self.checks)}
+            if self.checks and self.counted_step < 0
+            else {}
+        )
 
     def _traffic_row(self) -> dict[str, str]:
         sent, received = (sum(pair[n] for pair in self.fleet_bytes.values()) for n in (0, 1))
@@ -268,6 +274,7 @@ class LaunchSummary:
                 self.account.count(
                     event.restart_s, event.steps_recomputed, event.detection_s, event.step_s
                 )
+                self.account.steps_known &= event.steps_known
                 if event.check:
                     self.account.checks[event.check] += 1
                 if self.phase != "stopping":  # else it waited for its check until the next one

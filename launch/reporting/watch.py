@@ -93,8 +93,7 @@ def _launch_lines(launch: LaunchSummary, now_s: float | None) -> Iterator[str]:
         f"phase: {launch.phase or 'starting'}; incidents: {launch.account.incidents}; "
         f"coordinator restarts: {max(0, launch.coordinators - 1)}"
     )
-    known = all(incident.progress_known for incident in launch.incidents)
-    if known and (now_s or launch.ended_s):
+    if launch.account.steps_known and (now_s or launch.ended_s):
         split = launch.time_split(now_s)
         lost = ", ".join(f"{cause} {seconds:.1f} s" for cause, seconds in split.lost_s.items())
         share = 100 * split.goodput_s / split.elapsed_s

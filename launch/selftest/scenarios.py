@@ -119,6 +119,8 @@ def launch_config(config: FtrainConfig, faults: Sequence[FaultConfig]) -> Ftrain
             min_nodes=0,
             max_restarts=max(config.launch.max_restarts, default.launch.max_restarts),
             drain=False,
+            resume_from="",
+            resume_args=None,
             threads_per_rank=1,  # the model is tiny, and hosts may have different cores
             log_dir="",
         ),

@@ -25,8 +25,10 @@ from ftrain.launch.supervisor.torchrun_options import (
     node_range,
     translate,
 )
+from ftrain.runtime.config.installation import require_hydra
 from ftrain.runtime.config.keys import groups, is_override
 from ftrain.runtime.config.sources import UserConfig, locate
+from ftrain.runtime.config.values import escaped
 
 EXAMPLES = """\
 The command line has three parts:
@@ -43,6 +45,7 @@ The command line has three parts:
   ftrain launch --nproc-per-node 2 train.py --steps 200
   ftrain launch --attach --nproc-per-node 2 train.py     (an unchanged Trainer script)
   ftrain launch --attach accelerate launch --config_file fsdp.yaml train.py    (a whole command)
+  ftrain launch --resume-from 'out/*.pt' --resume-args='--from {path}' train.py
   ftrain launch --nproc-per-node 2 faults=kill_rank faults.at_step=50 train.py
   ftrain launch checkpoint.every_steps=500 checkpoint.keep_last=3 train.py
   ftrain launch checkpoint.remote=s3://bucket/prefix train.py
@@ -68,7 +71,14 @@ Exit codes:
   130  forced to stop
 """
 
-_OURS_SURELY = ("--replica-groups", "--nproc-per-node", "--nnodes", "--local-nodes", "--spares")
+_OURS_SURELY = (
+    "--replica-groups",
+    "--nproc-per-node",
+    "--nnodes",
+    "--local-nodes",
+    "--spares",
+    "--resume-args",
+)
 _NEAR = 0.75  # likeness from which an option may be meant; the script's own are less like ours
 _USER_OF_URI = re.compile(r"://\S*@")
 
@@ -115,6 +125,7 @@ class _LaunchParser:
         self._known: set[str] = {"--help"}
         self._add_layout_options()
         self._add_run_options()
+        self._add_resume_options()
         self._add_config_options()
         self._add_torchrun_options()
 
@@ -132,7 +143,8 @@ class _LaunchParser:
                     name = self._full_name(name.replace("_", "-"))  # torchrun takes both spellings
                     rest[0] = f"{name}{equals}{value}"
                 count = 2 if rest[0] in self._takes_value else 1
-                options += rest[:count]
+                words = rest[:count]  # argparse would take the script's option for one of ours
+                options += ["=".join(words)] if rest[0] == "--resume-args" else words
                 del rest[:count]
             elif is_override(rest[0]):
                 overrides.append(rest.pop(0))
@@ -242,6 +254,19 @@ class _LaunchParser:
         )
         option(
             "-m", "--module", action="store_true", help="run the script as a module, like python -m"
+        )
+
+    def _add_resume_options(self) -> None:
+        self._option(
+            "--resume-from",
+            metavar="GLOB",
+            help="the script's own checkpoints, in quotes; also makes torch.save atomic",
+        )
+        self._option(
+            "--resume-args",
+            metavar="ARGS",
+            help="added to the script's arguments at each start at which GLOB matches; {path} is"
+            " the newest match, and {step} the last number in its name",
         )
 
     def _add_torchrun_options(self) -> None:
@@ -380,4 +405,15 @@ def _own_options(found: argparse.Namespace) -> dict[str, Given]:
         if (value := getattr(found, name)) is not None:
             one = Given(f"--{name.replace('_', '-')}", value)
             given[key] = one if least is None else Given(one.source, str(one.whole(least)))
+    for name in ("resume_from", "resume_args"):
+        if (value := getattr(found, name)) is not None:
+            given[f"launch.{name}"] = Given(f"--{name.replace('_', '-')}", _literal(value))
     return given
+
+
+def _literal(text: str) -> str:
+    """An override's value that keeps its quotes, and that is not interpolated."""
+    require_hydra()
+    from ftrain.runtime.config.compose import override_text
+
+    return override_text(escaped(text))

@@ -94,6 +94,23 @@ def watch_import() -> Iterator[ImportEffects]:
 
 
 @contextmanager
+def watch_arguments(effects: ImportEffects) -> Iterator[None]:
+    """Add a problem if the body parses the script's arguments, which are not complete yet."""
+
+    class Arguments(list[str]):
+        def __getitem__(self, index: Any) -> Any:
+            if isinstance(index, slice) and index.stop is None:
+                effects.problems.append("reads sys.argv, to which --resume-args are added later")
+            return super().__getitem__(index)
+
+    sys.argv = Arguments(sys.argv)
+    try:
+        yield
+    finally:
+        sys.argv = list(sys.argv)
+
+
+@contextmanager
 def watch_reordering(script_variables: set[str]) -> Iterator[list[str]]:
     """Collect the problems of an import that runs before the script's set-up, instead of after it.
 

@@ -30,6 +30,7 @@ class Preload:
     module: bool  # argv[0] is a module name
     modules: tuple[str, ...]  # imported once, on top of torch
     imports_max: int = 0  # how many of the script's own import statements may be preloaded
+    adds_arguments: bool = False  # a rank may get more than ``argv``
 
 
 @dataclass(frozen=True, slots=True)

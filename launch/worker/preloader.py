@@ -15,7 +15,7 @@ import signal
 import sys
 import types
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import chain, groupby
 from typing import NoReturn
@@ -32,6 +32,7 @@ from ftrain.comms.syscalls import memfd_create, pidfd_open
 from ftrain.launch.worker.import_checks import (
     ImportEffects,
     set_ranks,
+    watch_arguments,
     watch_import,
     watch_reordering,
 )
@@ -227,7 +228,11 @@ class Preloader:
                     set_variable(one.name, one.value, overwrite=one.overwrite)
                     self._assigned.add(one.name)
             self._pending.clear()
-            with self._capture_output(), watch_import() as effects:
+            with (
+                self._capture_output(),
+                watch_import() as effects,
+                watch_arguments(effects) if self._order.adds_arguments else nullcontext(),
+            ):
                 action()
         except BaseException as error:  # an import runs anybody's code; the ranks report it
             effects.problems.append(f"raises {type(error).__name__}")

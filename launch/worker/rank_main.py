@@ -25,13 +25,14 @@ import msgspec
 import ftrain
 from ftrain._compat import moved_names
 from ftrain.comms.disk_faults import obey_disk_faults
-from ftrain.comms.environment import launch_context, variable
+from ftrain.comms.environment import RankContext, launch_context, rank_environment, variable
 from ftrain.comms.errors import (
     MemoryShortError,
     NoSnapshotsError,
     NumericsError,
     RestoreError,
     RunDirectoryError,
+    StartedOverError,
     StateError,
     SuspectError,
     UsageError,
@@ -39,6 +40,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.error_classes import ErrorClass, classify, classify_exception
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.launch.common.command_channel import LOCAL_RANK
+from ftrain.launch.common.own_checkpoints import require_same_files, resume_arguments
 from ftrain.launch.common.shared_segments import mark_segments
 from ftrain.launch.worker.agent_link import AgentLink
 from ftrain.launch.worker.debugger import connect_debugger
@@ -53,6 +55,7 @@ from ftrain.launch.worker.start_errors import (
 from ftrain.launch.worker.warm_up import warm_up
 from ftrain.runtime import entry
 from ftrain.runtime.failures import causes, cuda_error, record_errors
+from ftrain.runtime.monitor.allow_idle import allow_idle
 from ftrain.runtime.trackers.hooks import follow_trackers
 
 _OWN_FILES = os.path.dirname(ftrain.__file__ or "") + os.sep
@@ -85,6 +88,8 @@ def run(program: Program, error_file: str) -> NoReturn:
         obey_disk_faults(Path(context.run_dir, "state"))
         follow_trackers(context)
     entry.before_script(context, link if context and context.agent_socket else None, rerun)
+    if context is not None:
+        program = replace(program, argv=(*program.argv, *_resume_arguments(context, link)))
     if attach and rerun is None:
         _watch_trainers(program)
     code = _run_attached(program, link) if attach else _run_guarded(program, link)
@@ -98,6 +103,18 @@ def run(program: Program, error_file: str) -> NoReturn:
         gc.unfreeze()  # so that the files which those modules opened are found
     show_caught_usage()
     exit_process(code)
+
+
+def _resume_arguments(context: RankContext, link: AgentLink) -> tuple[str, ...]:
+    launch, formation, rank = context.config.launch, context.formation, rank_environment().rank
+    has_hosts = launch.resume_from and launch.nnodes > 1 and not launch.local_nodes
+    if has_hosts and any(place.first_rank == rank for place in formation.places):
+        try:
+            with allow_idle():
+                require_same_files(launch, formation.own_checkpoint, formation.matched_ns)
+        except UsageError as error:
+            link.fail(error.with_traceback(None))
+    return resume_arguments(launch, formation.own_checkpoint) if formation.own_checkpoint else ()
 
 
 def _watch_trainers(program: Program) -> None:
@@ -206,6 +223,8 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         kind, head = "restore", str(error)
     elif isinstance(error, NoSnapshotsError):
         kind, head = "memory", str(error)
+    elif isinstance(error, StartedOverError):
+        kind, head = "started_over", str(error)
     elif isinstance(error, _MISTAKES):
         kind, head = "usage", f"{error}{_place(_without_bootstrap(error.__traceback__))}"
     elif isinstance(error, SuspectError):

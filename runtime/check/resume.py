@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from ftrain.checkpoint.capture.late_tree import SmallState, with_entry
@@ -28,6 +29,7 @@ from ftrain.runtime.integrations.pauses import is_later_launch, launch_of
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.state.hyperparameters import groups_of
+from ftrain.runtime.state.optimizer_state import first_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.values.walker import Budget, Reading, Walker
@@ -52,9 +54,22 @@ class ResumeObserver(StepObserver):
         self._first = ValuesResult(self._run.training.rank, incomplete=_NO_INVENTORY)
         self._same_job = False  # the snapshot is of this launch, and of as many ranks
         self._restored: dict[tuple[Severity, str], Reading] = {}
+        self._loaded: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self._numbers: set[tuple[str, int]] = set()
         self._suspects: list[Suspect] | None = None  # None: before the first batch
         self._boundary: tuple[int, int] | None = None  # step and epoch, until the script goes on
+
+    def before_restore(self) -> None:
+        """An optimizer shares its tensors with a ``state_dict`` that the script has loaded."""
+        if self._run not in _inventories:
+            for optimizer in self._run.training.optimizers.values():
+                values = first_state(optimizer).values()
+                self._loaded.update((id(one), one) for one in values if isinstance(one, Tensor))
+
+    def _is_loaded_state(self, value: object) -> bool:
+        """Whether it is that dict's "state", which training changes only by that sharing."""
+        first = next(iter(value.values()), None) if type(value) is dict else None
+        return type(first) is dict and any(id(one) in self._loaded for one in first.values())
 
     def ready(self) -> None:
         """Note the restored state, which the rest of the set-up may overwrite."""
@@ -115,6 +130,8 @@ class ResumeObserver(StepObserver):
         if saved is None or saved["step"] != run.step or saved.get("version") != VERSION:
             return
         stored = stored_entries(saved["entries"])
+        for entry in (one for one in taken.entries if self._is_loaded_state(one.value)):
+            stored.pop(label_digest(entry.label), None)
         if saved.get("rewound"):
             restored = {key for key, owner in taken.look.owners.items() if owner.saved}
             for entry in (one for one in taken.entries if one.key[0] in restored):

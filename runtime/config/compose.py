@@ -190,6 +190,7 @@ def _check_assignment(
 def _parse_value(key: str, text: str) -> Any:
     """Text stays text: launch.tee=0:1,1:3 is no sweep, and launch.run_id=007 is no number."""
     hint = known_keys().get(key, list if text.startswith(("[", "{")) else str)
+    hint = str if hint == str | None and text != "null" else hint
     quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "'\""
     simple = re.fullmatch(r"[\w.+-]*", text, re.ASCII)
     if not quoted and (hint is str or (hint in (int, float, bool) and not simple)):

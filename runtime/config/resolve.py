@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -65,7 +66,8 @@ def resolve(
         config: FtrainConfig = _typed(tree, FtrainConfig, "", overrides)
         _check_ranges(config)
         _check_places(config)
-        config = _without_disabled_features(config)
+        _check_resume(config)
+        config = _with_start_over(_without_disabled_features(config), overrides)
     except ConfigError as error:
         message = _CREDENTIALS.sub("", _located(str(error), origins))
         if "notif" in message.lower():  # a webhook's whole URL is a credential
@@ -224,6 +226,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "launch.spares": _at_least(0),
     "launch.log_attempts": _at_least(1),
     "launch.max_restarts": _at_least(0),
+    "launch.start_over": (lambda v: v in ("auto", "stop", "continue"), "auto, stop or continue"),
     "launch.tee": _STD_RANGE,
     "launch.redirects": _STD_RANGE,
     "launch.numa_binding": (
@@ -416,6 +419,47 @@ def _check_places(config: FtrainConfig) -> None:
             place_name(remote)
         except ConfigError as error:
             raise ConfigError(f"checkpoint.remote: {error}") from None
+
+
+def _check_resume(config: FtrainConfig) -> None:
+    pattern, arguments = config.launch.resume_from, config.launch.resume_args
+    glob_key, arguments_key = (
+        "launch.resume_from (--resume-from)",
+        "launch.resume_args (--resume-args)",
+    )
+    if not pattern:
+        if arguments:
+            raise ConfigError(f"{arguments_key} needs --resume-from 'GLOB', to find a checkpoint")
+        return
+    require_local_path(glob_key, pattern, "mount the store, or have the script resume by itself")
+    if arguments is None:
+        raise ConfigError(
+            f"{glob_key} needs the arguments that make the script resume, such as"
+            " --resume-args='--from {path}', or --resume-args='' if it resumes by itself. Put both"
+            " before the script, and the glob in quotes"
+        )
+    try:
+        shlex.split(arguments)
+    except ValueError as error:
+        raise ConfigError(f"{arguments_key} can't be split into words: {error}") from None
+    for found in re.finditer(r"(?<!\$)\{(\w*|(?:path|step)[:!.][^}]*)\}", arguments):
+        if found[1] not in ("path", "step", ""):
+            raise ConfigError(f"{arguments_key} has {found[0]}: write {{path}} or {{step}}")
+    if config.recovery.in_place:
+        raise ConfigError(
+            f"{glob_key} gives all ranks new arguments, and recovery.in_place restarts only some:"
+            " leave one out"
+        )
+
+
+def _with_start_over(config: FtrainConfig, overrides: Sequence[str]) -> FtrainConfig:
+    """The default in a file does not count as set, because ``--cfg job`` writes every key."""
+    launch = config.launch
+    is_set = launch.max_restarts != FtrainConfig().launch.max_restarts
+    is_set |= any(one.lstrip("+").startswith("launch.max_restarts=") for one in overrides)
+    if launch.start_over == "auto" and is_set:
+        launch = dataclasses.replace(launch, start_over="continue")
+    return dataclasses.replace(config, launch=launch)
 
 
 def _check_elastic(config: FtrainConfig) -> None:

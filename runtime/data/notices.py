@@ -25,6 +25,15 @@ def library_notice(parts: DataParts) -> str:
     return ""
 
 
+def stream_notice(data: object) -> str:
+    """The warning before the first step about a generator or another stream without a cursor."""
+    return (
+        f"warning: the data, a {type(data).__name__}, has no position that can be saved, so every "
+        "restart reads the whole stream again up to its step, and takes longer as the run goes on. "
+        'Pass an object with state_dict() and load_state_dict(): see "Generators" in docs/data.md'
+    )
+
+
 def kept_in_workers_notice(parts: DataParts) -> str:
     """The warning about kept attributes of which a loader's workers have their own copies."""
     return (

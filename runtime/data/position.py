@@ -11,14 +11,20 @@ import inspect
 import math
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.data.notices import kept_in_workers_notice, library_notice, mismatch_remedy
@@ -29,6 +35,8 @@ from ftrain.runtime.data.turns import Turn, Turns
 from ftrain.runtime.data.workers import Workers, has_worker_processes, replaced
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
+
+_UNSEEDED_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 @runtime_checkable
@@ -94,6 +102,7 @@ class DataPosition:
         self._group = 0  # the replica group
         self._length = -1, 0  # an epoch, and its _known_length()
         self._told_of_workers = False
+        self.may_start_at_end = False  # the script has loaded a cursor, maybe of a finished epoch
         self.idle = False  # this replica group skips the current step, which others train
         if not rank and (notice := library_notice(self._parts)):
             warnings.warn(notice, stacklevel=4)  # where Session is made
@@ -154,6 +163,44 @@ class DataPosition:
             self._stretch = self._fresh()
         else:
             self._stretch = self._resume(Stretch.of(dealt), dealt["consumed"])
+
+    def adopt(self, batches: int) -> str:
+        """Continue after ``batches`` that the script drew without a Session.  Returns how, as the
+        end of a message."""
+        if self.data is None:
+            return ""
+        if length := _length(self.data):
+            self.epoch, index = divmod(batches, length)
+        if not length or self._has_cursor:
+            return "; no batch is skipped, so the script has to restore the position of its data"
+        self.index = index
+        self._set_epoch()
+        self._stretch = self._fresh()
+        text = f", with batch {index} of epoch {self.epoch}"
+        if index and any(type(one) in _UNSEEDED_SAMPLERS for one in self._parts.parts.values()):
+            text += "; the sampler shuffles that epoch anew, so some of its samples repeat"
+        return text
+
+    @property
+    def _has_cursor(self) -> bool:
+        parts = self._parts
+        if parts.libraries:
+            return parts.has_stateful_loader or any(
+                one.has_cursor for one in parts.libraries.values()
+            )
+        return any(
+            isinstance(one, DataLoader) or not from_torchdata(one.state_dict)
+            for one in parts.stateful.values()
+        )
+
+    @property
+    def rereads_stream(self) -> bool:
+        """Whether a restart reads data of unknown length from its start.  Torch's loaders and
+        streaming libraries have warnings of their own."""
+        if self.data is None or isinstance(self.data, DataLoader) or self._parts.libraries:
+            return False
+        has_length = isinstance(self.data, Sized) and not isinstance(self.data, IterableDataset)
+        return not (has_length or self._has_cursor)
 
     @property
     def rewindable(self) -> bool:
@@ -307,9 +354,18 @@ class DataPosition:
             self._prepare()
             with self._starting_workers():  # a wrapper may start them at its first next()
                 self._open()
-                batch = self._draw()
+                batch = self._draw_first()
         self.index += 1
         return batch
+
+    def _draw_first(self) -> Any:
+        may_be_at_end, self.may_start_at_end = self.may_start_at_end, False
+        if may_be_at_end and not self.index and self._has_cursor:
+            with suppress(StopIteration):
+                return self._draw()
+            self._close()
+            self._open()
+        return self._draw()
 
     def next_or_skip(self) -> Any:
         """:meth:`next_in_epoch`, but an :attr:`idle` group keeps data of its own for later."""
@@ -910,6 +966,13 @@ def follows_its_sampler(data: Any) -> bool:
     if not from_torchdata(loader.state_dict) or loader.next_iter_state is not None:
         return False
     return not (loader.num_workers and has_state(loader.dataset))
+
+
+def _length(data: Any) -> int:
+    try:
+        return len(data)
+    except TypeError:
+        return 0
 
 
 def _batch_size(data: Any) -> int:

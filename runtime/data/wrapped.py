@@ -118,6 +118,8 @@ class WrappedPosition(DataPosition):
 
     def _start(self, saved: dict[str, Any]) -> Iterator[Any]:
         self._at_first_draw, self._gap = saved.get("first_draw"), 0
+        if self._may_skip() and not saved.get("recorded"):  # after adopt(), in mid-epoch
+            self._gap = max(0, self.index - self._stretch.since - _RELOADED)
         return self._replay(_Replay(self, self._parts, self._may_skip()), saved)
 
     def _known_length(self) -> int:

@@ -62,6 +62,12 @@ def watch_loads() -> None:
     _patches.when_imported("transformers.modeling_utils", watch_transformers)
 
 
+def were_loaded(parameters: Collection[torch.Tensor]) -> bool:
+    """Whether the script has loaded all of ``parameters`` in one of those ways."""
+    loaded = {id(one._parameters.get(name)) for one, names in _loaded.items() for name in names}
+    return all(id(one) in loaded for one in parameters)
+
+
 def _note_loaded(model: torch.nn.Module, is_loaded: Callable[[str, Any], bool]) -> None:
     for path, module in model.named_modules():
         prefix = path and f"{path}."

@@ -186,6 +186,14 @@ COLLECTIVE_COUNT = Feature(
     changes="`ProcessGroup.send`, `recv`, `recv_anysource` and `_end_coalescing`, to leave "
     "transfers out: a snapshot is kept only if all ranks have made the same collectives",
 )
+OWN_SAVES = Feature(
+    "protecting a script's own checkpoints",
+    _each("torch.serialization:", "_open_zipfile_writer _open_file_like"),
+    "a kill during torch.save may destroy the file that it overwrites",
+    changes="`_open_zipfile_writer` and `_open_file_like`: with `--resume-from`, to make "
+    "`torch.save` atomic; and while `step_counter` counts, to keep a script that has started over "
+    "from overwriting its checkpoint",
+)
 PROFILER_LABELS = Feature(
     "labels for the profiler",
     ("torch.autograd.profiler:_is_profiler_enabled",),
@@ -413,7 +421,8 @@ CACHED = _optional(
 )
 STEP_COUNTER = _optional(
     "step_counter",
-    "a script without a Session shows no progress, and gets no fault at a given step",
+    "a script without a Session shows no progress, gets no fault at a given step, and is not "
+    "stopped if it starts over",
     "Step hooks on all optimizers until a Session's loop starts, to count steps",
 )
 LATE_IMPORTS = _optional(

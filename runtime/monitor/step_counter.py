@@ -1,8 +1,6 @@
 """Counts the optimizer steps of a script that runs no Session loop, with torch's global hooks.
 
-Such a script may resume from a checkpoint of its own.  To tell that from a script that fails at the
-same step every time, a few weights are hashed after each step, and a restarted rank continues the
-count at the step whose weights it starts with.
+Such a script may resume from a checkpoint of its own.  The count then continues at that step.
 """
 
 from __future__ import annotations
@@ -10,17 +8,14 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
-import xxhash
 from torch.optim.optimizer import (
     Optimizer,
     register_optimizer_step_post_hook,
@@ -29,17 +24,16 @@ from torch.optim.optimizer import (
 
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.environment import RankContext, verify_plan
+from ftrain.comms.protocol.messages import ScriptStart
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
 from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.features.catalog import STEP_COUNTER
 from ftrain.runtime.features.switches import contained, guarded
-from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.values.samples import Sample
+from ftrain.runtime.monitor.script_start import WeightHistory, WereLoaded, find_start
+from ftrain.runtime.state.optimizer_state import first_state, is_nonzero, kept_by, steps_taken
 
-_SAMPLED_TENSORS = 4
-_SAMPLED_VALUES = 64  # the first of each; the hashes of earlier launches depend on this choice
-_HASH_BYTES = 8
+_SET_UP_STEPS = 100  # a load within them, as after a warm-up, sets the count
 _counter: StepCounter | None = None
 _first_update = contextlib.ExitStack()
 
@@ -50,7 +44,8 @@ def start_counting(
     rank: int,
     on_training: Callable[[], None] = lambda: None,
     on_first_update: Callable[[int], None] = lambda step: None,
-) -> None:
+    were_loaded: WereLoaded = lambda parameters: False,
+) -> StepCounter | None:
     """Count in this rank, unless its run is already known to have a Session.
 
     ``on_training`` is called once, inside an early optimizer step.  If the launch has a
@@ -63,7 +58,9 @@ def start_counting(
     if version is None and not context.config.fleet.numbers:
         path = Path(context.run_dir, "state", f"weight-hashes-{rank}")
         _counter = StepCounter(TelemetryPage(context.telemetry_fd), path, HoldReader(context, rank))
-        _counter.on_training = on_training
+        _counter.on_training, _counter.were_loaded = on_training, were_loaded
+        _counter.follows_training = context.formation.script_steps > 0
+    return _counter
 
 
 def _call_at_first_update(call: Callable[[], None]) -> None:
@@ -113,49 +110,101 @@ class StepCounter:
 
     def __init__(self, page: TelemetryPage, history: Path, holds: HoldReader | None = None) -> None:
         self.page = page
+        self.step = 0
+        self.start = ScriptStart.UNKNOWN
+        self.closed = False
+        self.follows_training = False  # an earlier generation of this launch has taken steps
+        self.were_loaded: WereLoaded = lambda parameters: False
+        self.before_training: Callable[[], None] = lambda: None  # `start` is known by then
         self.on_training: Callable[[], None] = lambda: None
-        self._holds = holds
         self._history = WeightHistory(history)
+        self._holds = holds
         self._pid = os.getpid()
-        self._step = 0
         self._stepped: set[tuple[int, int]] = set()  # the turns of the current step
+        self._marks: dict[tuple[int, int], object] = {}  # _state_mark() after each one's last call
         self._reported = False  # by a library, which knows better
-        self._in_step = False
+        self._in_step = self._is_dummy = self._has_updated = False
         self._warned = False
         self._verify = verify_plan()
         self._taken = 0  # steps of this process
-        self._hooks = (
-            register_optimizer_step_pre_hook(self._before),
-            register_optimizer_step_post_hook(self._after),
-        )
+        self._first_ns = 0  # when the first of them ended
+        self._calls: dict[int, Callable[[], None]] = {}  # by `_taken`
+        self.cleanup = contextlib.ExitStack()
+        self.cleanup.enter_context(register_optimizer_step_pre_hook(self._before))
+        self.cleanup.enter_context(register_optimizer_step_post_hook(self._after))
 
     def close(self) -> None:
         """Remove the hooks and the count."""
-        for hook in self._hooks:
-            hook.remove()
+        self.closed = True
+        self.cleanup.close()
         self._history.close()
-        self.page[Word.COUNTED_STEP] = self.page[Word.FIRST_STEP_NS] = 0
+        for word in (Word.COUNTED_STEP, Word.FIRST_STEP_NS, Word.SCRIPT_START):
+            self.page[word] = 0
 
     def report(self, step: int, *, resumed: bool) -> None:
         """See :func:`report_step`."""
-        self._step, self._reported = step, True
-        if resumed and not self.page[Word.RESTORED_NS]:  # else a Session has set it
-            self.page[Word.BEGAN_STEP] = step
+        self.step, self._reported = step, True
+        if resumed:
+            self._start_at(ScriptStart.RESUMED, step)
         elif self.page[Word.COUNTED_STEP]:
             self.page[Word.COUNTED_STEP] = step
+
+    def flush(self) -> None:
+        """The script saves, which waits for the GPU anyway: record this step before a kill can."""
+        if not self.closed and threading.get_native_id() == self._pid:
+            self._history.flush(wait=True)
+
+    def call_after(self, steps: int, call: Callable[[], None]) -> None:
+        """Have ``call`` made after that many more steps."""
+        self._calls[self._taken + steps] = call
+
+    def locate(self, optimizer: Optimizer) -> tuple[ScriptStart, int]:
+        """What the optimizer's present state and weights say about the script's start."""
+        is_foreign = self._marks.get(_turn(optimizer)) != _state_mark(optimizer)
+        return find_start(optimizer, self._history, self.were_loaded, read_state=is_foreign)
+
+    def _start_at(self, start: ScriptStart, step: int) -> None:
+        self.start, self.step = start, step
+        self.page[Word.SCRIPT_START], self.page[Word.SCRIPT_START_STEP] = start, step
 
     @guarded(STEP_COUNTER)
     def _before(self, optimizer: Optimizer, *_: Any) -> None:
         if torch.compiler.is_compiling() or os.getpid() != self._pid or in_cuda_graph():
             return
-        self._in_step = True
-        if not self._stepped and not self._reported:
-            self._step = _step_in_state(optimizer) or self._history.find(optimizer)
-            self._history.add(self._step, optimizer)
+        self._in_step, self._is_dummy = True, False
+        if self._taken < _SET_UP_STEPS and not self._reported:
+            self._follow_set_up(optimizer)
         if self._holds is not None:
             self._holds.wait(self.page)
         self._inject_fault(Phase.STEP)
         self._inject_fault(Phase.OPTIMIZER)
+
+    def _follow_set_up(self, optimizer: Optimizer) -> None:
+        """DCP and others step with zero gradients to create the state, and only then load it."""
+        turn, is_update = _turn(optimizer), True
+        if not self._has_updated and turn not in self._marks:
+            gradients = [p.grad for g in optimizer.param_groups for p in g["params"]]
+            is_update = any(is_nonzero(one) for one in gradients if one is not None)
+            self._is_dummy = not is_update and any(one is not None for one in gradients)
+        if self._is_dummy and steps_taken(optimizer) == 0:
+            return
+        self._is_dummy = False
+        if not self._stepped:
+            self._begin(optimizer, *self.locate(optimizer))
+        elif turn in self._stepped and self._marks[turn] != _state_mark(optimizer):
+            start, step = self.locate(optimizer)
+            if step != self.step and (step or self._taken == 1):  # not for a reset in training
+                self._begin(optimizer, start, step)
+        if is_update and not self._has_updated:
+            self._has_updated = True
+            self.before_training()
+
+    def _begin(self, optimizer: Optimizer, start: ScriptStart, step: int) -> None:
+        if start is not ScriptStart.UNKNOWN or not self.follows_training:
+            self._history.add(step, optimizer)
+        elif self._history.add_unknown(optimizer) or self.start is ScriptStart.NEW_CHECKPOINT:
+            start = ScriptStart.NEW_CHECKPOINT
+        self._start_at(start, step)
 
     @guarded(STEP_COUNTER)
     def _after(self, optimizer: Optimizer, *_: Any) -> None:
@@ -163,71 +212,44 @@ class StepCounter:
             return
         self._in_step = False  # of nested step() calls, only the innermost counts
         turn = _turn(optimizer)
+        if self._taken < _SET_UP_STEPS:
+            self._marks[turn] = _state_mark(optimizer)
+        if self._is_dummy:
+            return
         if self._stepped and turn not in self._stepped:
             self._stepped.add(turn)
             return
         self._inject_fault(Phase.BOUNDARY)
-        self._step += 1
-        self._history.add(self._step, optimizer)
-        page = self.page
-        # A single step is not training yet: libraries take one to create the optimizer state.
-        if self._stepped:
-            page[Word.COUNTED_STEP] = self._step
-            if not page[Word.FIRST_STEP_NS]:
-                page[Word.FIRST_STEP_NS] = now_ns = time.monotonic_ns()
-                page.set_phase(Phase.UNTRACKED, now_ns)
-                self.on_training()
+        self.step += 1
+        self._history.add(self.step, optimizer)
+        self._publish(time.monotonic_ns())
         self._stepped = {turn}
         self._taken += 1
+        if self._taken in self._calls:
+            self._calls.pop(self._taken)()
         if self._verify is not None and self._taken > self._verify.steps:
             raise SystemExit(0)  # `ftrain verify` would wait for the whole training
+
+    def _publish(self, now_ns: int) -> None:
+        page = self.page
+        if not self._taken:  # a single step is not training yet: a load may follow it
+            self._first_ns = now_ns
+            return
+        page[Word.COUNTED_STEP_NS] = (now_ns - self._first_ns) // self._taken
+        page[Word.COUNTED_STEP] = self.step
+        if not page[Word.FIRST_STEP_NS]:
+            page[Word.FIRST_STEP_NS] = self._first_ns
+            page.set_phase(Phase.UNTRACKED, now_ns)
+            self.on_training()
 
     def _inject_fault(self, phase: Phase) -> None:
         kind = self.page[Word.FAULT_KIND]
         if kind not in NEED_SESSION:
-            poll_fault(self.page, self._step, phase)
+            poll_fault(self.page, self.step, phase)
         elif not self._warned:
             self._warned = True
             name = FaultKind(kind).name.lower()
             sys.stderr.write(f"ftrain: fault {name} is injected only in the steps of a Session\n")
-
-
-class WeightHistory:
-    """A file with one hash of sampled weights per step.
-
-    Any error only leaves a step unknown: a full disk or an unusual tensor must not end training.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._fd = -1
-        self._copying: deque[tuple[int, Sample]] = deque()  # with their steps
-
-    def find(self, optimizer: Optimizer) -> int:
-        """The first step that had the present weights; 0 if there is none."""
-        with contextlib.suppress(Exception):
-            wanted = np.frombuffer(xxhash.xxh3_64_digest(_sample(optimizer).of()), np.uint64)
-            return int((np.fromfile(self._path, np.uint64) == wanted).argmax())
-        return 0
-
-    def add(self, step: int, optimizer: Optimizer) -> None:
-        """Record the present weights as those of ``step``, without waiting for a GPU."""
-        with contextlib.suppress(Exception):
-            self._copying.append((step, _sample(optimizer)))
-            while self._copying and self._copying[0][1].ready:
-                self._write(*self._copying.popleft())
-
-    def close(self) -> None:
-        """Close the file."""
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
-
-    def _write(self, step: int, sample: Sample) -> None:
-        if self._fd < 0:
-            self._path.parent.mkdir(exist_ok=True)
-            self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
-        os.pwrite(self._fd, xxhash.xxh3_64_digest(sample.of()), step * _HASH_BYTES)
 
 
 def _turn(optimizer: Optimizer) -> tuple[int, int]:
@@ -236,15 +258,10 @@ def _turn(optimizer: Optimizer) -> tuple[int, int]:
     return id(optimizer), id(first)
 
 
-def _sample(optimizer: Optimizer) -> Sample:
-    """Values of the last layers; most rows of an embedding don't change in a step."""
-    parameters = (p for group in optimizer.param_groups[::-1] for p in reversed(group["params"]))
-    chosen = islice((p for p in parameters if p.requires_grad), _SAMPLED_TENSORS)
-    return Sample((local_part(p).flatten()[:_SAMPLED_VALUES] for p in chosen), _SAMPLED_VALUES)
-
-
-def _step_in_state(optimizer: Optimizer) -> int:
-    """The count that optimizers such as Adam keep themselves; 0 if there is none."""
-    with contextlib.suppress(Exception):  # other libraries' optimizers keep anything there
-        return max(0, int(next(iter(optimizer.state.values()))["step"]))
-    return 0
+def _state_mark(optimizer: Optimizer) -> object:
+    """A value that changes when the optimizer is loaded, also in place.  Waits for no GPU."""
+    values = first_state(optimizer).values()
+    tensors = [one for one in values if isinstance(one, torch.Tensor) and not one.is_inference()]
+    counts = [one for one in values if isinstance(one, int)]
+    counts += [int(one) for one in tensors if one.is_cpu and not one.dim() and one.isfinite()]
+    return id(kept_by(optimizer)), counts, [(id(one), one._version) for one in tensors]

@@ -17,6 +17,7 @@ import ftrain.runtime.numerics.non_finite
 import ftrain.runtime.numerics.overflows
 import ftrain.runtime.numerics.spikes
 import ftrain.runtime.observers.faults
+import ftrain.runtime.own_checkpoints.adoption
 import ftrain.runtime.pipeline.observer
 import ftrain.runtime.state.kept_by_name
 import ftrain.runtime.state.replica_comparison

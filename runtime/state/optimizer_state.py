@@ -1,8 +1,10 @@
-"""What optimizers will keep for their parameters, before their first step has made it."""
+"""What optimizers keep for their parameters, and what their first step will add."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import chain, islice
 from typing import Any
 
 import torch
@@ -12,6 +14,7 @@ from ftrain.runtime.features.catalog import OPTIMIZER_SIZE, missing
 from ftrain.runtime.state.sharding import local_part
 
 _SHAPE = (2, 3)  # of a parameter to try with, like nothing that is no moment
+_COUNTS_READ = 16  # a parameter that is not used in every step has a lower one
 HARMLESS_HOOKS: set[int] = set()  # ids of ftrain's global step hooks, which ignore a trial step
 STAGES_ADVICE = (
     "create and register every optimizer before training starts, and choose among them by the "
@@ -30,6 +33,35 @@ def kept_by(optimizer: torch.optim.Optimizer) -> dict[Any, Any]:
     inner: Any = optimizer
     found: dict[Any, Any] = inner.optim.state if is_zero(optimizer) else getattr(inner, "state", {})
     return found
+
+
+def first_state(optimizer: torch.optim.Optimizer) -> Mapping[str, Any]:
+    """The state of the first parameter that has one."""
+    states = kept_by(optimizer).values()
+    return next((one for one in states if isinstance(one, Mapping) and one), {})
+
+
+def steps_taken(optimizer: torch.optim.Optimizer) -> int:
+    """The count that optimizers such as Adam keep themselves, or 0.  May wait for a GPU."""
+    with suppress(Exception):  # other libraries' optimizers keep anything there
+        places = chain(kept_by(optimizer).values(), optimizer.param_groups)
+        counts = (int(one["step"]) for one in places if "step" in one)
+        return max(0, *islice(counts, _COUNTS_READ))
+    return 0
+
+
+def has_trained(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether its state comes from real gradients, even if it has no count.  May wait for a GPU."""
+    tensors = [one for one in first_state(optimizer).values() if isinstance(one, torch.Tensor)]
+    return bool(tensors) and all(map(is_nonzero, tensors))
+
+
+def is_nonzero(tensor: torch.Tensor) -> bool:
+    """Whether this rank's part has any value but 0.  Waits for a GPU."""
+    try:
+        return bool(local_part(tensor).any())
+    except (RuntimeError, TypeError):  # a sparse or quantized tensor
+        return True
 
 
 def moments_ahead(

@@ -32,6 +32,15 @@ from ftrain.runtime.state.user_state import ValueCheck
 _PACKED_BYTES_MAX = 256 * 1024  # a larger small state is packed only when it is saved
 
 
+@dataclass(frozen=True, slots=True)
+class Start:
+    """How far the script had trained before its Session."""
+
+    step: int
+    updates: int | None  # None: ask the optimizer
+    batches: int
+
+
 class RunState:
     """The registered objects, and where the run stands: step, data position, RNG state."""
 
@@ -60,6 +69,7 @@ class RunState:
         self._check = ValueCheck()
         self._has_large_tree = False
         self.step = 0  # of the run, in which each of a program's trainers counts on
+        self.start: Start | None = None  # applies to a new run only
         self.step_offset = 0  # that minus the Session's own steps; total_steps includes it
         self.inherited_step = -1  # whose snapshot is the previous trainer's
         self.updates: int | None = 0  # steps with an optimizer update; None: not known

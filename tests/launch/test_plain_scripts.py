@@ -52,7 +52,10 @@ for step in range(first, 50):
             for rank in range(2):
                 said = f"attempt {rank} Attempt(number={restarts + 1}, {restarts=}, {reason=})"
                 assert said in launch.shown
-        for wrong in ("start failed", "0 steps recomputed", "0 samples lost", "goodput"):
+        for event, saved in zip(events, (11, 21, 31, 41), strict=True):
+            assert f"resumed at step {saved}, {event['step'] - saved} steps lost" in launch.shown
+        assert "goodput" in launch.shown
+        for wrong in ("start failed", "0 steps recomputed", "0 samples lost"):
             assert wrong not in launch.shown
 
 

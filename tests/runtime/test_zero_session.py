@@ -146,6 +146,6 @@ def test_the_checkpoint_engine_reports_where_a_script_without_a_session_resumes(
     shown, (incident,) = launch(tmp_path, "--nproc-per-node", "2", *faults, *job)
     lost = incident["step"] - 5
     assert lost in (3, 4)  # rank 0 may have updated its partition
-    assert incident["text"].endswith(f"from its own checkpoint of step 5; {lost} steps recomputed.")
+    assert incident["text"].endswith(f"the script resumed at step 5, {lost} steps lost.")
     assert "DeepSpeed resumes at step 5" in shown
     assert "12 (optimizer steps)" in shown

@@ -27,6 +27,7 @@ from ftrain.comms.protocol.messages import FailureKind, NodePlace, RankFailure
 _SCRIPT_KINDS = (
     FailureKind.USAGE,
     FailureKind.UNSAVED,
+    FailureKind.STARTED_OVER,
     FailureKind.RESTORE,
     FailureKind.LOSS,
     FailureKind.DESYNC,

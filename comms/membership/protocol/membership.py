@@ -81,6 +81,8 @@ from ftrain.comms.membership.protocol.records import (
     end_on_purpose,
     follow_ruling,
     hopeless_start,
+    judge_own_checkpoint,
+    with_new_count,
 )
 from ftrain.comms.membership.protocol.replay import (
     Action,
@@ -494,6 +496,8 @@ class Membership:
         self._in_place.entered(event)
         if self._phase in (Phase.STOPPING, Phase.GATHERING):
             self._checkpoint.abort()
+            script = self._hard.script.after(self._hard.epoch, self.member_reports())
+            self._hard = replace(self._hard, script=script)
         self._vacancies = 0
         self._explain(reason)
 
@@ -845,16 +849,18 @@ class Membership:
         counted = self.counted_step
         replayed, hard = self._hear_failed_step(trouble), self._hard
         if not replayed:
+            hard = with_new_count(hard, self.member_reports())
             hard = count_trouble(hard, self._committed.newest, self._reached, trouble, counted)
         self._hard = begin_incident(hard, trouble, self._places, max(self._reached, counted))
         mistakes = trouble.mistakes()
+        may_be_excused = self._blames_nodes or hard.own_checkpoint is not None
         if hard.ending:
             self._enter(Event.BROKEN, hard.giving_up or words)
         elif mistakes:
             self._give_up(Event.BROKEN, mistakes.exit_code, mistakes.words(self._places))
-        elif hard.failures_in_row > self._max_restarts and not self._blames_nodes:
+        elif hard.failures_in_row > self._max_restarts and not may_be_excused:
             self._give_up(Event.BROKEN, EXIT_FAILED, f"{words}: {describe_failures(hard)}")
-        else:  # too many failures are then left to _judge, since a swap may help
+        else:  # too many failures are then left to _judge, since a swap or a fallback may help
             before = self._phase
             self._enter(Event.BROKEN, words)
             all_alive = not trouble.nodes and all(r.can_park for r in self.member_reports())
@@ -925,7 +931,7 @@ class Membership:
             self._judge_failed_step()
             return
         self._watch_replay()
-        hard = self._hard
+        hard, excused = judge_own_checkpoint(self._hard, trouble)
         unreachable = hard.unreachable if hard.row_epoch < hard.epoch else ()
         if hard.formation is not None and any(map(lost_a_peer, trouble.failures)):
             unreachable += tuple(donor.smp_address for donor in hard.formation.donors)
@@ -936,14 +942,16 @@ class Membership:
         self._quarantine.check_all(present)
         too_many = hard.failures_in_row > self._max_restarts
         reset = self._await_resets(self.members)  # that explains the failure
-        faults = faults_of(trouble, self._places) if self._blames_nodes and not reset else ()
+        blames = self._blames_nodes and not (reset or excused)
+        faults = faults_of(trouble, self._places) if blames else ()
         fault = self._quarantine.blame(faults, hard.epoch, hard.row_epoch) if faults else None
         swapped = fault is not None and self._quarantine.swap_failing(
             fault, hard.epoch, present, self.members, last_chance=too_many
         )
         if reset or swapped:  # the spare gets one start in any case
             row = min(hard.failures_in_row, self._max_restarts)
-            self._hard = replace(self._hard, failures_in_row=row)
+            script = replace(hard.script, failed=())  # the node was the cause, and no checkpoint
+            self._hard = replace(self._hard, failures_in_row=row, script=script)
         elif too_many:
             words = trouble.words(self._places) or hard.last_cause
             self._give_up(None, EXIT_FAILED, f"{words}: {describe_failures(hard)}")

@@ -610,10 +610,10 @@ class NodeMember:
         if self._phase not in _AT_REST:  # else they are of ranks that are gone
             self._tell(step=step, step_max=step_max, kept_max=kept_max, loss=loss, step_s=step_s)
 
-    def counted(self, step: int) -> None:
-        """The optimizer steps of a script that runs no Session loop; else -1."""
+    def counted(self, step: int, step_s: float = 0.0) -> None:
+        """The optimizer steps of a script that runs no Session loop, else -1; their mean time."""
         if self._phase not in _AT_REST:
-            self._tell(counted_step=step)
+            self._tell(counted_step=step, counted_step_s=step_s)
 
     def checked(self, check: RestartCheck) -> None:
         """The local ranks have compared the steps that they repeat."""

@@ -8,6 +8,7 @@ from ftrain.comms.membership.protocol.effects import Incident
 from ftrain.comms.membership.protocol.quarantine import QuarantineState
 from ftrain.comms.membership.protocol.replay import ReplayState, Ruling
 from ftrain.comms.membership.protocol.roster import Trouble
+from ftrain.comms.membership.protocol.script_progress import ScriptProgress, script_start
 from ftrain.comms.protocol.messages import (
     EarlierHangs,
     FailureKind,
@@ -15,7 +16,9 @@ from ftrain.comms.protocol.messages import (
     MeasuredRates,
     NodePlace,
     NodeReport,
+    OwnCheckpoint,
     RankFailure,
+    ScriptStart,
     VersionId,
 )
 
@@ -96,6 +99,7 @@ class MembershipHard:
     ended: int = -1  # exit code, once the job is over
     end_reason: str = ""
     rates: MeasuredRates = field(default_factory=MeasuredRates)
+    script: ScriptProgress = field(default_factory=ScriptProgress)
 
     @staticmethod
     def of_launch(hard: MembershipHard | None, launch: str) -> MembershipHard:
@@ -121,6 +125,11 @@ class MembershipHard:
         return self.durable if self.durable != self.incomplete else None
 
     @property
+    def own_checkpoint(self) -> OwnCheckpoint | None:
+        """The match of ``--resume-from`` that the present formation was given."""
+        return self.formation.own_checkpoint if self.formation else None
+
+    @property
     def restarts(self) -> int:
         """Starts of the ranks in this launch, before the formation in hand."""
         return self.formations - self.rollbacks
@@ -138,7 +147,7 @@ def count_failure(
     progressed = _committed_since_grant(hard, committed)
     if counted >= 0:
         progressed, reached = counted > hard.failed_at + 1, max(counted, hard.failed_at)
-    elif hard.failed_at - 1 <= reached <= hard.failed_at:
+    elif hard.failed_at - 1 <= reached <= hard.failed_at or (hard.script.step and not reached):
         progressed, reached = False, hard.failed_at
     same = not progressed and cause == hard.last_cause
     return replace(
@@ -203,7 +212,27 @@ def describe_failures(hard: MembershipHard) -> str:
     """How often it failed since it got further."""
     row, same = hard.failures_in_row, hard.same_in_row
     said = f"{row} failures in a row without getting any further"
-    return f"{said}, {same} of them identical" if same > 1 else said
+    return said + f", {same} of them identical" * (same > 1) + hard.script.advice()
+
+
+def judge_own_checkpoint(hard: MembershipHard, trouble: Trouble) -> tuple[MembershipHard, bool]:
+    """Note a start that may have failed on the script's checkpoint; and whether it is excused.
+
+    A kill leaves one checkpoint half written, so the first move to an older one is not counted.
+    """
+    given = hard.own_checkpoint
+    script = hard.script.after_failure(hard.epoch, given, trouble)
+    excused = bool(given and given.has_older and script.failed and not hard.script.failed)
+    uncounted = excused and hard.counted_epoch == hard.epoch
+    row, same = hard.failures_in_row - uncounted, hard.same_in_row - uncounted
+    return replace(hard, script=script, failures_in_row=row, same_in_row=same), excused
+
+
+def with_new_count(hard: MembershipHard, reports: tuple[NodeReport, ...]) -> MembershipHard:
+    """A new checkpoint of an unknown step is progress, although the count begins at 0 again."""
+    start, _ = script_start(one.phases for one in reports if one.epoch == hard.epoch)
+    is_new = start is ScriptStart.NEW_CHECKPOINT and hard.counted_epoch != hard.epoch
+    return replace(hard, failed_at=-1) if is_new else hard
 
 
 def hopeless_start(hard: MembershipHard) -> str:

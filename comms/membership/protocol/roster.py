@@ -20,6 +20,7 @@ from ftrain.comms.protocol.messages import (
 GPU_KINDS = {ErrorClass.DEVICE: FailureKind.CUDA, ErrorClass.OUT_OF_MEMORY: FailureKind.CUDA_OOM}
 RAISED_KINDS = (FailureKind.EXCEPTION, *GPU_KINDS.values())
 AT_REST = (NodeState.IDLE, NodeState.STOPPED)
+_MISTAKES = (FailureKind.USAGE, FailureKind.UNSAVED, FailureKind.STARTED_OVER)
 _UNHEARD = "was lost: it did not report to the new coordinator"
 _PATIENCE_LEASES = 5  # how long a graceful stop waits for a silent node's memory
 _FAILURES_OF_A_KIND_MAX = 32  # that an incident records, since it is persisted
@@ -52,9 +53,7 @@ class Trouble:
     def mistakes(self) -> Trouble:
         """Only what comes again however often the ranks are started: what the script does wrongly,
         and an end that no disk took."""
-        return Trouble(
-            tuple(f for f in self.failures if f.kind in (FailureKind.USAGE, FailureKind.UNSAVED))
-        )
+        return Trouble(tuple(f for f in self.failures if f.kind in _MISTAKES))
 
     @property
     def exit_code(self) -> int:
@@ -134,8 +133,8 @@ def is_at_rest(report: NodeReport, epoch: int) -> bool:
 def _verb(failure: RankFailure) -> str:
     if failure.kind in (FailureKind.SIGNAL, FailureKind.EXIT, FailureKind.OOM):
         return "died:"
-    if failure.kind in (FailureKind.USAGE, FailureKind.UNSAVED):
-        return "can't continue:" if failure.kind == FailureKind.USAGE else "ended:"
+    if failure.kind in _MISTAKES:
+        return "ended:" if failure.kind == FailureKind.UNSAVED else "can't continue:"
     return "raised" if failure.kind in RAISED_KINDS else "failed:"
 
 

@@ -1,0 +1,87 @@
+"""Temporary folders for a script's own files, and their removal after a kill.
+
+Each lies beside its target.  A link in the run directory points to it, so that a run finds its own
+wherever they are, and leaves those of other experiments alone.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from uuid import uuid4
+
+_PREFIX = ".ftrain-saving-"
+
+
+@contextmanager
+def replacing(path: str, run_dir: str) -> Iterator[str]:
+    """Yield a path to write instead of ``path``, and rename it if the block succeeds.
+
+    It is ``path`` itself where a rename would change what the caller gets.  The file name is kept,
+    because ``torch.save`` puts it into the archive.
+    """
+    target = Path(os.path.realpath(path))
+    if not _can_replace(path, target):
+        yield path
+        return
+    folder = target.with_name(f"{_PREFIX}{uuid4().hex}")
+    link, temporary = Path(run_dir, "state", folder.name), folder / os.path.basename(path)
+    with suppress(OSError):  # the save matters more than its clean-up
+        link.symlink_to(folder)
+    try:
+        folder.mkdir()
+        yield str(temporary)
+        _move(temporary, target)
+    finally:
+        _remove(folder, link)
+
+
+def remove_unfinished(run_dir: str | Path) -> None:
+    """While no rank runs: remove what killed ones were writing."""
+    with suppress(OSError):
+        for link in Path(run_dir, "state").glob(f"{_PREFIX}*"):
+            if (folder := link.readlink()).name == link.name:
+                _remove(folder, link)
+
+
+def is_unfinished(path: str) -> bool:
+    """Whether ``path`` is such a folder, or is in one."""
+    return _PREFIX in path
+
+
+def _can_replace(path: str, target: Path) -> bool:
+    if path.endswith("/") or path.startswith(("/proc/", "/dev/fd/", "/dev/std")):
+        return False
+    if not os.access(target.parent, os.W_OK | os.X_OK):
+        return False
+    try:
+        status = target.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    # An empty file has nothing to lose, and may be held open, as by NamedTemporaryFile.
+    return stat.S_ISREG(status.st_mode) and status.st_size > 0 and os.access(target, os.W_OK)
+
+
+def _move(temporary: Path, target: Path) -> None:
+    if target.exists():
+        with temporary.open("rb") as file:  # else the loss of this host could lose both
+            os.fsync(file.fileno())
+        with suppress(OSError):  # some file systems have no modes
+            shutil.copymode(target, temporary)
+    try:
+        temporary.replace(target)
+    except OSError as error:  # a file that is a mount point, or a mounted bucket without renames
+        if error.errno not in (errno.EBUSY, errno.EXDEV, errno.EPERM, errno.ENOSYS, errno.ENOTSUP):
+            raise
+        shutil.copyfile(temporary, target)
+
+
+def _remove(folder: Path, link: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(OSError):
+        link.unlink()

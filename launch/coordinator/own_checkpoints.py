@@ -1,0 +1,56 @@
+"""Chooses the script's own checkpoint for a generation, and tells the user."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import replace
+
+from ftrain.checkpoint.storage.unfinished_saves import remove_unfinished
+from ftrain.comms.errors import FtrainError
+from ftrain.comms.membership.protocol.script_progress import ScriptProgress, script_start
+from ftrain.comms.protocol.messages import Formation, NodeReport, Notice, OwnCheckpoint, ScriptStart
+from ftrain.configs.schema import LaunchConfig
+from ftrain.launch.common.arguments import without_secrets
+from ftrain.launch.common.own_checkpoints import content_digest, find_matches, resume_arguments
+
+
+def choose_checkpoint(
+    launch: LaunchConfig, progress: ScriptProgress, run_dir: str
+) -> tuple[OwnCheckpoint | None, Notice]:
+    """The match of ``--resume-from`` for the next start.  Blocks; raises FtrainError."""
+    remove_unfinished(run_dir)
+    option = f"--resume-from {shlex.quote(launch.resume_from)}"
+    try:
+        if not (matches := find_matches(launch)):
+            text = f"ftrain: {option} matches nothing, so the script starts without --resume-args"
+            return None, Notice("warning" if progress.step else "info", text, {})
+        chosen, newest = progress.choose(matches), matches[0].path
+        digest = content_digest(chosen.path)
+    except OSError as error:
+        raise FtrainError(f"{option}: {error.filename} can't be read ({error.strerror})") from None
+    words = shlex.join(without_secrets(resume_arguments(launch, chosen)))
+    how = f"adding {words}" if words else "the script has to load it by itself"
+    if newer := matches[: matches.index(chosen)]:
+        failed = ", ".join(one.path for one in newer)
+        kind, text = "warning", f"the start failed with {failed}; trying the older {chosen.path}"
+    else:
+        kind, text = "info", f"the script's newest checkpoint is {chosen.path}"
+        latest = max(matches, key=lambda one: one.modified_ns)
+        text += f" by its number, although {latest.path} was written later" * (latest != chosen)
+    chosen = replace(chosen, digest=digest, newest=newest, has_older=chosen != matches[-1])
+    return chosen, Notice(kind, f"ftrain: {text}; {how}", {})
+
+
+def first_start_notice(formation: Formation, reports: Sequence[NodeReport]) -> Notice | None:
+    """What a script without a Session has made of its checkpoint in a new launch."""
+    start, step = script_start(report.phases for report in reports)
+    if start is ScriptStart.RESUMED and step:
+        return Notice("info", f"ftrain: the script resumed at step {step}", {})
+    if start is ScriptStart.STARTED_OVER and (given := formation.own_checkpoint):
+        text = (
+            f"ftrain: the script trains from step 0 although {given.path} exists, and may overwrite"
+            " it: if that is not meant, stop the job now and check --resume-args"
+        )
+        return Notice("warning", text, {})
+    return None

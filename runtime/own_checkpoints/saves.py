@@ -1,0 +1,81 @@
+"""Watches ``torch.save`` to a path, and under ``--resume-from`` makes it atomic."""
+
+from __future__ import annotations
+
+import glob
+import os
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+
+from ftrain.checkpoint.storage.unfinished_saves import replacing
+from ftrain.comms.environment import RankContext
+from ftrain.runtime.features.catalog import OWN_SAVES, check, missing
+from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.generation import note
+from ftrain.runtime.monitor.step_counter import StepCounter
+from ftrain.runtime.own_checkpoints.start_over import StartOverGuard
+
+_STEPS_UNTIL_MATCH = 10  # after a save, in which the script may rename or complete it
+
+
+def watch_saves(context: RankContext, rank: int, counter: StepCounter | None) -> Patches:
+    """Before the script.  Without ``--resume-from``, the patches end with the ``counter``."""
+    launch, patches = context.config.launch, Patches(OWN_SAVES)
+    listeners: list[Callable[[str], object]] = []
+    if counter is not None:
+        listeners.append(lambda path: counter.flush())
+        if launch.start_over != "continue":
+            listeners.append(StartOverGuard(context, rank, counter).before_save)
+        if launch.resume_from and rank == 0:
+            listeners.append(_GlobCheck(launch.resume_from, counter).before_save)
+    if launch.resume_from and rank == 0:
+        check([OWN_SAVES], note)
+    if missing(OWN_SAVES) or not (listeners or launch.resume_from):
+        return patches
+
+    @contextmanager
+    def writing(open_file: Callable[..., Any], path: str, *mode: str) -> Iterator[Any]:
+        for listener in listeners:
+            listener(path)
+        place = replacing(path, context.run_dir) if launch.resume_from else nullcontext(path)
+        with place as name, open_file(name, *mode) as file:
+            yield file
+
+    def around(open_file: Callable[..., Any], name_or_buffer: Any, mode: str | None = None) -> Any:
+        more = () if mode is None else (mode,)
+        if mode in (None, "wb") and isinstance(name_or_buffer, str | os.PathLike):
+            return writing(open_file, os.fsdecode(name_or_buffer), *more)
+        return open_file(name_or_buffer, *more)
+
+    # Not torch.save itself, which a preloaded library may have imported by name.
+    patches.wrap(torch.serialization, "_open_zipfile_writer", around)
+    patches.wrap(torch.serialization, "_open_file_like", around)
+    if counter is not None and not launch.resume_from:
+        counter.cleanup.enter_context(patches)
+    return patches
+
+
+class _GlobCheck:
+    """Finds a wrong ``--resume-from`` at the first checkpoint, and not at the first failure."""
+
+    def __init__(self, pattern: str, counter: StepCounter) -> None:
+        self._pattern, self._counter, self._directory = pattern, counter, os.getcwd()
+        self._scheduled = False
+
+    def before_save(self, path: str) -> None:
+        if self._counter.step and not self._scheduled:
+            self._scheduled = True
+            self._counter.call_after(_STEPS_UNTIL_MATCH, partial(self._check, path))
+
+    def _check(self, path: str) -> None:
+        if not any(glob.iglob(self._pattern, root_dir=self._directory, recursive=True)):
+            note(
+                f"warning: the script has saved {path}, but --resume-from "
+                f"{shlex.quote(self._pattern)} matches nothing in {self._directory}. If that was a "
+                "checkpoint, a restart will not find it: correct the pattern, and launch again"
+            )
