@@ -49,7 +49,7 @@ class LaunchConfig:
     max_restarts: int = 3  # in a row without getting any further
     resume_from: str = ""  # a glob of the script's own checkpoints
     resume_args: str | None = None  # added to its arguments if that matches; {path}, {step}
-    start_over: str = "auto"  # stop | continue; auto becomes continue if max_restarts is set
+    start_over: str = "auto"  # stop | continue; see may_start_over
     attach: bool = False  # attach the first supported trainer that starts to train
     preload: tuple[str, ...] = ()  # modules imported once by the fork server
     preload_imports: bool = True  # also the libraries that the script imports first, if safe
@@ -65,6 +65,13 @@ class LaunchConfig:
     numa_binding: str = ""  # torch's affinity mode for the ranks; "": none
     duplicate_stdout_filters: tuple[str, ...] = ()  # matching lines also go to filtered_stdout.log
     duplicate_stderr_filters: tuple[str, ...] = ()
+
+    @property
+    def may_start_over(self) -> bool:
+        """Whether a restarted script may train from step 0, whatever that loses."""
+        if self.start_over == "auto":
+            return self.max_restarts != LaunchConfig().max_restarts
+        return self.start_over == "continue"
 
     @property
     def node_range(self) -> range:

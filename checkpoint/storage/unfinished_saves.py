@@ -16,6 +16,7 @@ from pathlib import Path
 from uuid import uuid4
 
 _PREFIX = ".ftrain-saving-"
+_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
 
 @contextmanager
@@ -70,13 +71,17 @@ def _can_replace(path: str, target: Path) -> bool:
 def _move(temporary: Path, target: Path) -> None:
     if target.exists():
         with temporary.open("rb") as file:  # else the loss of this host could lose both
-            os.fsync(file.fileno())
+            try:
+                os.fsync(file.fileno())
+            except OSError as error:
+                if error.errno not in _UNSUPPORTED:
+                    raise
         with suppress(OSError):  # some file systems have no modes
             shutil.copymode(target, temporary)
     try:
         temporary.replace(target)
     except OSError as error:  # a file that is a mount point, or a mounted bucket without renames
-        if error.errno not in (errno.EBUSY, errno.EXDEV, errno.EPERM, errno.ENOSYS, errno.ENOTSUP):
+        if error.errno not in (errno.EBUSY, errno.EXDEV, errno.EPERM, *_UNSUPPORTED):
             raise
         shutil.copyfile(temporary, target)
 

@@ -453,11 +453,10 @@ def _check_resume(config: FtrainConfig) -> None:
 
 
 def _with_start_over(config: FtrainConfig, overrides: Sequence[str]) -> FtrainConfig:
-    """The default in a file does not count as set, because ``--cfg job`` writes every key."""
+    """``--max-restarts 3`` is explicit too.  In a file it is not: ``--cfg job`` writes it."""
     launch = config.launch
-    is_set = launch.max_restarts != FtrainConfig().launch.max_restarts
-    is_set |= any(one.lstrip("+").startswith("launch.max_restarts=") for one in overrides)
-    if launch.start_over == "auto" and is_set:
+    is_set = any(one.lstrip("+").startswith("launch.max_restarts=") for one in overrides)
+    if launch.start_over == "auto" and is_set and not launch.may_start_over:
         launch = dataclasses.replace(launch, start_over="continue")
     return dataclasses.replace(config, launch=launch)
 

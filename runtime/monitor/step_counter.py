@@ -31,7 +31,7 @@ from ftrain.recovery.injection.step_holds import HoldReader
 from ftrain.runtime.features.catalog import STEP_COUNTER
 from ftrain.runtime.features.switches import contained, guarded
 from ftrain.runtime.monitor.script_start import WeightHistory, WereLoaded, find_start
-from ftrain.runtime.state.optimizer_state import first_state, is_nonzero, kept_by, steps_taken
+from ftrain.runtime.state.optimizer_state import first_state, is_nonzero, kept_by
 
 _SET_UP_STEPS = 100  # a load within them, as after a warm-up, sets the count
 _counter: StepCounter | None = None
@@ -171,31 +171,33 @@ class StepCounter:
     def _before(self, optimizer: Optimizer, *_: Any) -> None:
         if torch.compiler.is_compiling() or os.getpid() != self._pid or in_cuda_graph():
             return
-        self._in_step, self._is_dummy = True, False
-        if self._taken < _SET_UP_STEPS and not self._reported:
+        self._in_step, self._is_dummy = True, self._only_creates_state(optimizer)
+        if self._taken < _SET_UP_STEPS and not (self._reported or self._is_dummy):
             self._follow_set_up(optimizer)
         if self._holds is not None:
             self._holds.wait(self.page)
         self._inject_fault(Phase.STEP)
         self._inject_fault(Phase.OPTIMIZER)
 
+    def _only_creates_state(self, optimizer: Optimizer) -> bool:
+        """DCP and others step with zero gradients before a load; without a state, at each save."""
+        rates = (group.get("lr") for group in optimizer.param_groups)
+        is_first = not self._has_updated and _turn(optimizer) not in self._marks
+        if not (is_first or all(isinstance(one, float) and one == 0 for one in rates)):
+            return False
+        gradients = [] if first_state(optimizer) else _gradients(optimizer)
+        return bool(gradients) and not any(map(is_nonzero, gradients))
+
     def _follow_set_up(self, optimizer: Optimizer) -> None:
-        """DCP and others step with zero gradients to create the state, and only then load it."""
-        turn, is_update = _turn(optimizer), True
-        if not self._has_updated and turn not in self._marks:
-            gradients = [p.grad for g in optimizer.param_groups for p in g["params"]]
-            is_update = any(is_nonzero(one) for one in gradients if one is not None)
-            self._is_dummy = not is_update and any(one is not None for one in gradients)
-        if self._is_dummy and steps_taken(optimizer) == 0:
-            return
-        self._is_dummy = False
+        """Find the start at the first step, and again if a load follows it."""
+        turn = _turn(optimizer)
         if not self._stepped:
             self._begin(optimizer, *self.locate(optimizer))
         elif turn in self._stepped and self._marks[turn] != _state_mark(optimizer):
             start, step = self.locate(optimizer)
             if step != self.step and (step or self._taken == 1):  # not for a reset in training
                 self._begin(optimizer, start, step)
-        if is_update and not self._has_updated:
+        if not self._has_updated and (turn in self._marks or _gradients(optimizer)):
             self._has_updated = True
             self.before_training()
 
@@ -256,6 +258,11 @@ def _turn(optimizer: Optimizer) -> tuple[int, int]:
     """What a call of ``step()`` updates.  ZeRO calls it once for each of its partitions."""
     first = next((p for group in optimizer.param_groups for p in group["params"]), None)
     return id(optimizer), id(first)
+
+
+def _gradients(optimizer: Optimizer) -> list[torch.Tensor]:
+    parameters = (p for group in optimizer.param_groups for p in group["params"])
+    return [p.grad for p in parameters if p.grad is not None]
 
 
 def _state_mark(optimizer: Optimizer) -> object:

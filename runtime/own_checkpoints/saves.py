@@ -29,7 +29,7 @@ def watch_saves(context: RankContext, rank: int, counter: StepCounter | None) ->
     listeners: list[Callable[[str], object]] = []
     if counter is not None:
         listeners.append(lambda path: counter.flush())
-        if launch.start_over != "continue":
+        if not launch.may_start_over:
             listeners.append(StartOverGuard(context, rank, counter).before_save)
         if launch.resume_from and rank == 0:
             listeners.append(_GlobCheck(launch.resume_from, counter).before_save)

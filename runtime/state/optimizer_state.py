@@ -37,7 +37,8 @@ def kept_by(optimizer: torch.optim.Optimizer) -> dict[Any, Any]:
 
 def first_state(optimizer: torch.optim.Optimizer) -> Mapping[str, Any]:
     """The state of the first parameter that has one."""
-    states = kept_by(optimizer).values()
+    kept = kept_by(optimizer)
+    states = kept.values() if isinstance(kept, Mapping) else ()  # a framework's may be a proxy
     return next((one for one in states if isinstance(one, Mapping) and one), {})
 
 
@@ -59,8 +60,10 @@ def has_trained(optimizer: torch.optim.Optimizer) -> bool:
 def is_nonzero(tensor: torch.Tensor) -> bool:
     """Whether this rank's part has any value but 0.  Waits for a GPU."""
     try:
-        return bool(local_part(tensor).any())
-    except (RuntimeError, TypeError):  # a sparse or quantized tensor
+        part = local_part(tensor)
+        is_freed = type(part) is torch.Tensor and not part.untyped_storage().nbytes()
+        return not is_freed and bool(part.any())
+    except Exception:  # a sparse tensor, or another library's quantized one
         return True
 
 

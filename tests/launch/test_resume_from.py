@@ -160,9 +160,10 @@ def test_wrong_options(tokens, cause):
 
 
 def test_only_an_explicit_max_restarts_allows_starting_over():
-    assert configured().launch.start_over == "auto"
-    assert configured("--max-restarts=3").launch.start_over == "continue"
-    assert configured("--max-restarts=9", "launch.start_over=stop").launch.start_over == "stop"
+    assert not configured().launch.may_start_over
+    assert configured("--max-restarts=9").launch.may_start_over
+    assert configured("--max-restarts=3").launch.may_start_over
+    assert not configured("--max-restarts=9", "launch.start_over=stop").launch.may_start_over
 
 
 @pytest.mark.parametrize(

@@ -115,6 +115,15 @@ def test_a_long_run_that_starts_over_takes_no_update(kind, start):
         assert torch.equal(before, script.model.weight)
 
 
+def test_dcps_saves_of_an_optimizer_without_state_are_no_steps():
+    with rank() as counter:
+        script = Script("sgd")
+        for steps in (0, 3, 3):
+            get_state_dict(script.model, script.optimizer)
+            script.train(steps)
+        assert counter.step == 6
+
+
 def test_unrecognized_weights_are_not_taken_for_a_new_start():
     with rank():
         rounded = {name: one.bfloat16() for name, one in Script("sgd").train(3)[0].items()}

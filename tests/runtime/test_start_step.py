@@ -4,7 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
+import torch
 from forked_script import imported, python
+from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.data.position import open_data
@@ -95,6 +97,29 @@ def test_the_manuals_move_keeps_the_schedule_and_the_data(tmp_path, kind, loads,
     assert f"continues the script's training at step {step}" in first.stderr
     assert second.stdout == plain.stdout
     assert not re.search("ftrain: warning|could not|differs", first.stderr + second.stderr)
+
+
+@pytest.mark.parametrize("drawn", [0, 1, 4])
+@pytest.mark.parametrize("seed", [None, 3])
+@pytest.mark.parametrize(
+    "options",
+    [
+        lambda: {"shuffle": True},
+        lambda: {"sampler": DistributedSampler(range(16), 1, 0)},
+        lambda: {"sampler": WeightedRandomSampler([1] * 16, 16)},
+    ],
+)
+def test_a_restart_straight_after_the_move_draws_the_same_batches(options, seed, drawn):
+    first, second = (open_data(DataLoader(range(16), 2, **options()), seed, 0) for _ in range(2))
+    first.adopt(21)
+    for _ in range(drawn):
+        first.next()
+    state, random = first.state(), torch.get_rng_state()
+    expected = [first.next().tolist() for _ in range(10)]
+    second.load(state)
+    torch.set_rng_state(random)
+    assert [second.next().tolist() for _ in range(10)] == expected
+    assert 8 * second.epoch + second.index == 31 + drawn
 
 
 def test_epochs_and_updates_continue(tmp_path):
