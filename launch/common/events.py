@@ -178,6 +178,7 @@ class SummaryData(Struct, frozen=True):
     """Payload of :class:`SummaryEvent`."""
 
     rows: dict[str, Any]
+    counted_step: int = -1  # optimizer steps of a script that runs no Session loop
 
 
 class SummaryEvent(TextEvent, frozen=True, kw_only=True, tag="summary"):

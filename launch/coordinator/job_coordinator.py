@@ -1080,7 +1080,10 @@ class Coordinator:
         self._notifier.announce(Notice("info" if code in (0, 75) else "error", text, {}))
         helped = self._job.asks_for_help and not (effect.exit_code or self._account.step)
         if not (complete or helped):
-            self._notifier.announce(Notice("summary", "summary", {"rows": rows}))
+            counted = self._account.counted_step
+            self._notifier.announce(
+                Notice("summary", "summary", {"rows": rows, "counted_step": counted})
+            )
         end = Notice("end", text.removeprefix("ftrain: "), {"exit_code": code})
         await self._notifier.announce_last(end, self._files)
 

@@ -295,6 +295,7 @@ class JobHistory:
                 done_s += durations[phase]
         plan, known = event.restore, event.progress_known
         level = SOURCE_NAMES.get(plan.level, plan.level) if plan else None
+        level = "script" if event.own_checkpoint_step else level
         counted = event.samples_lost or event.same_data or not event.check
         return Incident(
             launch=launch,

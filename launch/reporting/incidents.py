@@ -90,11 +90,12 @@ class IncidentRecord:
         return self._recovery_text() + hardware_text(self.hardware)
 
     def _script_text(self) -> str:
-        lost = f"{count_text(self.steps_recomputed, 'step')} lost"
+        # If the launch's first start has failed, the steps of earlier launches are not known.
+        lost = f", {count_text(self.steps_recomputed, 'step')} lost" if self.step else ""
         if self.script_start == "resumed":
-            return f"the script resumed at step {self.own_checkpoint_step}, {lost}"
+            return f"the script resumed at step {self.own_checkpoint_step}{lost}"
         if self.script_start == "started_over":
-            return f"the script started over, {lost}"
+            return f"the script started over{lost}"
         if "stepped" not in self.phases_s:
             return "the script ended before ftrain had counted a step"
         return "the script loaded weights of an unknown step, so the steps lost are unknown"

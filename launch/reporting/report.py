@@ -232,7 +232,7 @@ def _show_phases(incidents: Sequence[IncidentEvent]) -> None:
         recomputed = str(incident.steps_recomputed)
         level = incident.restore.level if incident.restore else ""
         source = "fleet" if incident.healed_step else SOURCE_NAMES.get(level, level)
-        if not incident.progress_known:
+        if incident.own_checkpoint_step or not incident.progress_known:
             source, recomputed = "script", recomputed if incident.steps_known else "unknown"
         table.add_row(str(incident.step), source, *cells, recomputed)
     Console(width=None if sys.stdout.isatty() else 120).print(table)

@@ -46,7 +46,7 @@ from ftrain.launch.reporting.local_nodes import NodeStatus, RankStatus
 from ftrain.launch.reporting.risk import ProtectionStatus, Risk
 from ftrain.launch.reporting.rounds import DilocoStatus, diloco_text, read_diloco
 from ftrain.launch.reporting.schedule import schedule_of
-from ftrain.launch.reporting.summary import RunSummary
+from ftrain.launch.reporting.summary import LaunchSummary, RunSummary
 from ftrain.launch.reporting.trainers import TrainerStatus, trainers_of
 from ftrain.recovery.protocol.lapses import FINAL, Lapse
 
@@ -64,6 +64,8 @@ class PastStatus:
     damage: str  # why there is none, if there were some
     marked: tuple[str, ...] = ()  # newer checkpoints that are not resumed, and why
     recorded: bool = True  # False: another host's run directory has the steps and checkpoints
+    own_checkpoints: bool = False  # the script has no Session, and only what it saves itself
+    resumes_script: bool = False  # the launch had --resume-from
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +214,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
         world_size=world_size,
         running=running,
         nodes=nodes,
-        past=_past(path, code) if over else None,
+        past=_past(path, code, launch) if over else None,
         saved=SavedStatus.of(summary, time.time()) if running else SavedStatus(),
         diagnosis=DiagnosisStatus.of(found, time.time(), running=running),
         protection=protection_status(nodes, summary) if running else ProtectionStatus(),
@@ -357,7 +359,7 @@ def saved_text(saved: SavedStatus) -> str:
     return "; ".join(parts)
 
 
-def _past(path: Path, exit_code: int | None) -> PastStatus:
+def _past(path: Path, exit_code: int | None, launch: LaunchSummary | None) -> PastStatus:
     """What a run that does not run left behind."""
     if not (path / "run.json").exists():
         return PastStatus(exit_code, 0, -1, "", recorded=False)
@@ -365,6 +367,13 @@ def _past(path: Path, exit_code: int | None) -> PastStatus:
     for record in read_records(path / "steps" / "rank0.jsonl", StepRecord):
         step = record.step + 1  # the newest, not the highest: a launch may have gone back
     durable_step, damage = _newest_checkpoint(path)
+    counted, resumes = (
+        (launch.account.counted_step, launch.resumes_script) if launch else (0, False)
+    )
+    if (counted > 0 or resumes) and not (step or damage) and durable_step < 0:
+        return PastStatus(
+            exit_code, max(0, counted), -1, "", own_checkpoints=True, resumes_script=resumes
+        )
     return PastStatus(exit_code, step, durable_step, damage, marked_checkpoints(path, newer=True))
 
 
@@ -404,6 +413,12 @@ def _past_text(past: PastStatus, *, resumable: bool, doubt: str) -> str:
         text = f"{end_text(code)} (exit code {code})"
     if not past.recorded:
         return f"{text}; the first host's run directory has the steps and checkpoints"
+    if past.own_checkpoints:
+        text = text.replace("stopped and saved", "stopped")
+        text += f"; {count_text(past.step, 'optimizer step')} completed" * bool(past.step)
+        again = "; the same command resumes from the newest match of --resume-from"
+        again *= past.resumes_script and resumable and code != 0
+        return f"{text}; only the script itself saves checkpoints{again}"
     text += (
         f"; {count_text(past.step, 'step')} completed" if past.step else "; no step was recorded"
     )

@@ -229,6 +229,7 @@ class LaunchSummary:
     lost_nodes: tuple[int, ...] = ()  # now
     spares: SparesEvent | None = None  # the newest
     end_reason: str = ""
+    resumes_script: bool = False  # it has --resume-from
 
     @property
     def hosts(self) -> dict[int, str]:
@@ -291,7 +292,7 @@ class LaunchSummary:
             case SparesEvent():
                 self.spares = event
             case SummaryEvent():
-                self.rows = event.data.rows
+                self.rows, self.account.counted_step = event.data.rows, event.data.counted_step
             case EndEvent():
                 self.exit_code = event.data.exit_code
                 self.ended_s = self.ended_s or event.wall_s
@@ -305,6 +306,8 @@ class LaunchSummary:
         match event:
             case PublishedEvent():
                 self.published_steps.append(event.version.step)
+            case FormationEvent():
+                self.resumes_script = event.formation.matched_ns > 0
             case ParityCoverageEvent():
                 self.parity_reported = True
             case ParityEvent():

@@ -327,6 +327,10 @@ def parse_launch(tokens: Sequence[str], *, use_variables: bool = True) -> Launch
     launch = _LaunchParser()
     options, overrides, argv = launch.split(tokens)
     found = launch.parser.parse_args(options)
+    if argv and re.split(r"\d+", found.resume_from or "") == re.split(r"\d+", argv[0]) != [""]:
+        raise UsageError(
+            f"the shell has expanded --resume-from to {found.resume_from} {argv[0]}: quote the glob"
+        )
     notes = [
         f"{name} stands after the script, which gets it: ftrain's own options go before the script"
         for name in (token.partition("=")[0].replace("_", "-") for token in argv[1:])

@@ -432,16 +432,20 @@ def _check_resume(config: FtrainConfig) -> None:
             raise ConfigError(f"{arguments_key} needs --resume-from 'GLOB', to find a checkpoint")
         return
     require_local_path(glob_key, pattern, "mount the store, or have the script resume by itself")
+    if placeholder := re.search(r"\{(step|path)\}[^/]*$", pattern):
+        raise ConfigError(f"{glob_key} is a glob: write * in place of {{{placeholder[1]}}}")
     if arguments is None:
         raise ConfigError(
             f"{glob_key} needs the arguments that make the script resume, such as"
-            " --resume-args='--from {path}', or --resume-args='' if it resumes by itself. Put both"
-            " before the script, and the glob in quotes"
+            " --resume-args='--from {path}', or --resume-args='' if it resumes by itself"
+            " (launch.resume_args). Options go before the script, and the glob in quotes"
         )
     try:
         shlex.split(arguments)
     except ValueError as error:
         raise ConfigError(f"{arguments_key} can't be split into words: {error}") from None
+    if found := re.search(r"\$(\{(path|step)\})", arguments):
+        raise ConfigError(f"{arguments_key} has {found[0]}: write {found[1]}, without the $")
     for found in re.finditer(r"(?<!\$)\{(\w*|(?:path|step)[:!.][^}]*)\}", arguments):
         if found[1] not in ("path", "step", ""):
             raise ConfigError(f"{arguments_key} has {found[0]}: write {{path}} or {{step}}")

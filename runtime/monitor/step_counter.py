@@ -34,6 +34,7 @@ from ftrain.runtime.monitor.script_start import WeightHistory, WereLoaded, find_
 from ftrain.runtime.state.optimizer_state import first_state, is_nonzero, kept_by
 
 _SET_UP_STEPS = 100  # a load within them, as after a warm-up, sets the count
+_UNKNOWN_STARTS = (ScriptStart.UNKNOWN, ScriptStart.NEW_CHECKPOINT)
 _counter: StepCounter | None = None
 _first_update = contextlib.ExitStack()
 
@@ -197,6 +198,11 @@ class StepCounter:
             start, step = self.locate(optimizer)
             if step != self.step and (step or self._taken == 1):  # not for a reset in training
                 self._begin(optimizer, start, step)
+        elif self._taken == 1 and turn not in self._stepped and self.start in _UNKNOWN_STARTS:
+            start, step = self.locate(optimizer)  # Adam beside Muon, say, which has no count
+            if start is ScriptStart.RESUMED:
+                self._start_at(start, step)
+                self.step += 1
         if not self._has_updated and (turn in self._marks or _gradients(optimizer)):
             self._has_updated = True
             self.before_training()

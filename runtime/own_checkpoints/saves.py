@@ -6,8 +6,9 @@ import glob
 import os
 import shlex
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -65,17 +66,25 @@ class _GlobCheck:
 
     def __init__(self, pattern: str, counter: StepCounter) -> None:
         self._pattern, self._counter, self._directory = pattern, counter, os.getcwd()
-        self._scheduled = False
+        self._at_start, self._scheduled = self._matches(), False
 
     def before_save(self, path: str) -> None:
         if self._counter.step and not self._scheduled:
             self._scheduled = True
             self._counter.call_after(_STEPS_UNTIL_MATCH, partial(self._check, path))
 
+    def _matches(self) -> set[tuple[Path, int]]:
+        found = set()
+        for name in glob.iglob(self._pattern, root_dir=self._directory, recursive=True):
+            with suppress(OSError):
+                found.add((path := Path(self._directory, name).resolve(), path.stat().st_mtime_ns))
+        return found
+
     def _check(self, path: str) -> None:
-        if not any(glob.iglob(self._pattern, root_dir=self._directory, recursive=True)):
+        matches, saved = self._matches(), Path(path).resolve()
+        if matches <= self._at_start and not any(saved.is_relative_to(one) for one, _ in matches):
             note(
                 f"warning: the script has saved {path}, but --resume-from "
-                f"{shlex.quote(self._pattern)} matches nothing in {self._directory}. If that was a "
-                "checkpoint, a restart will not find it: correct the pattern, and launch again"
+                f"{shlex.quote(self._pattern)} matches nothing new. If that was a checkpoint, a "
+                "restart will not find it: correct the glob, put it in quotes, and launch again"
             )

@@ -17,6 +17,7 @@ from ftrain.comms.errors import StartedOverError
 from ftrain.comms.protocol.messages import ScriptStart
 from ftrain.runtime.features.catalog import STEP_COUNTER
 from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.generation import note
 from ftrain.runtime.monitor.step_counter import StepCounter
 from ftrain.runtime.rank_process import launcher
 
@@ -24,45 +25,66 @@ LOSS_MAX_S = 600.0
 _SAVES_KEPT = 64
 
 
+class _Saves(msgspec.Struct):
+    """What a rank has written with ``torch.save`` in one launch."""
+
+    launch: str
+    steps: dict[str, tuple[int, int]] = {}  # by path, newest last: its first and its last step
+
+
 class StartOverGuard:
-    """A long run ends before its first update.  Any run ends before ``torch.save`` replaces a file
-    that this launch has saved at a later step."""
+    """A run ends before its first update if it is long, or keeps saving over one file.  Any other
+    ends before ``torch.save`` replaces a file that this launch has saved at a later step."""
 
     def __init__(self, context: RankContext, rank: int, counter: StepCounter) -> None:
-        self._formation, self._pattern = context.formation, context.config.launch.resume_from
-        self._counter = counter
-        is_default = context.config.launch.start_over == "auto"
-        self._consent = "--max-restarts" if is_default else "launch.start_over=continue"
+        self._formation, self._launch = context.formation, context.config.launch
+        self._counter, self._rank = counter, rank
         self._is_long = self._formation.script_steps_s > LOSS_MAX_S
         self._record = Path(context.run_dir, "state", f"own-saves-{rank}.json")
-        self._saved: dict[str, int] = {}  # the step at which each path was written, newest last
-        if self._formation.script_steps:
-            with suppress(OSError, KeyError, msgspec.DecodeError):
-                stored = self._record.read_bytes()
-                by_launch = msgspec.json.decode(stored, type=dict[str, dict[str, int]])
-                self._saved = by_launch[self._formation.launch]
+        self._saves = _Saves(self._formation.launch)
+        with suppress(OSError, msgspec.DecodeError):
+            self._saves = msgspec.json.decode(self._record.read_bytes(), type=_Saves)
         counter.before_training = self._before_training
 
     def _before_training(self) -> None:
-        if self._is_long and self._counter.start is ScriptStart.STARTED_OVER:
+        """A stop in the middle of a save could leave a folder with the files of two steps."""
+        if self._counter.start is not ScriptStart.STARTED_OVER:
+            return
+        if self._is_long:
             self._stop("its checkpoints")
+        rewritten = (path for path, (first, last) in self._saves.steps.items() if first < last)
+        if path := next(filter(os.path.exists, rewritten), ""):
+            if self._saves.launch == self._formation.launch:
+                self._stop(self._describe(path))
+            elif self._rank == 0 and self._formation.own_checkpoint is None:
+                note(
+                    f"warning: the script trains from step 0, and may overwrite "
+                    f"{self._describe(path)} in an earlier launch. To continue from there, stop "
+                    "the job now and give --resume-from and --resume-args"
+                )
 
     @guarded(STEP_COUNTER)
     def before_save(self, path: str) -> None:
         """``torch.save`` is about to write ``path``."""
         if self._counter.closed:
             return
-        target, step = os.path.abspath(path), self._counter.step
+        path, step, launch = os.path.abspath(path), self._counter.step, self._formation.launch
+        saved = self._saves.steps if self._saves.launch == launch else {}
+        first, last = saved.get(path, (step, step))
         # A path that is gone may be one that the script renames to its checkpoint.
-        is_later = self._formation.script_steps and self._saved.get(target, 0) > step
-        if is_later and (self._is_long or os.path.exists(target)) and self._has_started_over():
-            self._stop(f"{path}, which it saved at step {self._saved[target]}")
+        is_later = self._formation.script_steps and last > step
+        if is_later and (self._is_long or os.path.exists(path)) and self._has_started_over():
+            self._stop(f"{self._describe(path)} (other files of this save may be replaced already)")
         if step:
-            self._saved.pop(target, None)
-            self._saved = dict([*self._saved.items(), (target, step)][-_SAVES_KEPT:])
+            saved.pop(path, None)
+            self._saves = _Saves(
+                launch, dict([*saved.items(), (path, (first, step))][-_SAVES_KEPT:])
+            )
             with suppress(OSError, UnicodeError):
-                encoded = msgspec.json.encode({self._formation.launch: self._saved})
-                write_atomically(self._record, encoded)
+                write_atomically(self._record, msgspec.json.encode(self._saves))
+
+    def _describe(self, path: str) -> str:
+        return f"{path}, which it saved at step {self._saves.steps[path][1]}"
 
     def _has_started_over(self) -> bool:
         if self._counter.step:
@@ -72,11 +94,13 @@ class StartOverGuard:
         return {self._counter.locate(one)[0] for one in optimizers} == {ScriptStart.STARTED_OVER}
 
     def _stop(self, what: str) -> None:
-        formation = self._formation
+        formation, pattern = self._formation, self._launch.resume_from
+        is_default = self._launch.start_over == "auto"
+        consent = "--max-restarts" if is_default else "launch.start_over=continue"
         if formation.own_checkpoint is not None:
             remedy = f"correct --resume-args, which did not load {formation.own_checkpoint.path}"
-        elif self._pattern:
-            remedy = f"check --resume-from {shlex.quote(self._pattern)}, which matches nothing"
+        elif pattern:
+            remedy = f"check --resume-from {shlex.quote(pattern)}, which matches nothing"
         else:
             remedy = "launch with --resume-from 'GLOB' --resume-args='ARGS'"
         minutes = f" (about {formation.script_steps_s / 60:.0f} minutes)" * self._is_long
@@ -84,7 +108,7 @@ class StartOverGuard:
             f"the script started over: {formation.script_steps} steps lost{minutes}. It was "
             f"stopped before it could overwrite {what}. To continue from its newest checkpoint, "
             f"{remedy}; or add a ftrain.Session (see docs/own_checkpoints.md). To let it start "
-            f"over, set {self._consent}"
+            f"over, set {consent}. Running the same command again also starts over"
         )
         if (link := launcher()) is not None:
             link.fail(error)  # an exception would run the script's handlers, which may save

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 
 import pytest
@@ -142,7 +143,7 @@ def test_help_explains_by_examples_that_parse(capsys: pytest.CaptureFixture[str]
     assert EXAMPLES in shown
     assert "faults      chaos, hang_rank" in shown
     lines = [line.partition("(")[0] for line in EXAMPLES.splitlines()]
-    examples = [line.split()[2:] for line in lines if line.startswith("  ftrain launch")]
+    examples = [shlex.split(line)[2:] for line in lines if line.startswith("  ftrain launch")]
     assert len(examples) >= 5
     for example in examples[1:]:  # the first is the scheme
         resolve(parse_launch(example).overrides)

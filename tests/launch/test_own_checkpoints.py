@@ -10,6 +10,8 @@ from launching import PATIENT, Launch, launched, run_launch, wait_for
 from own_host import on_host
 from s3_server import free_port
 
+from ftrain.launch.reporting.status import read_status, status_text
+
 pytestmark = pytest.mark.end_to_end
 
 HEAD = """
@@ -105,6 +107,9 @@ def test_kills_in_steps_and_saves_then_a_stop_and_a_move_to_a_session(tmp_path):
         assert f"failed with {out.name}/30.pt; trying the older {out.name}/25.pt" in launch.shown
         assert launch.events("summary")[0]["data"]["rows"]["steps recomputed"] == 19
         assert len(os.listdir(out)) == 5 * 3
+        status = status_text(read_status(launch.run_dir), single_job=True)
+        assert "stopped (exit code 75); 34 optimizer steps completed" in status
+        assert "resumes from the newest match" in status
     options += "faults=kill_rank", "faults.at_step=41"
     moved = run_launch(tmp_path, *options, arguments=["--mode=session"], checks="exact")
     assert "at step 30, with batch 2 of epoch 4" in moved.shown

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ftrain.comms.errors import ConfigError, FtrainError, UsageError
+from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.membership.protocol.script_progress import ScriptProgress
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common import own_checkpoints
@@ -149,13 +149,16 @@ def test_the_options_stay_text(text):
         (["--resume-from=*", "--resume-args='"], "No closing quotation"),
         (["--resume-from=*", "--resume-args={file}"], "has {file}"),
         (["--resume-from=*", "--resume-args={step:06d}"], "has {step:06d}"),
+        (["--resume-from=*", "--resume-args=${path}"], "without the"),
+        (["--resume-from=o/{step}.pt", "--resume-args=x"], "is a glob"),
+        (["--resume-args=x", "--resume-from", "o/10.pt", "o/9.pt"], "quote the glob"),
         (["--resume-from=s3://b/*", "--resume-args=x"], "local path"),
         (["--resume-from=$OUT/*", "--resume-args=x"], "no shell has expanded"),
         (["--resume-from=*", "--resume-args=x", "recovery.in_place=true"], "leave one out"),
     ],
 )
 def test_wrong_options(tokens, cause):
-    with pytest.raises(ConfigError, match=cause):
+    with pytest.raises(UsageError, match=cause):
         configured(*tokens)
 
 

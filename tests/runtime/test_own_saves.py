@@ -157,13 +157,26 @@ def test_a_short_run_is_stopped_only_before_it_overwrites_a_later_step(
     assert torch.load(path, weights_only=True) == ("old" if stops else "new")
 
 
-@pytest.mark.parametrize(("pattern", "warnings"), [("*.pt", 0), ("*.pth", 1)])
+@pytest.mark.parametrize(("pattern", "warnings"), [("*.pt", 0), ("*.pth", 1), ("old.pt", 1)])
 def test_a_wrong_glob_is_reported_after_the_first_save(capsys, pattern, warnings):
+    torch.save(0, "old.pt")
     with rank(resume_from=pattern):
         script = Script()
         for _ in range(3):
             torch.save(script.train(10), "last.pt")
     assert capsys.readouterr().err.count("matches nothing") == warnings
+
+
+def test_a_script_that_rewrites_one_file_is_stopped_before_its_other_writers_run(capsys):
+    with rank():
+        script = Script()
+        for _ in range(2):
+            torch.save(script.train(3), "last.pt")
+    with rank(8, 1), pytest.raises(SystemExit, match="saved at step 6"):
+        Script().train(1)
+    with rank(launch="second"):
+        Script().train(1)
+    assert "saved at step 6 in an earlier launch" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("zipped", [True, False])

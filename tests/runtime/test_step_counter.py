@@ -42,6 +42,12 @@ def test_optimizer_state_gives_the_count_even_if_nothing_can_be_written(tmp_path
     assert [count(tmp_path, model, 3, adam) for _ in range(2)] == [3, 6]
 
 
+def test_the_second_optimizer_gives_the_count_if_the_first_has_none(tmp_path):
+    model = torch.nn.Linear(2, 2)
+    optimizers = torch.optim.SGD([model.weight], 0.1, 0.9), torch.optim.Adam([model.bias])
+    assert [count(tmp_path, model, 3, *optimizers) for _ in range(2)] == [3, 6]
+
+
 def test_an_optimizer_that_steps_one_partition_at_a_time_counts_once(tmp_path):
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

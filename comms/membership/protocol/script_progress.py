@@ -57,8 +57,8 @@ class ScriptProgress:
             return ""
         paths = ", ".join(dict.fromkeys(one.path for one in self.failed))
         return (
-            f". The script did not start with {paths} (--resume-from): fix the error, or move "
-            "damaged checkpoints away"
+            f". The script did not start with {paths} (--resume-from): check the error, "
+            "--resume-args, and that the glob matches only whole checkpoints"
         )
 
 
