@@ -99,6 +99,7 @@ PRELOADED = (
     "ftrain.runtime.initial_weights.skipping",
     "ftrain.runtime.compiler.caches",
     "ftrain.runtime.monitor.main_thread",
+    "ftrain.runtime.own_checkpoints.saves",
     "ftrain.runtime.integrations.accelerate",
     "ftrain.runtime.integrations.automatic",
     "ftrain.runtime.integrations.fabric",

@@ -268,7 +268,8 @@ def test_what_is_lost_is_named_and_the_remedy_makes_the_resume_exact(run, script
     shown = run(fixed, steps=9, run_dir="fixed")[2]
     found, _, more = run(fixed, run_dir="fixed")
     assert weights(found) == expected
-    assert "warning" not in shown + more
+    slow_restarts = (shown + more).count("restart reads the whole stream again")
+    assert (shown + more).count("warning") == slow_restarts == 2 * ("data=stream" in fixed)
     assert "may differ" not in more
 
 
