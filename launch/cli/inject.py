@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from types import FrameType
 
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.membership.protocol.roster import name_some
@@ -48,9 +49,15 @@ def _require_local(run_dir: Path, node: int) -> None:
 @contextmanager
 def _interrupted_by(number: signal.Signals) -> Iterator[None]:
     """Treat the signal like Ctrl-C, so that a fault that lasts is undone."""
+
+    def interrupt(_: int, frame: FrameType | None) -> None:
+        """asyncio's handler cancels at an await; KeyboardInterrupt could come before a ``try``."""
+        handler = signal.getsignal(signal.SIGINT)
+        (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)
+
     before = signal.getsignal(number)
     if before is not signal.SIG_IGN:
-        signal.signal(number, signal.default_int_handler)
+        signal.signal(number, interrupt)
     try:
         yield
     finally:

@@ -19,6 +19,7 @@ from fake_job import FakeJob, gone, wait_for
 from ftrain.comms.errors import ConfigError, RunDirectoryError
 from ftrain.comms.job import read_job
 from ftrain.comms.process import oom_kills, pid_namespace
+from ftrain.comms.telemetry import Word
 from ftrain.configs.schema import FaultConfig, FaultsConfig
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.faults import NodeFile, NodeRank, read_node_files
@@ -128,8 +129,15 @@ def test_skipped_collective_and_gil_hang(job: FakeJob) -> None:
     sightings = JobView(job.run_dir, 2)
     sightings.look()
     [skipper] = sightings.ranks(rank=0)
-    wait_for(lambda: skipper.page.boundary(11) is not None)
-    assert skipper.page.boundary(11) == (21, skipper.page.boundary(11)[1])  # type: ignore[index]
+    counts = []
+
+    def is_past_the_fault():  # the page keeps only the newest boundaries
+        if (step := skipper.page[Word.STEP]) > 10 and (found := skipper.page.boundary(step)):
+            counts.append(found[0] - 2 * step)
+        return bool(counts)
+
+    wait_for(is_past_the_fault)
+    assert counts == [-1]
     sightings.close()
 
 
