@@ -39,11 +39,14 @@ class LastStep:
     def __init__(self) -> None:
         self._step = self._seen_ns = 0
         self._step_s = 0.0
+        self._is_counted = False  # `_step` is of optimizer steps outside a Session's loop
 
     def update(self, report: NodeReport, now_ns: int) -> None:
         """Take a report of the current generation that arrived while the job was running."""
-        if (step := max(report.step_max, report.counted_step)) > self._step:
-            self._step, self._seen_ns = step, now_ns
+        step, is_counted = max(report.step_max, report.counted_step), report.counted_step >= 0
+        warm_up_ended = self._is_counted and not is_counted and step > 0
+        if step > self._step or warm_up_ended:
+            self._step, self._seen_ns, self._is_counted = step, now_ns, is_counted
             self._step_s = report.step_s or report.counted_step_s
 
     def recall(self, last: LastStepAge, now_ns: int) -> None:

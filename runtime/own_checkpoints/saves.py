@@ -47,11 +47,10 @@ def watch_saves(context: RankContext, rank: int, counter: StepCounter | None) ->
         with place as name, open_file(name, *mode) as file:
             yield file
 
-    def around(open_file: Callable[..., Any], name_or_buffer: Any, mode: str | None = None) -> Any:
-        more = () if mode is None else (mode,)
-        if mode in (None, "wb") and isinstance(name_or_buffer, str | os.PathLike):
+    def around(open_file: Callable[..., Any], name_or_buffer: Any, *more: Any, **named: Any) -> Any:
+        if more in ((), ("wb",)) and not named and isinstance(name_or_buffer, str | os.PathLike):
             return writing(open_file, os.fsdecode(name_or_buffer), *more)
-        return open_file(name_or_buffer, *more)
+        return open_file(name_or_buffer, *more, **named)
 
     # Not torch.save itself, which a preloaded library may have imported by name.
     patches.wrap(torch.serialization, "_open_zipfile_writer", around)
@@ -76,7 +75,7 @@ class _GlobCheck:
     def _matches(self) -> set[tuple[Path, int]]:
         found = set()
         for name in glob.iglob(self._pattern, root_dir=self._directory, recursive=True):
-            with suppress(OSError):
+            with suppress(OSError, RuntimeError):  # the second for a loop of links
                 found.add((path := Path(self._directory, name).resolve(), path.stat().st_mtime_ns))
         return found
 

@@ -66,7 +66,7 @@ class StartOverGuard:
     @guarded(STEP_COUNTER)
     def before_save(self, path: str) -> None:
         """``torch.save`` is about to write ``path``."""
-        if self._counter.closed:
+        if self._counter.closed or launcher() is None:  # a loader's worker may save every sample
             return
         path, step, launch = os.path.abspath(path), self._counter.step, self._formation.launch
         saved = self._saves.steps if self._saves.launch == launch else {}

@@ -12,6 +12,7 @@ import torch.optim.optimizer as optimizers
 
 from ftrain.runtime.features.catalog import OPTIMIZER_SIZE, missing
 from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.values.samples import has_memory
 
 _SHAPE = (2, 3)  # of a parameter to try with, like nothing that is no moment
 _COUNTS_READ = 16  # a parameter that is not used in every step has a lower one
@@ -47,7 +48,7 @@ def steps_taken(optimizer: torch.optim.Optimizer) -> int:
     with suppress(Exception):  # other libraries' optimizers keep anything there
         places = chain(kept_by(optimizer).values(), optimizer.param_groups)
         counts = (int(one["step"]) for one in places if "step" in one)
-        return max(0, *islice(counts, _COUNTS_READ))
+        return max([0, *islice(counts, _COUNTS_READ)])
     return 0
 
 
@@ -61,7 +62,7 @@ def is_nonzero(tensor: torch.Tensor) -> bool:
     """Whether this rank's part has any value but 0.  Waits for a GPU."""
     try:
         part = local_part(tensor)
-        is_freed = type(part) is torch.Tensor and not part.untyped_storage().nbytes()
+        is_freed = type(part) is torch.Tensor and not has_memory(part)
         return not is_freed and bool(part.any())
     except Exception:  # a sparse tensor, or another library's quantized one
         return True

@@ -1,12 +1,15 @@
 """The coordinator's machine with a script that has its own checkpoints."""
 
 import random
+from dataclasses import replace
 
 import pytest
 from coordinated_job import RUNNING, STARTING, STOPPED, Job
 
 from ftrain.comms.membership.protocol.effects import Form
 from ftrain.comms.protocol.messages import OwnCheckpoint, Phases, RankFailure, ScriptStart
+from ftrain.launch.coordinator.progress import LastStep
+from ftrain.launch.reporting.incidents import IncidentRecord
 
 KILLED = RankFailure(1, "signal", "SIGKILL", 5)
 RAISED = RankFailure(1, "exception", "EOFError", 5)
@@ -88,3 +91,11 @@ def test_a_new_checkpoint_of_an_unknown_step_is_progress_once():
         assert goes_on(job)
     generation(job, KILLED, 10, ScriptStart.UNKNOWN)
     assert not goes_on(job)
+
+
+def test_a_warm_up_before_a_session_is_not_the_last_step():
+    last, report = LastStep(), Job().reports[0]
+    last.update(replace(report, counted_step=30), 10**9)
+    last.update(replace(report, step_max=5), 8 * 10**9)
+    incident = IncidentRecord(5, "", (), (), 1, 2, None, 0, 0, 0.0, 9 * 10**9, {})
+    assert last.annotate(incident).detection_s == 1

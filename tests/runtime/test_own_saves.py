@@ -179,6 +179,14 @@ def test_a_script_that_rewrites_one_file_is_stopped_before_its_other_writers_run
     assert "saved at step 6 in an earlier launch" in capsys.readouterr().err
 
 
+def test_the_saves_of_a_ranks_children_are_not_recorded(monkeypatch):
+    with rank():
+        Script().train(2)
+        monkeypatch.setattr(start_over, "launcher", lambda: None)
+        torch.save(0, "sample.pt")
+    assert os.listdir("run/state") == ["hashes"]
+
+
 @pytest.mark.parametrize("zipped", [True, False])
 def test_a_save_gives_torchs_bytes_or_leaves_the_previous_file(zipped):
     def save(value):
