@@ -9,7 +9,7 @@ costs    Short launches measure what a step, a save and a restart cost, for the 
 healthy  The slowdown with default settings after ten minutes without a failure, and after an hour.
 points   Runs with real kills check two points of the curve.
 
-Each part replaces its figures in the result file.  docs/benchmarks.md has the method.
+Each part replaces its figures in the result file.  docs/reference/benchmarks.md has the method.
 """
 
 from __future__ import annotations

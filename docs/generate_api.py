@@ -1,4 +1,4 @@
-"""Write docs/api.md from the docstrings of the public API: ``python docs/generate_api.py``."""
+"""Write reference/api.md from the docstrings of the public API: ``python docs/generate_api.py``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 import ftrain
 
-PAGE = Path(__file__).with_name("api.md")
+PAGE = Path(__file__).parent / "reference/api.md"
 LINE_LENGTH = 100
 
 INTRODUCTION = """\
@@ -23,7 +23,7 @@ INTRODUCTION = """\
 <!-- Generated from docstrings by docs/generate_api.py. Do not edit. -->
 
 Signatures and docstrings of the public Python API. New users start with the
-[tutorial](tutorial.md).
+[tutorial](../guide/tutorial.md).
 """
 
 EXPORTS = [name for name in ftrain.__all__ if not name.startswith("_")]

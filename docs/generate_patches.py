@@ -1,4 +1,4 @@
-"""Write docs/patches.md from the registry of features: ``python docs/generate_patches.py``."""
+"""Write reference/patches.md from the registry of features: ``python docs/generate_patches.py``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from ftrain.runtime.features.catalog import FEATURES, OPTIONAL
 
-PAGE = Path(__file__).with_name("patches.md")
+PAGE = Path(__file__).parent / "reference/patches.md"
 
 TEXT = """\
 # What ftrain changes in your process

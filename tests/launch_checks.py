@@ -93,7 +93,7 @@ def check_features(text, expected=()):
 
 
 def verdicts_for(incident, formations, update_steps):
-    """`exact`, unless the records show a situation that docs/restart_check.md lists."""
+    """`exact`, unless the records show a situation that docs/reference/restart_check.md lists."""
     restore = incident["restore"]
     if not (restore["checks_values"] and incident["progress_known"]):
         return {"unchecked"}

@@ -18,7 +18,7 @@ PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmar
 PACKAGES = ("checkpoint", "comms", "configs", "launch", "recovery", "runtime", "snapshot")
 FOLDERS = "|".join((*PACKAGES, "benchmarks", "docs", "examples", "ftrain", "tests"))
 SOURCE_PATH = re.compile(rf"(?<![\w/.-])(?:{FOLDERS})/[\w/.-]*(?:\.[a-z]+\b|/(?=[`\s]))")
-CLI = (ROOT / "docs/cli.md").read_text()
+CLI = (ROOT / "docs/reference/cli.md").read_text()
 
 every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
@@ -34,7 +34,7 @@ def flattened(tree, prefix=""):
 def test_every_configuration_key_is_documented_with_its_default():
     defaults = msgspec.json.decode(msgspec.json.encode(FtrainConfig()))
     defaults["faults"] |= msgspec.json.decode(msgspec.json.encode(FaultConfig(kind="")))
-    text = (ROOT / "docs/configuration.md").read_text()
+    text = (ROOT / "docs/reference/configuration.md").read_text()
     rows = re.findall(r"^\| `([\w.]+)` \| `([^`]+)` \| \S", text, re.MULTILINE)
     documented = {key: yaml.safe_load(value) for key, value in rows}
     assert documented == dict(flattened(with_public_keys(defaults)))
@@ -56,7 +56,7 @@ def test_every_flag_is_documented_under_its_command(command, monkeypatch):
     with pytest.raises(SystemExit):
         commands.main([command, "--help"])
     section = CLI.partition(f"\n## ftrain {command}\n")[2].partition("\n## ")[0]
-    assert section, f"docs/cli.md has no section for {command}"
+    assert section, f"docs/reference/cli.md has no section for {command}"
     documented = {"-h", "--help", *re.findall(r"[\w-]+", section)}
     assert not set(flags_and_subcommands(parsers[0])) - documented
 
@@ -108,7 +108,9 @@ def test_every_page_is_listed():
 def test_every_message_in_troubleshooting_is_in_the_source():
     source = "".join(path.read_text() for name in PACKAGES for path in (ROOT / name).rglob("*.py"))
     source = re.sub(r'"\n\s*f?"', "", source)  # joins string literals that span lines
-    first_cells = re.findall(r"^\| (`.*?) \|", prose(ROOT / "docs/troubleshooting.md"), re.M)
+    first_cells = re.findall(
+        r"^\| (`.*?) \|", prose(ROOT / "docs/reference/troubleshooting.md"), re.M
+    )
     quotes = re.findall(r"`([^`]+)`", " ".join(first_cells))
     fragments = [fragment.strip() for quote in quotes for fragment in quote.split("…")]
     assert fragments

@@ -199,7 +199,8 @@ def test_wheel_and_sdist_hold_the_data_files(dist: Path) -> None:
     with tarfile.open(sdist) as archive:
         members = {name.partition("/")[2] for name in archive.getnames()}
     assert (
-        wanted | {"ftrain/py.typed", "pyproject.toml", "docs/cli.md", "README.md", "LICENSE"}
+        wanted
+        | {"ftrain/py.typed", "pyproject.toml", "docs/reference/cli.md", "README.md", "LICENSE"}
         <= members
     )
 

@@ -1,4 +1,4 @@
-"""docs/tutorial.md, followed as a reader would: its script, its edits and its commands."""
+"""docs/guide/tutorial.md, followed as a reader would: its script, its edits and its commands."""
 
 import re
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 from launch_checks import Expected, check_launch
 from launching import SETTINGS
 
-PAGE = Path(__file__).resolve().parents[1] / "docs/tutorial.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs/guide/tutorial.md"
 # The installed commands would start cold.
 COMMANDS = f"""
 ftrain() {{ "{sys.executable}" -m ftrain.launch.cli "$@"; }}

@@ -11,7 +11,7 @@ again among the rest when one is lost, so every member gets the same words.  Lis
 longer than a word: they are fetched where they differ, so that equal members need one word each.
 Whatever goes wrong, or whoever comes in between, everything begins again with what there is then.
 
-PCCL's shared state (Keiblinger et al., arXiv:2505.14065) is the model. ``docs/fleet.md``
+PCCL's shared state (Keiblinger et al., arXiv:2505.14065) is the model. ``docs/reference/fleet.md``
 describes the behaviour.
 """
 

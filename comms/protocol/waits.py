@@ -19,7 +19,9 @@ _RATE_WINDOW_S = 15.0
 class Wait:
     """One reason why nothing goes on at this moment."""
 
-    name: str  # the same for as long as the wait lasts; docs/troubleshooting.md lists them
+    name: (
+        str  # the same for as long as the wait lasts; docs/reference/troubleshooting.md lists them
+    )
     what: str  # follows "waiting for"
     left_s: float = math.inf  # until the deadline
     key: str = ""  # the setting that gives the deadline, or would

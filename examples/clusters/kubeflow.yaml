@@ -1,4 +1,4 @@
-# Two nodes and a spare under Kubeflow Trainer 2, on Kubernetes 1.33 or later. See docs/clusters.md.
+# Two nodes and a spare under Kubeflow Trainer 2, on Kubernetes 1.33 or later. See docs/reference/clusters.md.
 # It needs your image, a ReadWriteMany claim named "shared", and a secret:
 #
 #   kubectl create secret generic ftrain --from-literal=secret="$(openssl rand -hex 32)"
@@ -105,5 +105,5 @@ spec:
         # rdma/rdma_shared_device_a: "1" # the devices for RDMA
         # Nearly all of a host's memory, here of 2 TiB: lower it for smaller hosts. Snapshots
         # may take half, and need 4 to 6 times the host's part of the model and optimizer
-        # state. See "Sizing memory" in docs/clusters.md.
+        # state. See "Sizing memory" in docs/reference/clusters.md.
         memory: 1800Gi

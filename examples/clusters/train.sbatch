@@ -1,5 +1,5 @@
 #!/bin/bash
-# Trains with spare nodes, and requeues itself until the run is complete. See docs/clusters.md.
+# Trains with spare nodes, and requeues itself until the run is complete. See docs/reference/clusters.md.
 #
 #   RUN_DIR=/shared/my-run sbatch --nodes=9 --gpus-per-node=8 train.sbatch [key=value ...] train.py
 #
@@ -7,7 +7,7 @@
 # data. Don't give sbatch --container-image: this script needs the host's Slurm commands.
 #
 # --mem=0 asks for all of a node's memory. Snapshots may take half, and need 4 to 6 times the node's
-# part of the model and optimizer state. See "Sizing memory" in docs/clusters.md.
+# part of the model and optimizer state. See "Sizing memory" in docs/reference/clusters.md.
 #
 #SBATCH --job-name=ftrain
 #SBATCH --nodes=3

@@ -3,7 +3,7 @@
     pip install 'ftrain[transformers]' peft
     ftrain launch --nproc-per-node 2 examples/frameworks/trainer_lora.py [--text FILE]
 
-The default text is the language reference that ships with Python.  docs/diloco.md runs this
+The default text is the language reference that ships with Python.  docs/reference/diloco.md runs this
 script on two sites.
 """
 

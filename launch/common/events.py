@@ -203,7 +203,7 @@ class EndEvent(TextEvent, frozen=True, kw_only=True, tag="end"):
 
 
 class IncidentEvent(TextEvent, frozen=True, kw_only=True, tag="incident"):
-    """The job recovered from a failure; docs/run_directory.md explains the fields."""
+    """The job recovered from a failure; docs/reference/run_directory.md explains the fields."""
 
     step: int = 0
     cause: str = ""
@@ -262,7 +262,7 @@ class FailedStartEvent(TextEvent, frozen=True, kw_only=True, tag="failed_start")
 
 
 class VerdictEvent(TextEvent, frozen=True, kw_only=True, tag="verdict"):
-    """Diagnosis named a hung, slow or corrupt rank or link; docs/diagnosis.md has the fields."""
+    """Diagnosis named a hung, slow or corrupt rank or link; docs/reference/diagnosis.md has the fields."""
 
     syndrome: str
     ranks: tuple[int, ...] = ()

@@ -48,7 +48,7 @@ class Run(Struct, frozen=True):
 
 
 class Notification(Struct, frozen=True, tag=True):
-    """One message for the user; docs/notifications.md lists the kinds."""
+    """One message for the user; docs/reference/notifications.md lists the kinds."""
 
     run: Run
     kind: str

@@ -64,5 +64,5 @@ class JobRates:
             f"rebuilding a lost node may take {age_text(state_bytes / rate)}: it has"
             f" {size_text(state_bytes)} of state, and snapshot traffic reached"
             f" {size_text(round(rate))}/s on {used}. If the hosts have a faster network, name it"
-            " in snapshot.interfaces (docs/parity.md#network)"
+            " in snapshot.interfaces (docs/reference/parity.md#network)"
         )

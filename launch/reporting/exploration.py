@@ -30,7 +30,7 @@ class Replay:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exploration:
-    """``exploration.json``; docs/explore.md explains the fields."""
+    """``exploration.json``; docs/reference/explore.md explains the fields."""
 
     script: str
     budget_s: float

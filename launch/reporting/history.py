@@ -1,6 +1,6 @@
 """Everything that the logs of a run say, in the form that all report formats share.
 
-docs/reports.md documents the fields of the dataclasses here, which are exported.
+docs/reference/reports.md documents the fields of the dataclasses here, which are exported.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ def slow_network_warnings(hosts: Sequence[Host]) -> tuple[str, ...]:
         f"rebuilding a lost node may take {age_text(link.rebuild_100gb_s)} per 100 GB of its state:"
         f" snapshot traffic from node {link.peer} to node {host.node} reached"
         f" {size_text(round(rate))}/s on {','.join(link.interfaces)}. If the hosts have a faster"
-        " network, name it in snapshot.interfaces (docs/parity.md#network)",
+        " network, name it in snapshot.interfaces (docs/reference/parity.md#network)",
     )
 
 

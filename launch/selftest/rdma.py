@@ -17,7 +17,7 @@ from ftrain.launch.common.formatting import size_text
 
 _CAP_IPC_LOCK = 14
 _LOCKED_BYTES_MIN = 1 << 30  # the usual defaults are 64 KiB and 8 MiB
-HELP = "docs/clusters.md#infiniband-and-roce"
+HELP = "docs/reference/clusters.md#infiniband-and-roce"
 
 
 def openable_devices(root: Path = Path("/")) -> set[str]:

@@ -41,7 +41,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """The data of an ``audit`` event; docs/numerics.md explains the fields."""
+    """The data of an ``audit`` event; docs/reference/numerics.md explains the fields."""
 
     outcome: Outcome
     step: int

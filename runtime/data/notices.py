@@ -30,7 +30,7 @@ def stream_notice(data: object) -> str:
     return (
         f"warning: the data, a {type(data).__name__}, has no position that can be saved, so every "
         "restart reads the whole stream again up to its step, and takes longer as the run goes on. "
-        'Pass an object with state_dict() and load_state_dict(): see "Generators" in docs/data.md'
+        'Pass an object with state_dict() and load_state_dict(): see "Generators" in docs/reference/data.md'
     )
 
 

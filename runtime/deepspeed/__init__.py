@@ -2,7 +2,7 @@
 
     ftrain.runtime.deepspeed.use()
 
-docs/deepspeed.md tells what is different then.  DeepSpeed is imported when :func:`use` is called.
+docs/reference/deepspeed.md tells what is different then.  DeepSpeed is imported when :func:`use` is called.
 """
 
 from __future__ import annotations

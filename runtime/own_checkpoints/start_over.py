@@ -107,7 +107,7 @@ class StartOverGuard:
         error = StartedOverError(
             f"the script started over: {formation.script_steps} steps lost{minutes}. It was "
             f"stopped before it could overwrite {what}. To continue from its newest checkpoint, "
-            f"{remedy}; or add a ftrain.Session (see docs/own_checkpoints.md). To let it start "
+            f"{remedy}; or add a ftrain.Session (see docs/reference/own_checkpoints.md). To let it start "
             f"over, set {consent}. Running the same command again also starts over"
         )
         if (link := launcher()) is not None:

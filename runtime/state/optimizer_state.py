@@ -19,7 +19,7 @@ _COUNTS_READ = 16  # a parameter that is not used in every step has a lower one
 HARMLESS_HOOKS: set[int] = set()  # ids of ftrain's global step hooks, which ignore a trial step
 STAGES_ADVICE = (
     "create and register every optimizer before training starts, and choose among them by the "
-    'step number (see "Training in stages" in docs/state.md)'
+    'step number (see "Training in stages" in docs/reference/state.md)'
 )
 
 

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow
 ONCE = Limits(attempts=1, object_bytes_max=100_001)
 DENIED, EXPIRED = (403, {}, "AccessDenied"), (400, {}, "ExpiredToken")
 UNKNOWN_KEY = 403, {}, "InvalidAccessKeyId"
-MANUAL = Path(__file__).parents[2] / "docs/object_store.md"
+MANUAL = Path(__file__).parents[2] / "docs/reference/object_store.md"
 
 
 @pytest.fixture

@@ -58,7 +58,7 @@ class SlurmRun(Run):
         )
 
     def submit_groups(self, *options):
-        text = (RECIPES.parents[1] / "docs/replica_groups.md").read_text()
+        text = (RECIPES.parents[1] / "docs/reference/replica_groups.md").read_text()
         (script,) = re.findall(r"```\n(#!/bin/bash\n#SBATCH.*?)```", text, re.DOTALL)
         (path := self.folder / "groups.sbatch").write_text(script)
         self.number = self.slurm.run("sbatch", "--parsable", *options, path, cwd=self.folder)

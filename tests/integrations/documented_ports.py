@@ -1,4 +1,4 @@
-"""The two scripts in each diff of docs/frameworks.md: before the port, and after it."""
+"""The two scripts in each diff of docs/reference/frameworks.md: before the port, and after it."""
 
 import os
 import re
@@ -10,7 +10,7 @@ from s3_server import free_port
 
 from ftrain.launch.agent.rank_environment import server_environment
 
-_PAGE = HERE.parents[1] / "docs" / "frameworks.md"
+_PAGE = HERE.parents[1] / "docs/reference/frameworks.md"
 
 
 def scripts(folder, heading, framework, counter):

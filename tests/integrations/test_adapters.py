@@ -74,7 +74,9 @@ def test_the_adapter_for_hugging_face_conforms(tmp_path, warm_imports):
 
 def test_the_manual_shows_the_example():
     source = (ROOT / "examples/adapter/acme_adapter.py").read_text()
-    assert source[source.index("from ftrain") :] in (ROOT / "docs/adapters.md").read_text()
+    assert (
+        source[source.index("from ftrain") :] in (ROOT / "docs/reference/adapters.md").read_text()
+    )
 
 
 def test_finding_an_adapter_imports_neither_torch_nor_its_trainer(tmp_path):

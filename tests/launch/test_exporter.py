@@ -107,7 +107,7 @@ def test_the_manual_and_the_rules_name_the_metrics_that_exist():
     def named(path):
         return set(re.findall(rf"{PREFIX}(\w+)", path.read_text()))
 
-    assert named(MONITORING.parents[1] / "docs/metrics.md") == set(HELP)
+    assert named(MONITORING.parents[1] / "docs/reference/metrics.md") == set(HELP)
     assert named(MONITORING / "alerts.yml") | named(MONITORING / "grafana_dashboard.json") <= set(
         HELP
     )

@@ -14,7 +14,7 @@ from launching import run_launch
 from ftrain.runtime.features.catalog import OPTIONAL
 
 JOB = Path(__file__).with_name("features_job.py")
-PAGE = Path(__file__).parents[2] / "docs/patches.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/patches.md"
 IN_RANKS = OPTIONAL.keys() - {"warm_spares"}  # test_survivors.py has a spare whose warm-up fails
 pytestmark = pytest.mark.end_to_end
 

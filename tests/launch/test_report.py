@@ -314,7 +314,7 @@ def test_a_failed_export_leaves_the_previous_files(resumed, tmp_path, capsys):
 
 
 def test_every_column_is_documented():
-    manual = (ROOT / "docs/reports.md").read_text()
+    manual = (ROOT / "docs/reference/reports.md").read_text()
     for name, schema in parquet.SCHEMAS.items():
         section = manual.partition(f"### {name}.parquet\n")[2].partition("\n#")[0]
         cells = " ".join(re.findall(r"^\| ([^|]*)", section, re.MULTILINE))

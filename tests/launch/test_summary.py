@@ -82,5 +82,5 @@ def test_the_live_summary_keeps_what_the_log_drops(tmp_path):
 
 
 def test_every_kind_is_documented():
-    manual = (Path(__file__).parents[2] / "docs" / "run_directory.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/reference/run_directory.md").read_text()
     assert set(events.EVENT_TYPES) <= set(re.findall(r"`(\w+)`", manual))

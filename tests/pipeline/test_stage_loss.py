@@ -189,7 +189,9 @@ def test_a_sharded_llama_is_rebuilt_in_the_other_ways(tmp_path, warm_imports, ho
 @pytest.mark.end_to_end
 def test_the_documented_command(tmp_path):
     root = HERE.parents[1]
-    line = re.search(r"^ftrain launch (.*)", (root / "docs/pipelines.md").read_text(), re.MULTILINE)
+    line = re.search(
+        r"^ftrain launch (.*)", (root / "docs/reference/pipelines.md").read_text(), re.MULTILINE
+    )
     words = [str(root / word) if word.endswith(".py") else word for word in line[1].split()]
     words += "--seq=8", "--microbatches=4"
     shown = run_launch(tmp_path, *words, script=None, settings=PATIENT).shown

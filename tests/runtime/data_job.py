@@ -53,7 +53,7 @@ def describe(seed):
 
 
 def differs_from_plain(case):
-    """The differences that docs/data.md lists: seeds and epochs inside workers."""
+    """The differences that docs/reference/data.md lists: seeds and epochs inside workers."""
     if case.source in STREAMS:
         return case.persistent
     noisy = case.workers and case.dataset in ("noisy", "own_rng")

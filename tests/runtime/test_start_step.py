@@ -77,7 +77,7 @@ def run(folder, *parts, code=0):
 
 
 def listing(page, word):
-    text = (Path(__file__).parents[2] / "docs" / page).read_text()
+    text = (Path(__file__).parents[2] / "docs/reference" / page).read_text()
     return next(one for one in re.findall(r"```python\n(.*?)```", text, re.S) if word in one)
 
 

@@ -1,4 +1,4 @@
-"""Writes random tokens to tokens/, and a copy of litgpt with the diff of docs/frameworks.md."""
+"""Writes random tokens to tokens/, and a copy of litgpt with the diff of docs/reference/frameworks.md."""
 
 import re
 import shutil
@@ -17,7 +17,7 @@ for index, row in enumerate(torch.randint(256, (SAMPLES, BLOCK + 1), dtype=torch
 cache.done()
 cache.merge()
 
-page = Path(__file__).parents[2] / "docs" / "frameworks.md"
+page = Path(__file__).parents[2] / "docs/reference/frameworks.md"
 section = page.read_text().split("\n## litgpt\n")[1]
 diff = re.search(r"```diff\n(.*?)```", section, re.DOTALL)[1].splitlines(keepends=True)
 before, after = ("".join(line[1:] or "\n" for line in diff if line[0] != sign) for sign in "+-")

@@ -99,7 +99,7 @@ class ReplayState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decision:
-    """The data of a ``numerics`` event; docs/numerics.md explains the fields."""
+    """The data of a ``numerics`` event; docs/reference/numerics.md explains the fields."""
 
     action: Action
     failure: FailureKind
