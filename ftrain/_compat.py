@@ -168,6 +168,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.imported": ("runtime.restore.imported",),
     "runtime.integrations.imports": ("runtime.features.imports",),
     "runtime.integrations.patching": ("runtime.features.patches",),
+    "runtime.integrations.pauses": ("runtime.attempts",),
     "runtime.keeper": ("runtime.backends.snapshots",),
     "runtime.late_records": ("runtime.monitor.late_records",),
     "runtime.lifecycle": ("runtime.generation",),

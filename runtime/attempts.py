@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ftrain.comms.environment import rank_environment
+from ftrain.comms.environment import RankEnvironment, rank_environment
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,3 +31,15 @@ def attempt() -> Attempt:
     restarts, context = environment.restart_count, environment.context
     number, cause = (context.epoch, context.formation.cause) if context else (restarts + 1, "")
     return Attempt(number, restarts, cause or ("unknown" if restarts else ""))
+
+
+def launch_of(environment: RankEnvironment) -> str:
+    """A name that all restarts of a launch share."""
+    context = environment.context
+    return context.formation.launch if context is not None else environment.run_id
+
+
+def is_later_launch(environment: RankEnvironment, saved_in: str | None) -> bool:
+    """Whether this is no restart of the launch ``saved_in``.  torchrun's names may repeat."""
+    first_start = environment.context is None and not environment.restart_count
+    return first_start or saved_in != launch_of(environment)

@@ -45,8 +45,7 @@ from ftrain.runtime.monitor.step_clock import StepClock
 from ftrain.runtime.observers.base import Events, standard_observers
 from ftrain.runtime.rank_process import launcher
 from ftrain.runtime.replicas.batch import Batch, BatchPolicy
-from ftrain.runtime.replicas.choice import open_strategy
-from ftrain.runtime.replicas.strategy import StopRequested, StrategyContext
+from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
 from ftrain.runtime.restore.imported import IMPORTED
 from ftrain.runtime.rollback import RankReplacement, Rollback
 from ftrain.runtime.state.kept import KEPT
@@ -83,7 +82,7 @@ class StepLifecycle:
         environment: RankEnvironment,
         run: RunState,
         batch: Batch,
-        replicas: str | None,
+        open_strategy: Callable[[StrategyContext, RankEnvironment], ReplicaStrategy],
         scaler: Any,
         in_place: RankReplacement | None = None,
     ) -> None:
@@ -103,7 +102,7 @@ class StepLifecycle:
         self.bookkeeping: list[Stall] | None = None  # gets the durations of ftrain's own work
         self.hooks_ns = 0  # CPU time of its work outside those, in all
         self._warned: set[str] = set()
-        self._batch_settings, self._replicas = batch, replicas
+        self._batch_settings, self._open_strategy = batch, open_strategy
         self.rollback: Rollback = Rollback(self, in_place)
         self._open(self.rollback.first_environment(environment), first=True)
         self._hooks = self._install_hooks(scaler)
@@ -148,7 +147,7 @@ class StepLifecycle:
             note,
             self._before_writing,
         )
-        self.strategy = open_strategy(context, environment, self._replicas)
+        self.strategy = self._open_strategy(context, environment)
         self.generation.open(lambda: self.in_phase(Phase.SAVING))
         self._generation_open = True
         self._restore(first)

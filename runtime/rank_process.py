@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import NoReturn, Protocol
 
 from ftrain.comms.environment import RankEnvironment
@@ -31,6 +32,7 @@ class Launcher(Protocol):
 
 _launcher: tuple[int, Launcher | None] = 0, None  # the rank's process, which its children are not
 _loaded = _has_session = False
+before_rerun: list[Callable[[], None]] = []  # called before this process runs the script again
 
 
 def launcher() -> Launcher | None:

@@ -8,6 +8,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NoReturn, Self
 
 import torch
@@ -35,10 +36,11 @@ from ftrain.runtime.generation import note, unsaved
 from ftrain.runtime.in_place.rank import installed
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.own_checkpoints.adoption import start_of
-from ftrain.runtime.pipeline.stage import STAGE, find_stage
+from ftrain.runtime.pipeline.stage import find_stage
 from ftrain.runtime.process_group import peer_failed
-from ftrain.runtime.rank_process import mark_loaded, mark_session
+from ftrain.runtime.rank_process import before_rerun, mark_loaded, mark_session
 from ftrain.runtime.replicas.batch import Batch
+from ftrain.runtime.replicas.choice import open_strategy
 from ftrain.runtime.replicas.identity import assign_data, group_of
 from ftrain.runtime.replicas.place import rates_of
 from ftrain.runtime.session_features import features_of
@@ -46,6 +48,7 @@ from ftrain.runtime.state.fsdp1 import fsdp1_units
 from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import reshard
+from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.state.training_state import TrainingState, named
 
 __all__ = ["Session", "linger", "unsaved"]
@@ -172,7 +175,8 @@ class Session:
         self._run, training.owner = run, Experiment(run, environment, directory, call)
         PROGRAM.begin(is_trainer=call is not None)
         batch = Batch.of(batch_policy, accumulate)
-        self._lifecycle = StepLifecycle(environment, run, batch, replicas, scaler, installed())
+        strategy = partial(open_strategy, replicas=replicas)
+        self._lifecycle = StepLifecycle(environment, run, batch, strategy, scaler, installed())
         self._accumulate = accumulate
         self._batches = StepBatches(self._lifecycle, passes) if passes else None
         self._iterating = False  # steps() is running
@@ -698,4 +702,5 @@ def linger(error: BaseException | None, wait_s: float = 5.0) -> None:
         time.sleep(wait_s)  # ends with SIGKILL: the agent already knows about the peer
 
 
+before_rerun.append(forget_session)
 mark_loaded()

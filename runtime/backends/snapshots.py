@@ -37,14 +37,13 @@ from ftrain.runtime.backends.standalone import StandaloneBackend, Writing
 from ftrain.runtime.budget.pacer import Pacer
 from ftrain.runtime.budget.stalls import Stall, timed
 from ftrain.runtime.monitor.labels import labelled
-from ftrain.runtime.pipeline.repartition import saved_layout
-from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.peers import Donors, readable
 from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.remote_copies import RemoteImages
 from ftrain.runtime.restore.restorer import Restoration, file_readers, restore
 from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 
@@ -233,13 +232,13 @@ class SnapshotBackend:
 
     def _lost_share(self, state: TrainingState, plan: RestorePlan, files: Restoration) -> str:
         """The key of this rank's tensors that an incomplete checkpoint lacks; "" if none."""
-        stage = StageState.of(state)
+        stage = stage_of(state)
         if stage is None or saved_layout(files.small(self._rank, state.device)) != stage.layout:
             raise StateError(
                 f"{plan.path} is incomplete, and CheckFree rebuilds it only with the stages and "
                 "the recovery setting that saved it: launch with those"
             )
-        return stage.share if any(one.stage == stage.pipeline.stage for one in plan.stages) else ""
+        return stage.share if any(one.stage == stage.index for one in plan.stages) else ""
 
     def _restore_from_memory(
         self,
@@ -253,9 +252,9 @@ class SnapshotBackend:
         near = readable(self._context, version, opened, self._context.node)
         spread = not any(image.whole for image in opened)  # else it is for repairs only
         sources = Donors(self._context, plan, version, self._client, spread=spread)
-        stage, lost = StageState.of(state), ""
+        stage, lost = stage_of(state), ""
         for rebuild in plan.stages:
-            if stage is not None and rebuild.stage == stage.pipeline.stage:
+            if stage is not None and rebuild.stage == stage.index:
                 lost = stage.share
                 sources.prefer(self._rank, neighbour=stage.rank_of(rebuild.sources[0]))
         verify = "always" if self._config.verify_restore else "off"

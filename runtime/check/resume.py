@@ -14,6 +14,7 @@ from ftrain.checkpoint.capture.late_tree import SmallState, with_entry
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.recovery.protocol.restart_check import alarm
+from ftrain.runtime.attempts import is_later_launch, launch_of
 from ftrain.runtime.check.inventory import (
     VERSION,
     Inventory,
@@ -25,7 +26,6 @@ from ftrain.runtime.check.results import ValuesResult
 from ftrain.runtime.features.catalog import RESTART_CHECK
 from ftrain.runtime.features.switches import guarded
 from ftrain.runtime.generation import note
-from ftrain.runtime.integrations.pauses import is_later_launch, launch_of
 from ftrain.runtime.observers.base import StepObserver
 from ftrain.runtime.observers.views import StepView
 from ftrain.runtime.state.hyperparameters import groups_of

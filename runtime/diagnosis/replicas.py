@@ -7,15 +7,13 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
-import xxhash
 
-from ftrain.checkpoint.capture.checksums import checksum
-from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
-from ftrain.checkpoint.tensors import tensor_view
+from ftrain.checkpoint.device import StreamEvents
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.protocol.diagnosis_messages import ReplicaDigest
 from ftrain.runtime.diagnosis.recorder import identifier
 from ftrain.runtime.state.sharding import holdings, local_part, ranks_of
+from ftrain.runtime.values.digests import is_dense, start_digest
 
 
 def role_of(models: Mapping[str, torch.nn.Module]) -> int:
@@ -75,29 +73,3 @@ def start_replica_digest(
         return None
     replicas, count = identifier(ranks, nbytes), len(ranks_of(ranks))
     return StartedDigest(arrived, lambda: ReplicaDigest(rank, step, replicas, count, digest()))
-
-
-def start_digest(tensors: Iterable[torch.Tensor]) -> tuple[StreamEvents, Callable[[], int]]:
-    """The events to wait for, and the function that then returns 63 bits of a digest."""
-    digest = xxhash.xxh3_64()
-    on_gpu = []
-    for tensor in filter(is_dense, tensors):
-        if tensor.is_cpu:
-            digest.update(tensor_view(tensor))
-        else:
-            on_gpu.append(checksum(tensor))
-    sums = copy_to_host(torch.cat([one.to(on_gpu[0].device) for one in on_gpu])) if on_gpu else None
-
-    def result() -> int:
-        digest.update(b"" if sums is None else tensor_view(sums))
-        return digest.intdigest() >> 1
-
-    return StreamEvents(gpus_of(on_gpu[:1])), result
-
-
-def is_dense(tensor: torch.Tensor) -> bool:
-    """Whether it is a plain tensor with elements in memory."""
-    plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
-    if not plain or tensor.is_meta or tensor.is_quantized:
-        return False
-    return tensor.numel() > 0 and tensor.data_ptr() != 0

@@ -22,6 +22,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import CorruptionError, PeerLostError, RestoreError, StateError
+from ftrain.runtime.attempts import is_later_launch, launch_of
 from ftrain.runtime.experiment import records
 from ftrain.runtime.experiment.changes import SOURCE_CHANGED, changes_of, identify, place_of
 from ftrain.runtime.experiment.program import PROGRAM, History, TrainerCall
@@ -39,14 +40,13 @@ from ftrain.runtime.experiment.rules import (
 from ftrain.runtime.features.catalog import FINGERPRINTS
 from ftrain.runtime.features.switches import is_on
 from ftrain.runtime.generation import note
-from ftrain.runtime.integrations.pauses import is_later_launch, launch_of
-from ftrain.runtime.pipeline.stage import STAGE
 from ftrain.runtime.restore.barrier import RestoreBarrier
 from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.restore.progress import RestoreProgress
 from ftrain.runtime.restore.restorer import file_readers, restore
 from ftrain.runtime.state.owner import Owner, ReadSaved
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.state.stages import STAGE
 
 _REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
 _ACCEPTED_MAX = 3  # digests in Record.accepted, newest first

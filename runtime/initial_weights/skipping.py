@@ -33,6 +33,7 @@ from ftrain.runtime.initial_weights.mode import (
 )
 from ftrain.runtime.initial_weights.record import Record
 from ftrain.runtime.initial_weights.storages import Storages, is_plain, storage_of, tensors_in
+from ftrain.runtime.restore.restorer import around_overwrite
 
 _MODEL_ELEMENTS_MIN = 2**21  # a smaller model is not watched
 _HARMLESS_THREADS = ("ftrain", "tqdm", "wandb", "tensorboard", "tensorboardX", "mlflow")
@@ -268,3 +269,6 @@ def close(saved: Iterable[torch.Tensor] = ()) -> None:
     if _current is not None:
         _current.close(saved)
         _current = None
+
+
+around_overwrite.append(overwriting)

@@ -19,6 +19,7 @@ from ftrain.runtime.integrations.interface import (
 )
 from ftrain.runtime.integrations.registry import adapter_for, all_adapters, function_adapter
 from ftrain.runtime.integrations.versions import check_version
+from ftrain.runtime.rank_process import before_rerun
 
 _Trainer = TypeVar("_Trainer")
 _Call = Callable[..., Any]
@@ -154,3 +155,6 @@ def _connect(adapter: AnyAdapter, attachment: Attachment, name: str, *trainer: A
             attachment.close()
 
     return run
+
+
+before_rerun.append(forget_attached)

@@ -27,6 +27,7 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
+from ftrain.runtime.attempts import is_later_launch, launch_of
 from ftrain.runtime.data.accumulation import accumulation_of
 from ftrain.runtime.data.dataset_summary import summarize
 from ftrain.runtime.data.dataset_watch import difference
@@ -36,7 +37,7 @@ from ftrain.runtime.experiment.ownership import Experiment, expects_state
 from ftrain.runtime.experiment.place import loop_variables, output_of
 from ftrain.runtime.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
-from ftrain.runtime.integrations.pauses import is_later_launch, launch_of, small_parts
+from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
 from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with

@@ -12,23 +12,11 @@ from typing import Any
 
 import torch
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.codec import encode_tree
-from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import StateError
 
 _COPIED_ELEMENTS_MAX = 2**20  # a callback may hold a whole model
-
-
-def launch_of(environment: RankEnvironment) -> str:
-    """A name that all restarts of a launch share."""
-    context = environment.context
-    return context.formation.launch if context is not None else environment.run_id
-
-
-def is_later_launch(environment: RankEnvironment, saved_in: str | None) -> bool:
-    """Whether this is no restart of the launch ``saved_in``.  torchrun's names may repeat."""
-    first_start = environment.context is None and not environment.restart_count
-    return first_start or saved_in != launch_of(environment)
 
 
 def small_parts(state: Mapping[str, Any]) -> dict[str, bytes]:
@@ -47,3 +35,6 @@ def _elements(tree: object) -> int:
     if isinstance(tree, Mapping):
         tree = list(tree.values())
     return sum(map(_elements, tree)) if isinstance(tree, list | tuple) else 0
+
+
+__getattr__ = moved_names(__name__)

@@ -22,10 +22,10 @@ import msgspec
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.telemetry import Word
+from ftrain.runtime.attempts import is_later_launch, launch_of
 from ftrain.runtime.features.catalog import TRAINER_FILES
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.features.switches import contained, is_on
-from ftrain.runtime.integrations.pauses import is_later_launch, launch_of
 from ftrain.runtime.lifecycle import StepLifecycle
 from ftrain.runtime.session import checkpoint_directory
 

@@ -20,14 +20,13 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.protocol.audit import Auditor, Outcome, Run, Verdict
 from ftrain.runtime import rank_process
 from ftrain.runtime.backends.snapshots import SnapshotBackend
-from ftrain.runtime.diagnosis.replicas import is_dense
 from ftrain.runtime.monitor.step_trace import computed_digests
 from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import Agreement, peer_failed
 from ftrain.runtime.rollback import RollbackControl
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.values.digests import full_digest
+from ftrain.runtime.values.digests import full_digest, is_dense
 
 
 class AuditObserver(StepObserver):

@@ -11,24 +11,20 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.pipeline.stage import STAGE, StageState
 from ftrain.runtime.state.modules import plain_name
+from ftrain.runtime.state.stages import STAGE, saved_layout
 from ftrain.runtime.state.training_state import TrainingState
 
 Tree = dict[str, Any]
 
 
-def saved_layout(small: Mapping[str, Any]) -> list[int]:
-    """:attr:`StageState.layout` of a saved rank; empty for a run without a Pipeline."""
-    return list(small["state"]["objects"].get(STAGE, {}).get("layout", ()))
-
-
 def repartition(
-    state: TrainingState, stage: StageState, saved: Sequence[Tree], tensors: Collection[str]
+    state: TrainingState, stage: Any, saved: Sequence[Tree], tensors: Collection[str]
 ) -> Tree:
     """This rank's non-sharded state, made from that of all ``saved`` ranks.
 
-    ``tensors`` are the names in the checkpoint.  Raises StateError for another model.
+    ``stage`` is its ``StageState``, and ``tensors`` are the names in the checkpoint.  Raises
+    StateError for another model.
     """
     pipeline, name = stage.pipeline, stage.name
     there = {tensor.removeprefix(f"{name}/") for tensor in tensors if tensor.startswith(f"{name}/")}

@@ -6,7 +6,7 @@ is left of its state.  The neighbours then send their weights and gradient norms
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -22,20 +22,20 @@ from ftrain.comms.protocol.messages import StageRebuild
 from ftrain.recovery.protocol.checkfree import stage_marker
 from ftrain.runtime.pipeline.averaging import average_into, neighbour_weights
 from ftrain.runtime.pipeline.module import Pipeline
+from ftrain.runtime.pipeline.repartition import Tree, repartition
 from ftrain.runtime.pipeline.skipping import skip
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.overrides import inner_optimizers
 from ftrain.runtime.state.sharding import is_dtensor, key_of, local_part
+from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.state.training_state import TrainingState
-
-STAGE = "pipeline.stage"  # its name among the Session's objects
 
 
 class StageState:
     """What is saved of a stage besides its modules; ``name`` is the Pipeline's in the Session."""
 
     def __init__(self, name: str, pipeline: Pipeline) -> None:
-        self.name, self.pipeline = name, pipeline
+        self.name, self.pipeline, self.index = name, pipeline, pipeline.stage
         self.lr_scales: dict[str, float] = {}  # of rebuilt blocks, by path
         self.first_weight = 0.0  # of the first source in this stage's newest rebuild
         self._fresh: dict[Optimizer, dict[torch.Tensor, Any]] = {}
@@ -75,6 +75,12 @@ class StageState:
         """Continue from a saved state."""
         self.pipeline.gradient_norm = float(state["gradient_norm"])
         self.lr_scales, self.first_weight = dict(state["lr_scales"]), state["first_weight"]
+
+    def repartition(
+        self, state: TrainingState, saved: Sequence[Tree], tensors: Collection[str]
+    ) -> Tree:
+        """This rank's non-sharded state, made from a run that was saved with other stages."""
+        return repartition(state, self, saved, tensors)
 
     # ---- CheckFree
 

@@ -12,9 +12,9 @@ import math
 import os
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from random import randrange
@@ -33,9 +33,6 @@ from ftrain.checkpoint.scatter import Home
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share
-from ftrain.runtime.initial_weights.skipping import overwriting
-from ftrain.runtime.pipeline.repartition import repartition, saved_layout
-from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.restore.barrier import Point
 from ftrain.runtime.restore.imported import IMPORTED, take_model
 from ftrain.runtime.restore.placement import Span, Staging, Target, targets_of
@@ -47,6 +44,7 @@ from ftrain.runtime.state.modules import current_name
 from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.replication import require_same_state
 from ftrain.runtime.state.sharding import ranks_of
+from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.training_state import TrainingState
 
 _SAMPLED = 16
@@ -55,6 +53,8 @@ _READERS_MAX = 4  # together they hash about as fast as a GPU's link copies
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
+# Context managers that a restore enters with the live tensors that it is about to overwrite.
+around_overwrite: list[Callable[[Iterable[torch.Tensor]], AbstractContextManager[None]]] = []
 
 
 class Source(Protocol):
@@ -189,7 +189,9 @@ class Restoration:
         own = self.own or next(iter(self._images), None)
         if topology and own is not None and own.identity.topology != topology:
             _refuse_model(own, {tensor.name: tensor for tensor in tensors})
-        with overwriting(tensor.tensor for tensor in tensors):
+        with ExitStack() as stack:
+            for context in around_overwrite:
+                stack.enter_context(context(tensor.tensor for tensor in tensors))
             self._fill(tensors)
 
     def read(self, copy: StateTensor) -> bool:
@@ -479,7 +481,7 @@ def restore(
     read = partial(restoration.small, device=state.device)
     small = state.counterpart(small, read, restoration.world_size)
     small["state"] = renamed_state(small["state"])
-    stage, resized = StageState.of(state), restoration.world_size != state.world_size
+    stage, resized = stage_of(state), restoration.world_size != state.world_size
     if resized and is_flattened(state.models.values()):
         raise StateError(
             f"state under FSDP version 1 can't be redistributed: launch with "
@@ -493,7 +495,7 @@ def restore(
             released_names(restoration.names),
             set(map(current_name, restoration.names)),
         )
-        small, topology = repartition(state, stage, saved_ranks(), names), ""
+        small, topology = stage.repartition(state, saved_ranks(), names), ""
     elif len(restoration.topologies) > 1 and resized:
         raise StateError(
             "the ranks of the saved run hold different parts of the model, which can't be "

@@ -19,12 +19,12 @@ from typing import Any
 import torch.distributed as dist
 
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.diagnosis.replicas import start_digest
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.process_group import current_group
 from ftrain.runtime.state.ddp import has_unreduced, supported
 from ftrain.runtime.state.replication import Unequal
 from ftrain.runtime.state.sharding import declared_replicated, key_of
+from ftrain.runtime.values.digests import start_digest
 
 _COMPARISONS = 2  # the first update may have a learning rate of 0, or be the synchronized one
 _TIMEOUT_S = 10.0  # for the other ranks; then the comparison finds nothing

@@ -16,13 +16,13 @@ import xxhash
 
 from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.diagnosis.replicas import start_digest
 from ftrain.runtime.features.catalog import RESIZE_WARNING
 from ftrain.runtime.generation import note
 from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.observers.views import StepView
-from ftrain.runtime.pipeline.stage import StageState
 from ftrain.runtime.state.replication import per_rank_entries
+from ftrain.runtime.state.stages import stage_of
+from ftrain.runtime.values.digests import start_digest
 
 _UPDATES = 2  # before the comparison: the first one may have a learning rate of 0
 _TOPOLOGY = "the model"
@@ -51,7 +51,7 @@ class ResizeObserver(StepObserver):
             tensors, small = training.describe(self._run.data.keeps_own)
             if why := training.resize_obstacle() or next(_partial_sums(small), ""):
                 lifecycle.warn(_warning(why))
-            elif dist.is_initialized() and training.world_size > 1 and not StageState.of(training):
+            elif dist.is_initialized() and training.world_size > 1 and not stage_of(training):
                 compared = {one.name for one in training.layout().tensors}
                 digests = {
                     f"{one.name}@{one.place.origin}": start_digest([one.tensor])

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Any
 
 import numpy as np
 import torch
 import xxhash
 
+from ftrain.checkpoint.capture.checksums import checksum
+from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
 from ftrain.checkpoint.formats.codec import Item, is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.checkpoint.tensors import tensor_view
@@ -120,3 +122,29 @@ def full_digest(value: Any, depth: int = 0) -> str:
     else:
         parts = [repr(value).partition(" at 0x")[0]]
     return xxhash.xxh3_64_hexdigest(" ".join(parts).encode())
+
+
+def start_digest(tensors: Iterable[torch.Tensor]) -> tuple[StreamEvents, Callable[[], int]]:
+    """The events to wait for, and the function that then returns 63 bits of a digest."""
+    digest = xxhash.xxh3_64()
+    on_gpu = []
+    for tensor in filter(is_dense, tensors):
+        if tensor.is_cpu:
+            digest.update(tensor_view(tensor))
+        else:
+            on_gpu.append(checksum(tensor))
+    sums = copy_to_host(torch.cat([one.to(on_gpu[0].device) for one in on_gpu])) if on_gpu else None
+
+    def result() -> int:
+        digest.update(b"" if sums is None else tensor_view(sums))
+        return digest.intdigest() >> 1
+
+    return StreamEvents(gpus_of(on_gpu[:1])), result
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Whether it is a plain tensor with elements in memory."""
+    plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
+    if not plain or tensor.is_meta or tensor.is_quantized:
+        return False
+    return tensor.numel() > 0 and tensor.data_ptr() != 0

@@ -23,13 +23,12 @@ from torch._C._distributed_c10d import TCPStore
 from ftrain.checkpoint.device import release_cached_memory
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.handoff import launch_handoff, run_handoff
-from ftrain.runtime import rank_process, session
+from ftrain.runtime import rank_process
 from ftrain.runtime.compiler.caches import share_compile_caches, stop_sharing
 from ftrain.runtime.compiler.shapes import HANDOFF_NAME, SHAPES
 from ftrain.runtime.features.catalog import IN_PLACE, WARM_SPARES, check
 from ftrain.runtime.features.patches import Patches
 from ftrain.runtime.in_place.rank import install
-from ftrain.runtime.integrations.attach import forget_attached
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import local_part
@@ -127,8 +126,8 @@ class WarmSpare:
     def _clean_up(self) -> None:
         self._libraries.reset()
         self.code.end_run()
-        session.forget_session()
-        forget_attached()
+        for forget in rank_process.before_rerun:
+            forget()
         KEPT.clear()
         SHAPES.keep_for_next_session()
         if self._libraries.traces_have_rank:
