@@ -52,12 +52,12 @@ from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.state.unregistered import UnregisteredOptimizers
+from ftrain.runtime.step.protocol.boundaries import Boundaries
 from ftrain.runtime.stop_signals import STOPS
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
 _ORIGIN_TIMEOUT_S = 3.0
 _FIRST_STEPS = 3  # are described in any case, so that state that can't be saved shows at once
-_ACCUMULATION_STEPS = 100  # after a step without an update, for which more of them are expected
 
 
 class Stage(Enum):
@@ -88,19 +88,18 @@ class StepLifecycle:
     ) -> None:
         self.run = run
         self.closed = False
-        self.on_stop: Callable[[], None] | None = None  # may raise, also inside optimizer.step()
+        self.on_stop: Callable[[], None] | None = None
         self.on_membership_change: list[Callable[[], None]] = []
-        self.enters_skips = False  # the loop passes over a skipped step's batches itself
+        self.enters_skips = False
         self.skips = Skips(run.data)
-        self.overlap_closures = False  # the loop runs forward and backward in step(closure=…)
-        self.captures = True  # False: boundaries are neither described nor saved
-        # At a boundary: whether the loop may go on from it, and still end before the next update.
+        self.overlap_closures = False
+        self.captures = True
         self.may_end_late: Callable[[], bool] = lambda: True
-        self.on_update: Callable[[], None] = lambda: None  # before an optimizer of a step writes
-        self.flush_records = False  # each step waits until its record is written
+        self.on_update: Callable[[], None] = lambda: None
+        self.flush_records = False
         self.graphed = False  # the optimizer's step is part of a CUDA graph, and calls no hook
-        self.bookkeeping: list[Stall] | None = None  # gets the durations of ftrain's own work
-        self.hooks_ns = 0  # CPU time of its work outside those, in all
+        self.bookkeeping: list[Stall] | None = None
+        self.hooks_ns = 0  # CPU time of ftrain's work outside the step boundaries, in all
         self._warned: set[str] = set()
         self._batch_settings, self._open_strategy = batch, open_strategy
         self.rollback: Rollback = Rollback(self, in_place)
@@ -110,6 +109,43 @@ class StepLifecycle:
         self._get_ready()
         if self.rollback.warming_up:
             self.discard_steps()
+
+    # ---- settings: no other class assigns the lifecycle's fields
+
+    def configure_loop(
+        self,
+        *,
+        on_stop: Callable[[], None] | None = None,
+        on_update: Callable[[], None] | None = None,
+        may_end_late: Callable[[], bool] | None = None,
+        enters_skips: bool = False,
+        overlap_closures: bool = False,
+    ) -> None:
+        """Describe the loop that drives the steps.  What is left out stays as it is.
+
+        Args:
+            on_stop: called after a graceful stop.  It may raise, also inside ``optimizer.step()``.
+            on_update: called before an optimizer of a step writes.
+            may_end_late: whether the loop may run on from a boundary, and end before an update.
+            enters_skips: the loop passes over a skipped step's batches itself.
+            overlap_closures: the loop runs forward and backward in ``step(closure=…)``.
+        """
+        self.on_stop, self.on_update = on_stop or self.on_stop, on_update or self.on_update
+        self.may_end_late = may_end_late or self.may_end_late
+        self.enters_skips |= enters_skips
+        self.overlap_closures |= overlap_closures
+
+    def disable_captures(self) -> None:
+        """Neither describe nor save any further boundary."""
+        self.captures = False
+
+    def flush_each_record(self) -> None:
+        """Make each step wait until its record is written."""
+        self.flush_records = True
+
+    def time_bookkeeping(self, durations: list[Stall] | None) -> None:
+        """Append the durations of ftrain's work at step boundaries to a list; None stops that."""
+        self.bookkeeping = durations
 
     # ---- generations
 
@@ -122,18 +158,11 @@ class StepLifecycle:
         self.stepped = False  # an optimizer has stepped in the current step
         self.in_lockstep = True  # all ranks take the same steps, so snapshots are consistent
         self.optimizer_steps: int = 0  # in this generation
-        self._steps_done = 0  # likewise
+        self._steps_done = 0  # in this generation
         self._update_counted = False  # of the current step
         self._in_optimizer = False
         self._clock = StepClock()
-        self._pending: Boundary | None = None
-        self._pending_captured = False  # it has a snapshot, and is needed only in a lapse
-        # The newest boundary's step and collectives, until it is described or an optimizer steps.
-        self._undescribed: tuple[int, int] | None = None
-        self._gone_on = False  # the script has run since, so that it can't be described any more
-        self._accumulates_to = -1  # steps without an update are expected up to this boundary
-        self._updated_to = -1  # the newest boundary after an update
-        self._skipped_to = -1  # the newest boundary after a skipped update
+        self._boundaries: Boundaries[Boundary] = Boundaries()
         self._checked_loss: tuple[int, float] | None = None
         self.generation: Generation = Generation(environment, self.run.total_steps or 0)
         self.discarding = False  # steps are neither counted nor saved, until the next generation
@@ -390,7 +419,8 @@ class StepLifecycle:
             self.strategy.before_forward()
         except StopIteration:
             # A position at the start of an epoch is the same after a draw that has found no batch.
-            self._gone_on = self._gone_on or self.run.data.index > 0
+            if self.run.data.index > 0:
+                self._boundaries.script_ran()
             return False
         except StopRequested:
             self._stop()
@@ -400,7 +430,8 @@ class StepLifecycle:
             return False
         began_ns = time.thread_time_ns()
         self.stage, self.stepped = Stage.IN_STEP, self.graphed and not self._skipping
-        self._update_counted, self._in_optimizer, self._gone_on = False, False, True
+        self._update_counted = self._in_optimizer = False
+        self._boundaries.script_ran()
         self.run.training.release()
         self._clock.begin(now_ns := time.monotonic_ns())
         for call in self._on.step_began:
@@ -470,21 +501,20 @@ class StepLifecycle:
 
     def _at_boundary(self, now_ns: int) -> bool:
         """Start the snapshot, if one is due; False if the state is rolled back."""
-        run = self.run
+        run, boundaries = self.run, self._boundaries
         for call in self._on.before_snapshot:
             call()
         collectives = collectives_enqueued() if self.in_lockstep else -1
-        if not (self.stepped or self._skipping):
-            self._accumulates_to = run.step + _ACCUMULATION_STEPS
-        if (self.stepped or self.idle_update) and self.in_lockstep:
-            self._updated_to = run.step
+        accumulated = not (self.stepped or self._skipping)
+        updated = (self.stepped or self.idle_update) and self.in_lockstep
+        skipped = self._skipping and self.in_lockstep and self.skips.between_updates(run.step)
+        boundaries.reached(run.step, accumulated=accumulated, updated=updated, skipped=skipped)
+        if updated:
             self._capture(collectives)  # before the agent can see that the boundary was reached
-        elif self._skipping and self.in_lockstep and self.skips.between_updates(run.step):
-            # No snapshot yet: the skip is taken back if the next batches fail too.
-            self._skipped_to = self._describe(collectives).step
-        elif (missed := self._undescribed) and self._pending is None and not self._skipping:
-            self._try_describing(collectives)  # if no update follows, this one has the last weights
-            self._undescribed = missed
+        elif skipped:  # no snapshot yet: the skip is taken back if the next batches fail too
+            self._describe(collectives)
+        elif boundaries.needs_substitute and not self._skipping:  # in case no update follows
+            self._try_describing(collectives, substitute=True)
         if self._rolled_back(last=run.finished):
             return False
         if self._steps_done == _UNSTEPPED_WARNING:
@@ -535,20 +565,20 @@ class StepLifecycle:
     def keep_update(self) -> None:
         """On all ranks, before code that may write to the state, such as an evaluation, and after
         which the run may end: snapshot the newest update, if that was not due."""
-        is_update = self._undescribed or (self._pending and self._pending.step != self._skipped_to)
-        if self._lacks_snapshot and is_update:
-            self._drop_substitute()
+        if self._lacks_snapshot and self._boundaries.holds_update:
+            self._boundaries.drop_substitute()
             self.keep_last()
 
     def described(self) -> tuple[tuple[StateTensor, ...], SmallState] | None:
         """The state at the boundary that has just been reached; None if it can't be saved."""
-        if self._undescribed is not None and not (self._gone_on or self.rollback.requested):
-            self._try_describing(self._undescribed[1])
+        if (deferred := self._boundaries.describable) and not self.rollback.requested:
+            self._try_describing(deferred.collectives)
         return self.run.described
 
     def loop_left(self) -> None:
         """The script's own code follows, and any loop after it."""
-        self.may_end_late, self.on_update, self._gone_on = lambda: True, lambda: None, True
+        self.on_stop, self.may_end_late, self.on_update = None, lambda: True, lambda: None
+        self._boundaries.script_ran()
 
     def break_off(self) -> None:
         """The script has left its loop with ``break``, and may never close the Session."""
@@ -571,7 +601,7 @@ class StepLifecycle:
         in_memory = self._generation_open and isinstance(self.generation.backend, SnapshotBackend)
         if not in_memory or self.strategy.connected or not (self.in_lockstep and self.captures):
             return False
-        return self._updated_to > self.generation.page[Word.KEPT_STEP]
+        return self._boundaries.updated_after(self.generation.page[Word.KEPT_STEP])
 
     def _keep_deferred(self) -> None:
         self._keep_pending()
@@ -585,12 +615,8 @@ class StepLifecycle:
         self._drop_boundary()
 
     def _drop_boundary(self) -> None:
-        self._pending = self._undescribed = self.run.described = None
-
-    def _drop_substitute(self) -> None:
-        """A later boundary stands in for an update's only at the end: it lacks the gradients."""
-        if self._undescribed is not None:
-            self._pending = None
+        self._boundaries.drop()
+        self.run.described = None
 
     def _before_writing(self) -> None:
         self._drop_boundary()
@@ -598,17 +624,18 @@ class StepLifecycle:
 
     def _keep_pending(self) -> None:
         self.described()
-        missed, self._undescribed = self._undescribed, None
-        if missed is not None and not self.rollback.requested:
+        pending, captured, missed = self._boundaries.take()
+        if self.rollback.requested:
+            return
+        if missed is not None:
             instead = "the run continues from an earlier one"
-            if self._pending is not None:
-                instead = f"step {self._pending.step} takes its place, without any gradients"
+            if pending is not None:
+                instead = f"step {pending.step} takes its place, without any gradients"
             self.warn(
-                f"step {missed[0]} gets no snapshot, because the loop has gone on and then ended "
+                f"step {missed.step} gets no snapshot, because the loop has gone on and then ended "
                 f"without an update: {instead}. snapshot.every_steps=1 avoids that"
             )
-        pending, self._pending = None if self.rollback.requested else self._pending, None
-        if pending is None or (self._pending_captured and not self.generation.lapsed):
+        if pending is None or (captured and not self.generation.lapsed):
             return
         in_memory = isinstance(self.generation.backend, SnapshotBackend)
         frozen = in_memory and pending.writes is None
@@ -627,28 +654,30 @@ class StepLifecycle:
             )
             return
         pending = self.run.followed(pending)
-        if self._pending_captured:
+        if captured:
             self.generation.write_if_asked(pending, last=True)
         else:
             self.generation.snapshot(pending, last=True)
 
-    def _describe(self, collectives: int) -> Boundary:
-        run, strategy, self._undescribed = self.run, self.strategy, None
+    def _describe(self, collectives: int, *, substitute: bool = False) -> Boundary:
+        run, strategy = self.run, self.strategy
+        if not substitute:
+            self._boundaries.end_deferral()
         self._look_for_changes()
         with labelled("describe_state"):
             described = run.describe(strategy.state())
-        self._pending = Boundary.now(run.step, *described, collectives, strategy.connected)
-        self._pending_captured = False
-        return self._pending
+        boundary = Boundary.now(run.step, *described, collectives, strategy.connected)
+        self._boundaries.describe(run.step, boundary)
+        return boundary
 
     def _look_for_changes(self) -> None:
-        """That no restore undoes.  Only boundaries that may be saved or parked at need it."""
+        """Look for changes that no restore undoes, at a boundary that may be saved or parked at."""
         if self._steps_done and not self.discarding:
             self.rollback.step_ended()
 
-    def _try_describing(self, collectives: int) -> Boundary | None:
+    def _try_describing(self, collectives: int, *, substitute: bool = False) -> Boundary | None:
         try:
-            return self._describe(collectives)
+            return self._describe(collectives, substitute=substitute)
         except TensorGoneError as error:
             in_memory = isinstance(self.generation.backend, SnapshotBackend)
             if not (in_memory and self._steps_done) or self.strategy.connected:
@@ -663,7 +692,7 @@ class StepLifecycle:
         stop at it.  The answer is the same on all ranks, since saving may be a collective.
         """
         run = self.run
-        if self._steps_done <= _FIRST_STEPS or run.step <= self._accumulates_to:
+        if self._steps_done <= _FIRST_STEPS or self._boundaries.expects_accumulation(run.step):
             return True
         if run.step + 1 == run.total_steps:  # the last step may have no update
             return True
@@ -680,13 +709,14 @@ class StepLifecycle:
             with timed(self.generation.backend.stalls):
                 boundary = self._try_describing(collectives)
         else:
-            self._pending, self._undescribed, self._gone_on = None, (run.step, collectives), False
+            self._boundaries.defer(run.step, collectives)
             return
         if boundary is None:
             return
         copied = strategy.has_live_copy and self._steps_done > 1
         step_s = self.generation.records.median_s if copied else 0.0
-        self._pending_captured = self.generation.snapshot(boundary, last=last, step_s=step_s)
+        if self.generation.snapshot(boundary, last=last, step_s=step_s):
+            self._boundaries.captured()
 
     # ---- ending
 
@@ -771,7 +801,7 @@ class StepLifecycle:
 
     def _stop(self) -> None:
         """Stop with the state of the newest boundary."""
-        self._drop_substitute()
+        self._boundaries.drop_substitute()
         self._keep_pending()
         self._end_early(Phase.STOPPED)
 

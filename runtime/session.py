@@ -199,10 +199,12 @@ class Session:
         if self._iterating:
             raise SessionError("session.steps() is already being iterated: use one loop")
         self._check_loop_can_start("steps")
-        self._iterating, lifecycle.on_stop = True, self._exit
-        exits = LoopExits()
-        lifecycle.may_end_late = lambda: exits.before_update or self._data_may_end()
-        lifecycle.on_update = exits.updating
+        self._iterating, exits = True, LoopExits()
+        lifecycle.configure_loop(
+            on_stop=self._exit,
+            on_update=exits.updating,
+            may_end_late=lambda: exits.before_update or self._data_may_end(),
+        )
         try:
             with lifecycle.rollback.loop(in_epoch=self._epochs is not None):
                 while not lifecycle.closed and self._next_step():
@@ -218,7 +220,7 @@ class Session:
                 lifecycle.leave()
             raise
         finally:
-            self._iterating, lifecycle.on_stop = False, None
+            self._iterating = False
             lifecycle.loop_left()
 
     def epochs(self, count: int | None = None) -> Iterator[int]:
@@ -581,7 +583,7 @@ def _unwrapped(optimizer: Any, scaler: Any) -> tuple[dict[str, Any], Any]:
 
 def driven(session: Session) -> StepLifecycle:
     """The lifecycle, for a framework's loop to drive.  A stop request then raises SystemExit."""
-    session._lifecycle.on_stop = session._exit
+    session._lifecycle.configure_loop(on_stop=session._exit)
     return session._lifecycle
 
 

@@ -107,7 +107,8 @@ class BudgetObserver(StepObserver):
     def close(self) -> None:
         """Stop measuring."""
         if self._backend is not None:
-            self._backend.stalls = self._lifecycle.bookkeeping = None
+            self._backend.stalls = None
+            self._lifecycle.time_bookkeeping(None)
             self._backend, self._generation.records.on_duration = None, lambda timed: None
             self._run_queue.close()
 
@@ -137,7 +138,8 @@ class BudgetObserver(StepObserver):
 
     def _begin_update(self, backend: SnapshotBackend, update: Update) -> None:
         self._open = _PendingUpdate(update)
-        backend.stalls, self._lifecycle.bookkeeping = self._open.stalls, self._open.bookkeeping
+        backend.stalls = self._open.stalls
+        self._lifecycle.time_bookkeeping(self._open.bookkeeping)
 
     def _measure(self) -> None:
         while self._durations:

@@ -53,7 +53,7 @@ class ExperimentObserver(StepObserver):
             history.snapshot = self._planned_snapshot()
         history.count += 1
         if experiment.only_restores:
-            self._lifecycle.captures = False
+            self._lifecycle.disable_captures()
         else:
             if choice.source is not Source.NEWEST and history.step:
                 self._keep_previous()

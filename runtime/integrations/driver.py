@@ -222,7 +222,7 @@ class StepDriver:
         self._modules = list(held["model"].modules())
         self._parameters = list(held["model"].parameters())
         self._lifecycle = lifecycle = driven(self._session)
-        lifecycle.enters_skips, lifecycle.may_end_late = True, self._may_end_late
+        lifecycle.configure_loop(enters_skips=True, may_end_late=self._may_end_late)
         if notice := lifecycle.run.training.end_set_up():  # the trainer's hooks are training
             lifecycle.warn(notice)
         lifecycle.skips.batches_of = self._batches_of

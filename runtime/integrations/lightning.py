@@ -149,7 +149,7 @@ class LightningAdapter:
             total_steps=total_steps,
             **averages,
         )
-        driver.lifecycle.overlap_closures = True
+        driver.lifecycle.configure_loop(overlap_closures=True)
         hook = getattr(trainer.lightning_module.on_train_batch_start, "__qualname__", "")
         driver.ends_in_steps = hook != "ModelHooks.on_train_batch_start"  # it may return -1
 

@@ -140,8 +140,9 @@ class _VerifyObserver(StepObserver):
 
     def ready(self) -> None:
         self._trace = StepTrace(self._plan, self._run)
-        self._lifecycle.flush_records = True  # the trace may kill this rank at the next step
-        self._lifecycle.captures &= self._plan.captures
+        self._lifecycle.flush_each_record()  # the trace may kill this rank at the next step
+        if not self._plan.captures:
+            self._lifecycle.disable_captures()
 
     def step_began(self, now_ns: int) -> None:
         self._trace.step_began(self._lifecycle.batch)

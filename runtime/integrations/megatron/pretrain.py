@@ -128,11 +128,10 @@ class PretrainAdapter:
             trainer=self._loop,
         )
         self._lifecycle = lifecycle = driven(session)
-        lifecycle.enters_skips = True
         lifecycle.skips.batches_of = lambda step: self._megatron.get_num_microbatches()
         # Megatron exits at the top of its loop when the batch size changes.
         ends_late = bool(settings.step_batch_size_schedule or settings.iterations_to_skip)
-        lifecycle.may_end_late = lambda: ends_late
+        lifecycle.configure_loop(enters_skips=True, may_end_late=lambda: ends_late)
         if lifecycle.run.random is None:  # a new run counts on from Megatron's own checkpoint
             lifecycle.start_counting_at(state.iteration)
         else:

@@ -1,0 +1,1 @@
+"""State machines of the step, without clocks, threads or torch."""
