@@ -182,7 +182,6 @@ MOVED: dict[str, tuple[str, ...]] = {
     "runtime.records": ("runtime.monitor.records",),
     "runtime.remote_images": ("runtime.restore.remote_copies",),
     "runtime.restore": ("runtime.restore.restorer",),
-    "runtime.rollback": ("runtime.state.sharding",),
     "runtime.sampling": ("runtime.data.sampling",),
     "runtime.scaler": ("runtime.lifecycle",),
     "runtime.state": ("runtime.state.training_state",),

@@ -47,7 +47,8 @@ from ftrain.runtime.rank_process import launcher
 from ftrain.runtime.replicas.batch import Batch, BatchPolicy
 from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
 from ftrain.runtime.restore.imported import IMPORTED
-from ftrain.runtime.rollback import RankReplacement, Rollback
+from ftrain.runtime.rollback import Rollback
+from ftrain.runtime.rollback_replacement import RankReplacement
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
@@ -103,11 +104,11 @@ class StepLifecycle:
         self._warned: set[str] = set()
         self._batch_settings, self._open_strategy = batch, open_strategy
         self.rollback: Rollback = Rollback(self, in_place)
-        self._open(self.rollback.first_environment(environment), first=True)
+        self._open(self.rollback.replacement.first_environment(environment), first=True)
         self._hooks = self._install_hooks(scaler)
         self._others = UnregisteredOptimizers(self, self._on_optimizer_step, self._after_optimizer)
         self._get_ready()
-        if self.rollback.warming_up:
+        if self.rollback.obstacles.warming_up:
             self.discard_steps()
 
     # ---- settings: no other class assigns the lifecycle's fields
@@ -201,12 +202,12 @@ class StepLifecycle:
         run = self.run
         for call in self._on.before_restore:
             call()
-        with self.rollback.restoring(), labelled("restore"):
+        with self.rollback.replacement.restoring(), labelled("restore"):
             small = self.generation.restore(
                 run,
                 lambda: self.in_phase(Phase.UNTRACKED),
                 self._on.tensors_restored,
-                alone=self.rollback.alone,
+                alone=self.rollback.replacement.alone,
             )
         if not first and (small is None or IMPORTED in small):
             raise RestoreError(
@@ -404,7 +405,7 @@ class StepLifecycle:
             self.start()
         if failed:
             self.observers.close(only_failed=True)
-        self.rollback.before_step()
+        self.rollback.replacement.before_step()
         if not self.may_continue():
             return False
         try:
@@ -673,7 +674,7 @@ class StepLifecycle:
     def _look_for_changes(self) -> None:
         """Look for changes that no restore undoes, at a boundary that may be saved or parked at."""
         if self._steps_done and not self.discarding:
-            self.rollback.step_ended()
+            self.rollback.obstacles.step_ended()
 
     def _try_describing(self, collectives: int, *, substitute: bool = False) -> Boundary | None:
         try:
@@ -767,7 +768,7 @@ class StepLifecycle:
         if complete:
             self.generation.backend.drain()
             self.strategy.finish()
-        if not (self.rollback.interrupted and self.rollback.in_loop):
+        if not (self.rollback.interrupted and self.rollback.obstacles.in_loop):
             self.stage = Stage.FINISHED
             self.leave()
             KEPT.clear()
@@ -836,7 +837,9 @@ class StepLifecycle:
 
     @property
     def _keeps_weights(self) -> bool:
-        return self.stage is Stage.STOPPED or (self.discarding and not self.rollback.warming_up)
+        return self.stage is Stage.STOPPED or (
+            self.discarding and not self.rollback.obstacles.warming_up
+        )
 
     def _tell_strategy(self, optimizer: torch.optim.Optimizer | None) -> None:
         try:

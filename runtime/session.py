@@ -332,7 +332,7 @@ class Session:
         if not callable(callback):
             raise SessionError(f"on_membership_change() needs a function, not {callback!r}")
         self._lifecycle.on_membership_change.append(callback)
-        self._lifecycle.rollback.position_read = True
+        self._lifecycle.rollback.replacement.position_read = True
         if self._lifecycle.generation.backend.resumed:
             callback()
 
@@ -440,7 +440,7 @@ class Session:
 
     @property
     def _position(self) -> RunState:
-        self._lifecycle.rollback.position_read = True
+        self._lifecycle.rollback.replacement.position_read = True
         return self._run
 
     def _data_may_end(self) -> bool:

@@ -64,7 +64,7 @@ class Survivor(StepObserver):
     @property
     def active(self) -> bool:
         """Whether the current step could be discarded."""
-        return self._lifecycle.rollback.in_loop
+        return self._lifecycle.rollback.obstacles.in_loop
 
     def poll(self) -> None:
         """Obey the order if it has come, or tell the agent why not."""
@@ -75,7 +75,7 @@ class Survivor(StepObserver):
             if self._answered:
                 return
             self._answered = True
-            if why := lifecycle.rollback.known_obstacle(regroup=True):
+            if why := lifecycle.rollback.obstacles.known(regroup=True):
                 self._rank.launcher.refuse(why)
             else:
                 lifecycle.discard_steps()

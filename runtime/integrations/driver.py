@@ -359,7 +359,7 @@ class StepDriver:
     def resume(self, before_first_step: Callable[[], None] = lambda: None) -> None:
         """Load the saved state for the last time, and replay the loaded :attr:`position`."""
         assert self._rewind is not None
-        self.lifecycle.rollback.join()
+        self.lifecycle.rollback.replacement.join()
         rewind, self._rewind = self._rewind, None
         complete = self.complete
         if not rewind.undo():

@@ -52,7 +52,7 @@ def test_streams_vetoes_and_unsaved_changes_are_obstacles(launched, stream):
         for step, _ in session.steps():
             own = "a veto" if step == 2 else ""
             assert rollback.obstacle() == ("its data can't be rewound" if stream else own)
-            earliest.append(rollback._earliest_step)
+            earliest.append(rollback.obstacles.earliest_step)
             model.bias.requires_grad_(step < 2)
             optimizer.step()
     assert earliest == [1, 1, 1, 3]
@@ -137,7 +137,9 @@ def test_a_variable_that_is_assigned_before_it_is_read_is_none(
     path.write_text(source)
     rollback = session._lifecycle.rollback
     # Between two steps, and from a generator, whose frame is not taken for the loop's.
-    rollback.before_step = (obstacles.append(rollback.obstacle()) for _ in range(9)).__next__
+    rollback.replacement.before_step = (
+        obstacles.append(rollback.obstacle()) for _ in range(9)
+    ).__next__
     with session:
         exec(compile(source, str(path), "exec"), _script)
     assert obstacles[-1].removeprefix("its loop changes the ").partition(", which")[0] == named
