@@ -31,7 +31,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.link import FleetLink, OutageReporter
 from ftrain.comms.fleet.link_reporter import LinkReporter
-from ftrain.comms.fleet.mates import Mates
+from ftrain.comms.fleet.mates import GroupPeers
 from ftrain.comms.fleet.operations import (
     BufferPool,
     FleetHandle,
@@ -126,7 +126,7 @@ class Fleet:
         self._meeting = Meeting(identity, secret, bind, host, state, ways)
         self.place = self._meeting.place
         self.access = Access(identity, secret, bind, host)
-        self._mates = Mates(self.access, rank, ranks, self._end) if ranks > 1 else None
+        self._group_peers = GroupPeers(self.access, rank, ranks, self._end) if ranks > 1 else None
         self._one_halt = threading.Lock()
         self._lock = threading.RLock()  # of everything below
         self._changed = threading.Condition(self._lock)
@@ -164,7 +164,7 @@ class Fleet:
             tick_s=self._settings.tick_s,
         )
         self._machine = machine
-        if self._mates is None:
+        if self._group_peers is None:
             self._link.start()
 
     # ------------------------------------------------------------------ for its user
@@ -172,15 +172,15 @@ class Fleet:
     @property
     def address(self) -> str:
         """Where the other ranks of the member reach this one; "": there are none."""
-        return self._mates.address if self._mates is not None else ""
+        return self._group_peers.address if self._group_peers is not None else ""
 
     def meet(self, addresses: Sequence[str]) -> None:
         """Connect to the other ranks of the member, given all their addresses in order, and join.
 
         Raises PeerLostError.
         """
-        assert self._mates is not None
-        self._mates.connect(addresses)
+        assert self._group_peers is not None
+        self._group_peers.connect(addresses)
         self._link.start()
 
     @property
@@ -355,8 +355,8 @@ class Fleet:
         self._end(FleetLeftError("the fleet was closed here"))
         self._link.stop()
         self._meeting.close()
-        if self._mates is not None:
-            self._mates.close()
+        if self._group_peers is not None:
+            self._group_peers.close()
 
     # ------------------------------------------------------------------ what the machine wants
 
@@ -464,8 +464,8 @@ class Fleet:
         with self._lock:
             if self._building != effect.view:
                 return
-            if self._mates is not None:
-                self._mates.forget_before(effect.view)
+            if self._group_peers is not None:
+                self._group_peers.forget_before(effect.view)
             ended = self._ops.settle({op: one.verdict for op, one in decisions.items()})
             for op in list(self._ops.running.values()):
                 self._settle(op, decisions.get(op.op))
@@ -602,9 +602,9 @@ class Fleet:
 
     def _ask(self, op: FleetOp, ring: Ring, view: int) -> Callable[[], None] | None:
         """What has to pass before the ring hears that all of an operation is here."""
-        if self._mates is None:
+        if self._group_peers is None:
             return None
-        return partial(self._mates.reach, view, op.op, partial(ring.allow, op.op))
+        return partial(self._group_peers.reach, view, op.op, partial(ring.allow, op.op))
 
     def _over(self, op: FleetOp) -> None:
         """By a ring's thread: everybody has the result."""

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
+from ftrain._compat import moved_names
 from ftrain.comms.addresses import format_address, listen_tcp, tune
 from ftrain.comms.bulk import limit_window
 from ftrain.comms.channel_blocking import BlockingChannel, shake_hands
@@ -18,26 +19,26 @@ from ftrain.comms.protocol.handshake import NONCE_BYTES, ServerHandshake
 
 _GREETING_S = 2.0
 _STRANGERS_MAX = 64  # the oldest is dropped for a newer one
-_GUESTS_MAX = 2048
+_CONNECTIONS_MAX = 2048
 _PAUSE_S = 0.02
 
 
-class Guests:
+class PeerListener:
     """Listens from now on until it is closed.
 
     Args:
         serve: answers one peer until it raises FtrainError or OSError.
-        patience_s: with a connection on which nothing moves.
+        timeout_s: how long a connection may stay idle.
     """
 
     def __init__(
-        self, access: Access, serve: Callable[[BlockingChannel], None], patience_s: float
+        self, access: Access, serve: Callable[[BlockingChannel], None], timeout_s: float
     ) -> None:
-        self._access, self._serve, self._patience_s = access, serve, patience_s
+        self._access, self._serve, self._timeout_s = access, serve, timeout_s
         self._listener = listen_tcp(format_address(access.bind, 0))
         self.address = access.address(self._listener.getsockname()[1])
         self._lock = threading.Lock()  # of everything below
-        self._guests: dict[socket.socket, threading.Thread] = {}
+        self._connections: dict[socket.socket, threading.Thread] = {}
         self._strangers: dict[socket.socket, None] = {}  # those among them, oldest first
         self._closed = False
         self._thread = threading.Thread(target=self._accept, name="ftrain-state", daemon=True)
@@ -47,10 +48,10 @@ class Guests:
         """Listen no more; whoever is being served is cut off."""
         with self._lock:
             self._closed = True
-            guests = dict(self._guests)
-        for sock in (self._listener, *guests):
+            connections = dict(self._connections)
+        for sock in (self._listener, *connections):
             _hang_up(sock)
-        for thread in (self._thread, *guests.values()):
+        for thread in (self._thread, *connections.values()):
             thread.join()
         self._listener.close()
 
@@ -70,7 +71,7 @@ class Guests:
 
     def _take(self, sock: socket.socket) -> bool:
         """Give a connection a thread; the lock is held, so that whoever closes can join it."""
-        if len(self._guests) >= _GUESTS_MAX:
+        if len(self._connections) >= _CONNECTIONS_MAX:
             return False
         thread = threading.Thread(target=self._welcome, args=(sock,), daemon=True)
         try:
@@ -81,7 +82,7 @@ class Guests:
             oldest = next(iter(self._strangers))
             del self._strangers[oldest]
             _hang_up(oldest)
-        self._guests[sock], self._strangers[sock] = thread, None
+        self._connections[sock], self._strangers[sock] = thread, None
         return True
 
     def _welcome(self, sock: socket.socket) -> None:
@@ -93,13 +94,13 @@ class Guests:
                 self._strangers.pop(sock, None)
             tune(sock)
             limit_window(sock, socket.SO_SNDBUF)
-            channel = BlockingChannel(sock, agreement, self._patience_s)
+            channel = BlockingChannel(sock, agreement, self._timeout_s)
             self._serve(channel)
         except (FtrainError, OSError):  # it has gone, or is none of ours
             pass
         finally:
             with self._lock:  # before the descriptor may be another one's
-                self._guests.pop(sock, None)
+                self._connections.pop(sock, None)
                 self._strangers.pop(sock, None)
             sock.close()
 
@@ -107,3 +108,6 @@ class Guests:
 def _hang_up(sock: socket.socket) -> None:
     with suppress(OSError):  # it was closed, or the peer has gone
         sock.shutdown(socket.SHUT_RDWR)
+
+
+__getattr__ = moved_names(__name__)

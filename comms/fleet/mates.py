@@ -11,11 +11,12 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from ftrain._compat import moved_names
 from ftrain.comms import wire
 from ftrain.comms.channel_blocking import BlockingChannel, connect_blocking
 from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.fleet.access import Access
-from ftrain.comms.fleet.guests import Guests
+from ftrain.comms.fleet.guests import PeerListener
 from ftrain.comms.fleet.protocol.group_barrier import GroupBarrier, told_by
 from ftrain.comms.protocol.ring import OpId
 
@@ -38,7 +39,7 @@ class Reached:
 wire.register(Reached)
 
 
-class Mates:
+class GroupPeers:
     """One rank's connections to the others of its replica group.
 
     Args:
@@ -57,8 +58,8 @@ class Mates:
         self._oldest = 0  # view
         self._gone: Exception | None = None  # why one of them is
         self._closed = False
-        self._guests = Guests(access, self._listen, _FOR_EVER_S)
-        self.address = self._guests.address
+        self._listener = PeerListener(access, self._listen, _FOR_EVER_S)
+        self.address = self._listener.address
 
     def connect(self, addresses: Sequence[str]) -> None:
         """Reach the others, of whom ``addresses`` are those of all ranks in order.
@@ -66,8 +67,8 @@ class Mates:
         Raises PeerLostError, AuthenticationError.
         """
         identity, secret = self._access.identity, self._access.secret
-        for mate in told_by(self._rank, self._ranks):
-            channel = connect_blocking(addresses[mate], identity, secret, timeout_s=_CONNECT_S)
+        for peer in told_by(self._rank, self._ranks):
+            channel = connect_blocking(addresses[peer], identity, secret, timeout_s=_CONNECT_S)
             channel.settimeout(_FOR_EVER_S)
             with self._lock:
                 self._channels.append(channel)
@@ -96,7 +97,7 @@ class Mates:
             channels = tuple(self._channels)
         for channel in channels:
             channel.interrupt()
-        self._guests.close()
+        self._listener.close()
         for channel in channels:
             channel.close()
 
@@ -129,7 +130,7 @@ class Mates:
         self._tell()
 
     def _listen(self, channel: BlockingChannel) -> None:
-        """One mate's words, by a thread of its own."""
+        """Receive one peer's barrier messages; each peer has its own thread."""
         own, peer = self._access.identity, channel.peer
         if (peer.node // self._ranks, peer.incarnation) != (
             own.node // self._ranks,
@@ -154,9 +155,12 @@ class Mates:
             self._tell()
 
     def _tell(self) -> None:
-        """That a mate is gone, if it is needed: at the end of a run they go one after the other."""
+        """Report a lost peer only if a barrier waits: ranks exit one by one after a run."""
         with self._lock:
             error = self._gone if self._passed and not self._closed else None
         if error is not None:  # by another thread, because whoever is told may wait for this one
             why = PeerLostError(f"a rank of this replica group is gone: {error}")
             threading.Thread(target=self._lost, args=(why,), daemon=True).start()
+
+
+__getattr__ = moved_names(__name__)

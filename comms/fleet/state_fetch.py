@@ -55,9 +55,9 @@ class Fetcher:
     sentence for everything that had to be got elsewhere.
     """
 
-    def __init__(self, access: Access, patience_s: float) -> None:
+    def __init__(self, access: Access, timeout_s: float) -> None:
         self._access = access
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._lock = threading.Lock()  # of what follows
         self.received: dict[int, int] = {}
         self.faults: list[str] = []
@@ -78,7 +78,7 @@ class Fetcher:
     def look(self, address: str, name: str) -> Found:
         """What a peer has under a name; raises what connecting raises, RemoteProtocolError."""
         with connect_blocking(
-            address, self._access.identity, self._access.secret, timeout_s=self._patience_s
+            address, self._access.identity, self._access.secret, timeout_s=self._timeout_s
         ) as channel:
             answer = _ask(channel, StateAsk(name))
             peer = channel.peer.node
@@ -158,7 +158,7 @@ class Fetcher:
                 donor.address,
                 self._access.identity,
                 self._access.secret,
-                timeout_s=self._patience_s,
+                timeout_s=self._timeout_s,
             ) as channel:
                 if channel.peer.node != donor.peer:
                     raise PeerLostError(f"{channel.peer} answers in its place")

@@ -13,7 +13,7 @@ from types import TracebackType
 from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.fleet.access import Access
-from ftrain.comms.fleet.guests import Guests
+from ftrain.comms.fleet.guests import PeerListener
 from ftrain.comms.fleet.protocol.state_messages import StateAnswer, StateAsk
 from ftrain.comms.fleet.state_snapshot import Snapshot
 
@@ -26,15 +26,15 @@ class StateServer:
 
     Args:
         find: called by many threads.
-        patience_s: with a connection on which nothing moves.
+        timeout_s: how long a connection may stay idle.
     """
 
-    def __init__(self, access: Access, find: Find, patience_s: float) -> None:
+    def __init__(self, access: Access, find: Find, timeout_s: float) -> None:
         self._find = find
         self._lock = threading.Lock()
         self._sent_bytes = 0
-        self._guests = Guests(access, self._serve, patience_s)
-        self.address = self._guests.address
+        self._listener = PeerListener(access, self._serve, timeout_s)
+        self.address = self._listener.address
 
     @property
     def sent_bytes(self) -> int:
@@ -44,7 +44,7 @@ class StateServer:
 
     def close(self) -> None:
         """Serve no more; whoever is being served is cut off."""
-        self._guests.close()
+        self._listener.close()
 
     def __enter__(self) -> StateServer:
         return self

@@ -325,7 +325,7 @@ async def copy_last(
     loop = asyncio.get_running_loop()
 
     def copied(fields: dict[str, object]) -> None:
-        patience.cancel()  # what is left is to remove older ones
+        notice_timer.cancel()  # what is left is to remove older ones
         write_event(events, msgspec.convert(fields, CopiedEvent))
         say(f"step {fields['step']} was copied to {fields['place']}")
 
@@ -349,7 +349,7 @@ async def copy_last(
     )
     name = place_name(config.remote)
     limit = f"up to {config.remote_end_s:g} s (checkpoint.remote_end_s)"
-    patience = loop.call_later(
+    notice_timer = loop.call_later(
         _QUIET_S, say, f"copying the last checkpoint to {name}, {limit}; Ctrl-C skips the copy"
     )
     try:
@@ -362,7 +362,7 @@ async def copy_last(
     except asyncio.CancelledError:
         say("the last checkpoint was not copied: stopped")
     finally:
-        patience.cancel()
+        notice_timer.cancel()
         await copies.close()
 
 

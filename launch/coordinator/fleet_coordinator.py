@@ -57,7 +57,7 @@ def machine_of(job: FleetJob, state: bytes | None) -> FleetCoordinator:
         hard = replace(hard, ended_s=0.0)
     limits = Limits(
         silence_ticks=max(1, round(config.silence_s / TICK_S)),
-        patient_ticks=max(1, round(config.patience_s / TICK_S)),
+        patient_ticks=max(1, round(config.idle_timeout_s / TICK_S)),
     )
     return FleetCoordinator(
         hard=hard,
@@ -132,9 +132,11 @@ class Candidate(ElectionCandidate):
         write_leader(self._job.leader_file, leader)
 
 
-async def coordinate(job: FleetJob, listener: socket.socket, address: str, pulse_fd: int) -> None:
+async def coordinate(
+    job: FleetJob, listener: socket.socket, address: str, heartbeat_fd: int
+) -> None:
     """Serve until the supervisor says that it is over."""
-    answer_heartbeats(pulse_fd)
+    answer_heartbeats(heartbeat_fd)
     files = FileQueue("ftrain-events")
     events = EventLog(Path(job.directory, EVENTS_FILE), _EVENTS_BYTES_MAX, queue=files)
     run = Run(job.run_id, str(Path(job.directory).parent))

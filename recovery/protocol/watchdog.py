@@ -212,7 +212,7 @@ class _Track:
             return 0
         return now_ns - self.beat_since_ns
 
-    def waits(self, now_ns: int, patience_ns: float) -> bool:
+    def waits(self, now_ns: int, timeout_ns: float) -> bool:
         """Whether the main thread has been asleep in a collective, or in backward, for so long."""
         sample = self.sample
         # A GPU's backward runs, and compiles, in another thread.
@@ -222,7 +222,7 @@ class _Track:
             and sample.phase in _LOOP_PHASES
             and sample.where is not Where.USER
             and now_ns - self.beat_since_ns < _BEAT_FRESH_NS
-            and now_ns - max(self.main.since_ns, self.since_ns, worked_ns) > patience_ns
+            and now_ns - max(self.main.since_ns, self.since_ns, worked_ns) > timeout_ns
         )
 
     @property

@@ -16,7 +16,7 @@ from ftrain.comms.fleet.state_snapshot import Snapshot
 from ftrain.comms.protocol.place import Place
 
 _SILENCE_S = 2.0  # of a member, before others are asked: all wait for this rank meanwhile
-_PATIENCE_S = 30.0  # with members that do not come to the boundary
+_TIMEOUT_S = 30.0  # with members that do not come to the boundary
 _ASKED_MAX = 64  # at a time
 
 
@@ -53,7 +53,7 @@ class Healing:
         ``goes_on`` says; FleetLeftError if nobody has a state that is whole.
         """
         others = [place for place in self._places if place.node != self._own]
-        end_s = time.monotonic() + _PATIENCE_S
+        end_s = time.monotonic() + _TIMEOUT_S
         while goes_on() and time.monotonic() < end_s:
             with ThreadPoolExecutor(min(len(others), _ASKED_MAX) or 1, "ftrain-heal") as pool:
                 found = [one for one in pool.map(self._look, others) if one is not None]

@@ -98,7 +98,7 @@ class SimPeer:
         self.ops: dict[OpId, SimOp] = {}
         self.counts = dict.fromkeys(TAGS, 0)
         self.began: Counts | None = None  # where this peer came in
-        self.mates: dict[Point, GroupBarrier] = {}
+        self.group_barriers: dict[Point, GroupBarrier] = {}
         self.returned: dict[OpId, tuple[int, Value]] = {}
         self.undone: dict[OpId, int] = {}  # what is not tried again here, and since which view
         self.holding = True  # until there is a view
@@ -365,7 +365,7 @@ class SimPeer:
                 phase, chunk = plan.start()
                 value = op.values[chunk] if phase is Phase.GATHER else frozenset([self.peer])
                 self._send("chunk", op.op, phase, chunk, value)
-        if begun.passed and plan.done and self.all_mates_have(op):
+        if begun.passed and plan.done and self.whole_group_has(op):
             done.reach()
         if ranks := done.to_say():
             self._send("done", op.op, ranks)
@@ -375,31 +375,31 @@ class SimPeer:
                 del self.undone[undone]
             self._return(op)
 
-    def all_mates_have(self, op: SimOp) -> bool:
+    def whole_group_has(self, op: SimOp) -> bool:
         """Whether all ranks of the member have the whole of it, each of its own part."""
         ring = self.ring
         assert ring is not None
         point = ring.view, op.op
-        barrier = self.mates.setdefault(point, GroupBarrier(self.world.options.width))
+        barrier = self.group_barriers.setdefault(point, GroupBarrier(self.world.options.width))
         barrier.reach()
-        self._tell_mates(point, barrier)
+        self._send_barrier(point, barrier)
         return barrier.passed
 
-    def hear_mate(self, point: Point, number: int) -> None:
+    def receive_barrier(self, point: Point, number: int) -> None:
         """The word of a round of a barrier among the member's ranks."""
-        barrier = self.mates.setdefault(point, GroupBarrier(self.world.options.width))
+        barrier = self.group_barriers.setdefault(point, GroupBarrier(self.world.options.width))
         barrier.heard(number)
-        self._tell_mates(point, barrier)
+        self._send_barrier(point, barrier)
         op = self.ops.get(point[1])
         if self.ring is not None and self.ring.view == point[0] and op is not None and op.attempt:
             self.speak(op)
 
-    def _tell_mates(self, point: Point, barrier: GroupBarrier) -> None:
+    def _send_barrier(self, point: Point, barrier: GroupBarrier) -> None:
         width = self.world.options.width
         member, rank = divmod(self.peer, width)
         for number in barrier.to_say():
-            mate = member * width + told_by(rank, width)[number]
-            self.world.mates[self.peer, mate].append((point, number))
+            receiver = member * width + told_by(rank, width)[number]
+            self.world.barrier_messages[self.peer, receiver].append((point, number))
 
     def is_over(self, op: SimOp, done: RingBarrier) -> bool:
         return done.passed

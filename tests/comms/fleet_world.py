@@ -78,7 +78,7 @@ class World:
         self.all_peers: list[SimPeer] = []
         self.uplinks: dict[int, Uplink] = {}
         self.lanes: dict[tuple[int, int, int], deque[Any]] = {}
-        self.mates: defaultdict[tuple[int, int], deque[Any]] = defaultdict(deque)
+        self.barrier_messages: defaultdict[tuple[int, int], deque[Any]] = defaultdict(deque)
         self.isolated: dict[int, int] = {}  # member: until
         self.apart: dict[tuple[int, int], int] = {}  # peers: until
         self.lives: Counter[int] = Counter()
@@ -180,7 +180,7 @@ class World:
                 self._live(peer)
                 self._pump_peer(peer)
         self._move_lanes()
-        self._move_mates()
+        self._deliver_barriers()
         self._watch_rings()
 
     # ---------------------------------------------------------------- machines
@@ -273,7 +273,7 @@ class World:
             if old is not None:
                 self._end(old)
             for other in self._of(member):
-                self.mates[number, other].clear()
+                self.barrier_messages[number, other].clear()
             place = Place(number, self.lives[member], "", "", "")
             machine = self._make_peer(place, resend_ticks=4, hold_ticks=10)
             peer = self._make_engine(self, number, self.lives[member], machine)
@@ -389,12 +389,12 @@ class World:
                 peer.hear(ring, *lane.popleft())
                 self._pump_peer(peer)
 
-    def _move_mates(self) -> None:
+    def _deliver_barriers(self) -> None:
         """Words among the ranks of a member, which live and die together."""
-        for (_, to), words in self.mates.items():
+        for (_, to), words in self.barrier_messages.items():
             peer = self.peers[to]
             while words and self._awake(peer) and self.rng.random() < 0.7:
-                peer.hear_mate(*words.popleft())
+                peer.receive_barrier(*words.popleft())
                 self._pump_peer(peer)
 
     def _watch_rings(self) -> None:

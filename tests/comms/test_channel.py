@@ -32,7 +32,7 @@ from ftrain.comms.protocol.messages import Notice, StopRequest
 
 SECRET = b"a secret of this test"
 HOST = Identity("run", "coordinator", -1, 1)
-GUEST = Identity("run", "agent", 0, 2)
+CLIENT = Identity("run", "agent", 0, 2)
 Handler = Callable[[Channel], Awaitable[None]]
 
 
@@ -61,7 +61,7 @@ async def connected() -> AsyncIterator[tuple[Channel, Channel]]:
         await over.wait()
 
     async with served(handler) as server:
-        async with await connect(server.address, GUEST, SECRET) as client:
+        async with await connect(server.address, CLIENT, SECRET) as client:
             yield client, await arrived
         over.set()
 
@@ -75,7 +75,7 @@ def test_messages_arrive_in_order_and_whole() -> None:
     async def main() -> None:
         async with connected() as (client, host):
             assert client.peer == HOST
-            assert host.peer == GUEST
+            assert host.peer == CLIENT
             sent = [notice(n, random.Random(n).randint(0, 3000)) for n in range(500)]
             for message in sent:
                 client.post(message)
@@ -299,15 +299,15 @@ def test_connecting_to_nobody_says_where() -> None:
         with socket.create_server(("127.0.0.1", 0)) as closed:
             address = f"127.0.0.1:{closed.getsockname()[1]}"
         with pytest.raises(PeerLostError, match=rf"{address}: can't connect: \w+"):
-            await connect(address, GUEST, SECRET)
+            await connect(address, CLIENT, SECRET)
         with pytest.raises(UsageError, match="write host:port"):
-            await connect("nowhere", GUEST, SECRET)
+            await connect("nowhere", CLIENT, SECRET)
         with socket.create_server(("127.0.0.1", 0)) as silent:
             address = f"127.0.0.1:{silent.getsockname()[1]}"
             with pytest.raises(PeerLostError, match=r"no answer within 0.1 s"):
-                await connect(address, GUEST, SECRET, timeout_s=0.1)
+                await connect(address, CLIENT, SECRET, timeout_s=0.1)
             with pytest.raises(PeerLostError, match=r"no answer within 0.1 s"):
-                await asyncio.to_thread(connect_blocking, address, GUEST, SECRET, timeout_s=0.1)
+                await asyncio.to_thread(connect_blocking, address, CLIENT, SECRET, timeout_s=0.1)
 
     asyncio.run(main())
 
@@ -323,12 +323,12 @@ def test_strangers_are_refused_and_the_server_lives(blocking: bool) -> None:
     async def main() -> None:
         async with served(echo) as server:
             with pytest.raises(AuthenticationError, match=f"{server.address}.*secret differs"):
-                await attempt(server.address, GUEST, b"wrong")
+                await attempt(server.address, CLIENT, b"wrong")
             other = Identity("other", "agent", 0, 2)
             with pytest.raises(AuthenticationError, match="another run"):
                 await attempt(server.address, other, SECRET)
             assert server.refused == 2
-            async with await connect(server.address, GUEST, SECRET) as channel:
+            async with await connect(server.address, CLIENT, SECRET) as channel:
                 await channel.send(notice(1))
                 assert await channel.receive() == notice(1)
 
@@ -350,7 +350,7 @@ def test_a_server_survives_its_handlers_and_reports_bugs() -> None:
         )
         async with served(handler) as server:
             for message in (notice(1), StopRequest("x"), notice(2)):
-                async with await connect(server.address, GUEST, SECRET) as channel:
+                async with await connect(server.address, CLIENT, SECRET) as channel:
                     await channel.send(message)
                     with pytest.raises(PeerLostError):
                         await channel.receive()
@@ -386,7 +386,7 @@ def test_the_blocking_twin_talks_to_a_server() -> None:
         await channel.finish()
 
     def rank(address: str) -> None:
-        with connect_blocking(address, GUEST, SECRET, timeout_s=5) as channel:
+        with connect_blocking(address, CLIENT, SECRET, timeout_s=5) as channel:
             assert channel.peer == HOST
             assert channel.receive() == notice(1)
             channel.send_data(data)
@@ -413,11 +413,11 @@ def test_the_blocking_twin_gives_up_on_silence_and_on_garbage() -> None:
         await channel.receive()
 
     def rank(address: str) -> None:
-        with connect_blocking(address, GUEST, SECRET, timeout_s=2) as channel:
+        with connect_blocking(address, CLIENT, SECRET, timeout_s=2) as channel:
             channel.settimeout(0.05)
             with pytest.raises(PeerLostError, match=r"nothing moved for 0.05 s"):
                 channel.receive()
-        with connect_blocking(address, GUEST, SECRET, timeout_s=2) as channel:
+        with connect_blocking(address, CLIENT, SECRET, timeout_s=2) as channel:
             channel.send(notice(1))
             with pytest.raises(RemoteProtocolError, match="coordinator broke the protocol"):
                 channel.receive()

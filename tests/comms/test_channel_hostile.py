@@ -21,7 +21,7 @@ from ftrain.comms.protocol.messages import Notice
 
 SECRET = b"a secret of this test"
 HOST = Identity("run", "coordinator", -1, 1)
-GUEST = Identity("run", "agent", 0, 2)
+CLIENT = Identity("run", "agent", 0, 2)
 MESSAGE = Notice("info", "text", {})
 
 
@@ -37,7 +37,7 @@ def attack(body: Callable[[Server], Awaitable[None]]) -> None:
         server = await serve("127.0.0.1:0", HOST, SECRET, echo)
         try:
             await body(server)
-            async with await connect(server.address, GUEST, SECRET) as honest:
+            async with await connect(server.address, CLIENT, SECRET) as honest:
                 await honest.send(MESSAGE)
                 assert await honest.receive() == MESSAGE
         finally:
@@ -103,7 +103,7 @@ def test_a_silent_or_slow_stranger_is_cut_off(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(module, "HANDSHAKE_S", 0.2)
 
     async def body(server: Server) -> None:
-        greeting = ClientHandshake(GUEST, SECRET, os.urandom(NONCE_BYTES)).start()
+        greeting = ClientHandshake(CLIENT, SECRET, os.urandom(NONCE_BYTES)).start()
         started = time.monotonic()
         with dial(server) as silent, dial(server) as slow:
             ends = asyncio.gather(read_all(silent), read_all(slow))
@@ -128,7 +128,7 @@ def test_many_strangers_do_not_keep_an_honest_peer_out(monkeypatch: pytest.Monke
         strangers = [dial(server) for _ in range(module.HANDSHAKES_MAX + 60)]
         try:
             started = time.monotonic()
-            (await connect(server.address, GUEST, SECRET)).close()
+            (await connect(server.address, CLIENT, SECRET)).close()
             assert time.monotonic() - started < 30
             assert server.refused >= 60
         finally:
@@ -143,7 +143,7 @@ def test_garbage_after_the_handshake() -> None:
 
     async def body(server: Server) -> None:
         for round_ in range(60):
-            channel = await connect(server.address, GUEST, SECRET)
+            channel = await connect(server.address, CLIENT, SECRET)
             data = bytearray(rng.randbytes(rng.randint(40, 500)))
             if round_ % 3 == 0:  # an ordinary header with a wrong tag
                 data[:24] = struct.pack("<IB3xQQ", len(data) - 40, 1, 0, 0)
@@ -169,7 +169,7 @@ def test_a_truncated_message_is_a_lost_peer() -> None:
 
         server = await serve("127.0.0.1:0", HOST, SECRET, handler)
         for keep in (1, 39, 40, 60):
-            client = await connect(server.address, GUEST, SECRET)
+            client = await connect(server.address, CLIENT, SECRET)
             frame = client._sender.control(b"x" * 40)
             client._socket.send(frame[:keep])
             client.close()
@@ -205,7 +205,7 @@ async def send_through_relay(server: Server, flip: int) -> int:
     with socket.create_server(("127.0.0.1", 0)) as listener, dial(server) as inner:
         listener.setblocking(False)
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        connecting = asyncio.ensure_future(connect(address, GUEST, SECRET, timeout_s=timeout_s))
+        connecting = asyncio.ensure_future(connect(address, CLIENT, SECRET, timeout_s=timeout_s))
         outer, _ = await loop.sock_accept(listener)
         with outer:
             there = asyncio.ensure_future(relay(outer, inner, flip, counts))

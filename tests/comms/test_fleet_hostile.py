@@ -193,12 +193,12 @@ def test_wrong_frames_where_a_newcomer_gets_the_state(draw: tuple[int, int]) -> 
 @pytest.mark.slow
 def test_wrong_frames_between_the_ranks_of_a_group(draw: tuple[int, int]) -> None:
     with group(2) as made:
-        passed = [threading.Event() for _ in made.mates]
-        made.mates[0].reach(1, OpId(0, 0), passed[0].set)
+        passed = [threading.Event() for _ in made.peers]
+        made.peers[0].reach(1, OpId(0, 0), passed[0].set)
         before = [resources(os.getpid())]
-        attack(partial(dial_tcp, made.mates[0].address), *draw, Reached((1, 0, 0), 0))
+        attack(partial(dial_tcp, made.peers[0].address), *draw, Reached((1, 0, 0), 0))
         assert not passed[0].is_set(), "a stranger's word counted"
-        made.mates[1].reach(1, OpId(0, 0), passed[1].set)
+        made.peers[1].reach(1, OpId(0, 0), passed[1].set)
         assert all(event.wait(10) for event in passed)
         assert not made.lost
         until(lambda: not grown([os.getpid()], before), "the end of what was opened")

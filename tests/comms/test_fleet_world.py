@@ -331,10 +331,10 @@ class ReturnsAlone(SimPeer):
         return op.plan is not None and op.plan.done
 
 
-class EndsWithoutItsMates(SimPeer):
+class EndsWithoutItsGroup(SimPeer):
     """Says in its ring that it has the whole, whatever the member's other ranks have."""
 
-    def all_mates_have(self, op: SimOp) -> bool:
+    def whole_group_has(self, op: SimOp) -> bool:
         return True
 
 
@@ -426,7 +426,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     },
     "peer says it once": {"make_peer": lambda place, **_: SaysNothingTwice(place)},
     "returns alone": {"make_engine": ReturnsAlone},
-    "ends without its mates": {"make_engine": EndsWithoutItsMates},
+    "ends without its group": {"make_engine": EndsWithoutItsGroup},
     "switches unfinished": {"make_engine": SwitchesUnfinished},
     "switches anyhow": {
         "make_engine": SwitchesAnyhow,
@@ -449,7 +449,7 @@ KNOWN = {
     "old life let back in": 158,
     "old view forgotten": 10,
     "says before it stores": 69,
-    "ends without its mates": 27,
+    "ends without its group": 27,
     "switches anyhow": 77,
     "leaves out what waits": 6,
     "tries alone": 17,

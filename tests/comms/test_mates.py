@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from ftrain.comms.channel_blocking import connect_blocking
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.access import Access
-from ftrain.comms.fleet.mates import Mates
+from ftrain.comms.fleet.mates import GroupPeers
 from ftrain.comms.fleet.protocol.group_barrier import GroupBarrier, told_by
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.ring import OpId
@@ -42,17 +42,17 @@ class Group:
     def __init__(self, ranks: int) -> None:
         self.lost: list[tuple[int, FtrainError]] = []
         self.told = threading.Event()
-        self.mates = [self._make(rank, ranks) for rank in range(ranks)]
-        addresses = [mate.address for mate in self.mates]
-        for mate in self.mates:
-            mate.connect(addresses)
+        self.peers = [self._make(rank, ranks) for rank in range(ranks)]
+        addresses = [peer.address for peer in self.peers]
+        for peer in self.peers:
+            peer.connect(addresses)
 
-    def _make(self, rank: int, ranks: int) -> Mates:
+    def _make(self, rank: int, ranks: int) -> GroupPeers:
         def lost(error: FtrainError) -> None:
             self.lost.append((rank, error))
             self.told.set()
 
-        return Mates(Access(Identity("run", "rank", rank, 1), bytes(32)), rank, ranks, lost)
+        return GroupPeers(Access(Identity("run", "rank", rank, 1), bytes(32)), rank, ranks, lost)
 
 
 @contextmanager
@@ -61,18 +61,18 @@ def group(ranks: int) -> Iterator[Group]:
     try:
         yield made
     finally:
-        for mate in made.mates:
-            mate.close()
+        for peer in made.peers:
+            peer.close()
 
 
 def test_an_operation_passes_when_every_rank_has_it() -> None:
     with group(5) as made:
         for number in range(20):
-            passed = [threading.Event() for _ in made.mates]
-            for mate, event in list(zip(made.mates, passed, strict=True))[1:]:
-                mate.reach(3, OpId(0, number), event.set)
+            passed = [threading.Event() for _ in made.peers]
+            for peer, event in list(zip(made.peers, passed, strict=True))[1:]:
+                peer.reach(3, OpId(0, number), event.set)
             assert not any(event.wait(0.001) for event in passed)
-            made.mates[0].reach(3, OpId(0, number), passed[0].set)
+            made.peers[0].reach(3, OpId(0, number), passed[0].set)
             assert all(event.wait(10) for event in passed)
         assert not made.lost
 
@@ -80,33 +80,33 @@ def test_an_operation_passes_when_every_rank_has_it() -> None:
 def test_who_belongs_to_another_group_is_not_missed() -> None:
     with group(2) as made:
         for identity in (Identity("run", "rank", 3, 1), Identity("run", "rank", 1, 0)):
-            connect_blocking(made.mates[0].address, identity, bytes(32)).close()
+            connect_blocking(made.peers[0].address, identity, bytes(32)).close()
         time.sleep(0.05)
         passed = threading.Barrier(3)
-        for mate in made.mates:
-            mate.reach(1, OpId(0, 0), lambda: threading.Thread(target=passed.wait).start())
+        for peer in made.peers:
+            peer.reach(1, OpId(0, 0), lambda: threading.Thread(target=passed.wait).start())
         passed.wait(10)
         assert not made.lost
 
 
 def test_what_was_begun_in_a_view_that_failed_is_forgotten() -> None:
     with group(2) as made:
-        first, second = made.mates
+        first, second = made.peers
         early, late = threading.Event(), threading.Event()
         first.reach(3, OpId(0, 1), early.set)
-        for mate in made.mates:
-            mate.forget_before(4)
+        for peer in made.peers:
+            peer.forget_before(4)
         second.reach(3, OpId(0, 1), early.set)
-        for mate in made.mates:
-            mate.reach(4, OpId(0, 1), late.set)
+        for peer in made.peers:
+            peer.reach(4, OpId(0, 1), late.set)
         assert late.wait(10)
         assert not early.is_set()
 
 
 def test_a_rank_that_is_gone_is_told_of_only_while_it_is_needed() -> None:
     with group(3) as made:
-        made.mates[2].close()
+        made.peers[2].close()
         assert not made.told.wait(0.1)
-        made.mates[0].reach(1, OpId(0, 0), lambda: None)
+        made.peers[0].reach(1, OpId(0, 0), lambda: None)
         assert made.told.wait(10)
         assert {rank for rank, _ in made.lost} == {0}

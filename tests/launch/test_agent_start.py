@@ -29,12 +29,12 @@ def test_without_descriptors(tmp_path: Path, descriptors: int) -> None:
         front_pid=os.getpid(),
     )
     options = ["--job", str(write_job(job)), "--node", "0", "--incarnation", "1"]
-    ours, pulse = socket.socketpair()
-    with ours, pulse:
+    ours, heartbeat = socket.socketpair()
+    with ours, heartbeat:
         limited = f'ulimit -n {descriptors}; exec "$0" "$@" --pulse-fd 0'
         done = subprocess.run(
             ["bash", "-c", limited, sys.executable, "-m", "ftrain.launch.agent", *options],
-            stdin=pulse,
+            stdin=heartbeat,
             capture_output=True,
             text=True,
             timeout=30,

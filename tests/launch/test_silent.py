@@ -41,12 +41,12 @@ dist.destroy_process_group()
 
 @pytest.fixture
 def pair() -> Iterator[tuple[HeartbeatMonitor, socket.socket]]:
-    """A pulse of this very process, and the end on which it answers."""
-    pulse = HeartbeatMonitor(2.0, 2)
-    with socket.socket(fileno=os.dup(pulse.child_fd)) as end:
-        pulse.started()
-        yield pulse, end
-    pulse.close()
+    """A heartbeat monitor of this process, and the end on which it answers."""
+    monitor = HeartbeatMonitor(2.0, 2)
+    with socket.socket(fileno=os.dup(monitor.child_fd)) as end:
+        monitor.started()
+        yield monitor, end
+    monitor.close()
 
 
 def answer(end: socket.socket) -> None:
@@ -56,16 +56,16 @@ def answer(end: socket.socket) -> None:
 
 
 def test_only_silence_after_an_answer_counts(pair: tuple[HeartbeatMonitor, socket.socket]) -> None:
-    pulse, end = pair
+    monitor, end = pair
     for _ in range(50):  # busy with its start
-        assert pulse.look(os.getpid()) == ""
+        assert monitor.look(os.getpid()) == ""
     answer(end)
     for _ in range(3):
         for _ in range(8):  # slow
-            assert pulse.look(os.getpid()) == ""
+            assert monitor.look(os.getpid()) == ""
         answer(end)
     for _ in range(9):
-        said = pulse.look(os.getpid())
+        said = monitor.look(os.getpid())
     assert said == "did not answer for 4.5 s"
 
 

@@ -37,7 +37,7 @@ from ftrain.snapshot.protocol.topology import Neighbours
 if TYPE_CHECKING:
     from sim_cluster import Cluster
 
-_FLUSH_PATIENCE_TICKS = 60
+_FLUSH_TIMEOUT_TICKS = 60
 
 
 @dataclass(slots=True)
@@ -400,7 +400,7 @@ class SimNode:
             self._refuse("passed over")
         elif newest is not None and newest >= order.version and self._whole(newest):
             self._write(order, newest)
-        elif self.cluster.now - since > _FLUSH_PATIENCE_TICKS:
+        elif self.cluster.now - since > _FLUSH_TIMEOUT_TICKS:
             self._refuse("not committed in time")
 
     def _hand_over(self, order: FlushVersion) -> None:

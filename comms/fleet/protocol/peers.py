@@ -14,7 +14,7 @@ _TIMES_SLOWER = 4  # than three of four answers a peer may be, beyond its silenc
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How long the coordinator is patient, in its ticks."""
+    """The coordinator's timeouts, in its ticks."""
 
     reconnect_ticks: int = 2  # with a connection that ended, once something is wrong
     silence_ticks: int = 10  # with a peer that does not answer while operations stand still
@@ -143,8 +143,8 @@ class Peers:
         if record.ended or not self._asking:
             return record.ended
         young = record.status is None and self._is_new()
-        patience = 0 if peer in self._accused else limits.reconnect_ticks + 1
-        if not record.linked and record.down_ticks >= patience and not young:
+        grace_ticks = 0 if peer in self._accused else limits.reconnect_ticks + 1
+        if not record.linked and record.down_ticks >= grace_ticks and not young:
             return "its connection ended"
         return "it does not answer" if record.silent_ticks > self._silent_ticks_max() else ""
 

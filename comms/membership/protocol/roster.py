@@ -22,7 +22,7 @@ RAISED_KINDS = (FailureKind.EXCEPTION, *GPU_KINDS.values())
 AT_REST = (NodeState.IDLE, NodeState.STOPPED)
 _MISTAKES = (FailureKind.USAGE, FailureKind.UNSAVED, FailureKind.STARTED_OVER)
 _UNHEARD = "was lost: it did not report to the new coordinator"
-_PATIENCE_LEASES = 5  # how long a graceful stop waits for a silent node's memory
+_STOP_WAIT_LEASES = 5  # how long a graceful stop waits for a silent node's memory
 _FAILURES_OF_A_KIND_MAX = 32  # that an incident records, since it is persisted
 _NAMED_MAX = 16
 _RECONNECTS_PER_LEASE = 10
@@ -278,13 +278,13 @@ class Roster:
             for n, e in enumerate(self._entries)
             if e.report is not None
             and e.report.incarnation > e.gone_incarnation
-            and self.lease_ticks < e.silent_ticks <= _PATIENCE_LEASES * self.lease_ticks
+            and self.lease_ticks < e.silent_ticks <= _STOP_WAIT_LEASES * self.lease_ticks
         )
 
     def return_ticks(self, nodes: Iterable[int]) -> int:
         """How long the last of ``nodes`` remains in :meth:`unheard` or :meth:`may_return`."""
         return max(
-            self.lease_ticks * (_PATIENCE_LEASES if e.report else 1) - e.silent_ticks
+            self.lease_ticks * (_STOP_WAIT_LEASES if e.report else 1) - e.silent_ticks
             for e in self._select(nodes)
         )
 
