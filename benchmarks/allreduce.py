@@ -61,7 +61,7 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
     import torch.distributed as dist
 
     from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.meeting import Meeting, RingSettings
+    from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
     from ftrain.comms.collectives.quantise import Quantisation
     from ftrain.comms.collectives.work import Work
     from ftrain.comms.fleet.operations import BufferPool
@@ -70,7 +70,7 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/g", rank=rank, world_size=ranks)
-    meetings = [Meeting(Identity("bench", "rank", rank, arm), bytes(32)) for arm in range(2)]
+    meetings = [RingRendezvous(Identity("bench", "rank", rank, arm), bytes(32)) for arm in range(2)]
     pipe.send([meeting.place for meeting in meetings])
     places = pipe.recv()
     tcp, shared = (

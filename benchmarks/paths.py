@@ -36,14 +36,14 @@ def serve(rank: int, pipe: Connection, namespace: str, hosts: list[str], connect
     import torch
 
     from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.meeting import Meeting, RingSettings
+    from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
     from ftrain.comms.collectives.work import Work
     from ftrain.comms.protocol.handshake import Identity
     from ftrain.comms.protocol.ring import Kind
 
     torch.set_num_threads(1)
     identity = Identity("bench", "rank", rank, 1)
-    meeting = Meeting(identity, bytes(32), hosts[0], ways=hosts[1:])
+    meeting = RingRendezvous(identity, bytes(32), hosts[0], ways=hosts[1:])
     pipe.send(meeting.place)
     ring = meeting.join(1, pipe.recv(), RingSettings(connections=connections), timeout_s=10)
     how = Arithmetic(Reduction.MAX, torch.float32)

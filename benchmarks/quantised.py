@@ -26,7 +26,7 @@ import torch
 from common import Columns, Record, print_records, write_results
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import Meeting, RingSettings
+from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
 from ftrain.comms.collectives.quantise import Quantisation, Scheme, error_bound
 from ftrain.comms.collectives.ring import Work
 from ftrain.comms.protocol.handshake import Identity
@@ -50,7 +50,7 @@ def values(rank: int, count: int) -> torch.Tensor:
 def serve(rank: int, pipe: Connection, shares: bool) -> None:
     """One rank: runs what the pipe asks for."""
     torch.set_num_threads(1)
-    meeting = Meeting(Identity("bench", "rank", rank, 1), bytes(32))
+    meeting = RingRendezvous(Identity("bench", "rank", rank, 1), bytes(32))
     pipe.send(meeting.place)
     ring = meeting.join(1, pipe.recv(), RingSettings(share_memory=shares), timeout_s=30)
     how = Arithmetic(Reduction.SUM, torch.float32)

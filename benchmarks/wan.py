@@ -45,7 +45,7 @@ def serve(rank: int, ranks: int, pipe: Connection, where: tuple[str, str, str]) 
     import torch.distributed as dist
 
     from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.meeting import Meeting, RingSettings
+    from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
     from ftrain.comms.collectives.quantise import Quantisation, Scheme
     from ftrain.comms.collectives.work import Work
     from ftrain.comms.protocol.handshake import Identity
@@ -53,7 +53,7 @@ def serve(rank: int, ranks: int, pipe: Connection, where: tuple[str, str, str]) 
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/g", rank=rank, world_size=ranks)
-    meeting = Meeting(Identity("bench", "rank", rank, 1), bytes(32), address)
+    meeting = RingRendezvous(Identity("bench", "rank", rank, 1), bytes(32), address)
     pipe.send(meeting.place)
     places = pipe.recv()
     rings = {

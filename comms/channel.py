@@ -217,7 +217,7 @@ class Channel:
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # it ends soon
             await asyncio.wait([work])
-            work.exception()  # how it ended is no news; asyncio would complain of it later
+            work.exception()  # the outcome is not needed; asyncio would complain of it later
             self._end(PeerLostError("the connection was closed: a bulk transfer was cancelled"))
             raise
 

@@ -1,4 +1,4 @@
-"""The job file: what the front tells the processes that it starts.
+"""The job file: what the supervisor tells the processes that it starts.
 
 Written once per launch to ``<run_dir>/job.json`` with mode 0600, because it holds the job secret.
 """
@@ -118,7 +118,7 @@ def is_current(job: JobSpec, path: Path) -> bool:
 
 
 def read_job(path: str | os.PathLike[str]) -> JobSpec:
-    """Read a job file; raises :class:`RunDirectoryError` in one sentence when it is not one."""
+    """Read a job file; raises :class:`RunDirectoryError` if it is malformed."""
     try:
         return msgspec.json.decode(Path(path).read_bytes(), type=JobSpec)
     except FileNotFoundError:

@@ -37,15 +37,15 @@ _LOOKUP_S = 0.25
 
 
 class FtrainRendezvous(RendezvousHandler):
-    """One node's side of the meetings of ``nodes`` nodes.
+    """One node's side of the rendezvous of ``nodes`` nodes.
 
     Round ``r`` is complete when its ``nodes``-th member joins; members are ranked as they come.
     """
 
     def __init__(
-        self, meeting: Store, run_id: str, nodes: int, host: str, join_timeout_s: float
+        self, shared_store: Store, run_id: str, nodes: int, host: str, join_timeout_s: float
     ) -> None:
-        self._meeting = PrefixStore(f"ftrain/{run_id}", meeting)
+        self._rendezvous_store = PrefixStore(f"ftrain/{run_id}", shared_store)
         self._run_id = run_id
         self._nodes = nodes
         self._host = host
@@ -66,8 +66,8 @@ class FtrainRendezvous(RendezvousHandler):
         """Wait for all nodes; raises RendezvousClosedError, RendezvousTimeoutError."""
         if self.is_closed():
             raise RendezvousClosedError(f"run {self._run_id} is over")
-        self._round = self._meeting.add("rounds", 0) + 1
-        place = PrefixStore(f"round{self._round}", self._meeting)
+        self._round = self._rendezvous_store.add("rounds", 0) + 1
+        place = PrefixStore(f"round{self._round}", self._rendezvous_store)
         rank = place.add("joined", 1) - 1
         if rank >= self._nodes:
             raise RendezvousClosedError(
@@ -78,8 +78,8 @@ class FtrainRendezvous(RendezvousHandler):
             self._group_store = make_store(self._host)
             place.set("store", f"{self._host} {self._group_store.port}")
         if rank == self._nodes - 1:
-            self._meeting.add("rounds", 1)
-        self._wait_for(lambda: self._meeting.add("rounds", 0) >= self._round, place)
+            self._rendezvous_store.add("rounds", 1)
+        self._wait_for(lambda: self._rendezvous_store.add("rounds", 0) >= self._round, place)
         host, port = place.get("store").decode().split()
         return RendezvousInfo(place, rank, self._nodes, RendezvousStoreInfo(host, int(port)))
 
@@ -98,25 +98,25 @@ class FtrainRendezvous(RendezvousHandler):
 
     def is_closed(self) -> bool:
         """Whether some node has ended the run."""
-        return bool(self._meeting.check(["closed"]))
+        return bool(self._rendezvous_store.check(["closed"]))
 
     def set_closed(self) -> None:
         """End the run for all nodes."""
-        self._meeting.set("closed", "1")
+        self._rendezvous_store.set("closed", "1")
 
     def num_nodes_waiting(self) -> int:
         """Nodes that have gone on to the next round, because of a failure there."""
         following = f"round{self._round + 1}/joined"
-        if not self._round or not self._meeting.check([following]):
+        if not self._round or not self._rendezvous_store.check([following]):
             return 0
-        return int(self._meeting.add(following, 0))
+        return int(self._rendezvous_store.add(following, 0))
 
     def get_run_id(self) -> str:
         """As given by ``--rdzv-id``."""
         return self._run_id
 
     def shutdown(self) -> bool:
-        """End the run; False when the meeting place is gone already."""
+        """End the run; False when the rendezvous store is gone already."""
         try:
             self.set_closed()
         except (RuntimeError, ConnectionError):
@@ -145,9 +145,9 @@ def create_handler(parameters: RendezvousParameters) -> FtrainRendezvous:
             f"--rdzv-endpoint {parameters.endpoint}: on this host that is the loopback address"
             f" {address}, at which other hosts can't reach it: give its address in the network"
         )
-    meeting = _meet(host, port, is_host=parameters.get_as_bool("is_host"))
+    shared_store = _meet(host, port, is_host=parameters.get_as_bool("is_host"))
     own = _LOOPBACK if nodes == 1 else parameters.local_addr or _own_address(host, port)
-    return FtrainRendezvous(meeting, parameters.run_id, nodes, own, timeout_s)
+    return FtrainRendezvous(shared_store, parameters.run_id, nodes, own, timeout_s)
 
 
 def _wait_for_name(host: str, timeout_s: float) -> None:

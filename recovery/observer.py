@@ -33,7 +33,7 @@ from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.recovery.protocol.watchdog import WARN, RankSample, Verdict, Watchdog
 from ftrain.recovery.stalls import StallTracker
 
-STACK_SIGNAL = signal.SIGRTMIN + 1  # the worker server has every rank write its stacks on it
+STACK_SIGNAL = signal.SIGRTMIN + 1  # the fork server has every rank write its stacks on it
 _TICK_NS = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 _READ_BYTES = 4096
 _BOUNDARIES_READ = 8

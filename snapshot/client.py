@@ -393,14 +393,14 @@ class SnapshotClient:
             self._tell(Release(version))
 
     def repaired(self, version: VersionId, damage: Sequence[str], sources: Sequence[str]) -> None:
-        """Say that ``version`` was put back in spite of ``damage``."""
+        """Say that ``version`` was restored in spite of ``damage``."""
         with self._lock:
             self._tell(Repaired(version, tuple(damage[:_TOLD_MAX]), tuple(sources[:_TOLD_MAX])))
 
     # ------------------------------------------------------------ finishing for the dead
 
     def fileno(self) -> int:
-        """Readable when :meth:`poll` may have news; -1 while there is no manager."""
+        """Readable when :meth:`poll` may have a message; -1 while there is no manager."""
         sock = self._socket
         return sock.fileno() if sock is not None else -1
 

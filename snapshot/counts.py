@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from ftrain._compat import moved_names
 from ftrain.comms.protocol.messages import Sealed, VersionId
 from ftrain.snapshot.protocol.messages import BoundaryCounts
 
@@ -16,7 +17,7 @@ _VERSIONS_MAX = 4  # told at once: a rank's newest may be one that the others wi
 _RANKS_MAX = 4096  # in one message, far below its limit of bytes
 
 
-class CountsNews:
+class CountsReporter:
     """Gathers counts and posts the newest few versions' now and then."""
 
     def __init__(self, post: Callable[[BoundaryCounts], None]) -> None:
@@ -48,3 +49,6 @@ class CountsNews:
                 part = ranks[start : start + _RANKS_MAX]
                 self._post(BoundaryCounts(version, part, tuple(counts[rank] for rank in part)))
         self._counts.clear()
+
+
+__getattr__ = moved_names(__name__)

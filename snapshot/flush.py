@@ -128,7 +128,7 @@ class Flusher:
     """One flush at a time.
 
     ``answer`` gets a Flushed or FlushRefused for each Flush, and FlushProgress while a long one
-    goes on.  ``on_trouble`` gets a sentence for the user when something fails that never should.
+    goes on.  ``on_trouble`` gets a message for the user when something fails that never should.
     ``on_waiting`` gets the step whose commit a Flush waits for, and -1 when that has ended.
     """
 

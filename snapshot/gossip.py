@@ -47,7 +47,7 @@ class Gossip:
         on_heard: a neighbour announced a version of its present epoch.
         on_parity: a message of the rounds of parity came from a node of the group.
         on_schedule: likewise, one about the snapshots' schedule.
-        on_trouble: one sentence for the user.
+        on_trouble: a message for the user.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Gossip:
     def set_group(self, group: SetGroup) -> None:
         """Another membership, or a peer's new address."""
         me = self._identity.node
-        # The address from a peer's greeting holds only until the agent has news of that peer.
+        # The address from a peer's greeting holds only until the agent reports on that peer.
         self._peers = {p.node: self._peers[p.node] if p in self._given else p for p in group.peers}
         self._given = frozenset(group.peers)
         nodes = [me, *self._peers]
@@ -301,7 +301,7 @@ class PeerLink:
         self._hail = hail
         self._on_trouble = on_trouble
         self._queue: dict[tuple[type, VersionId | None], object] = {}  # oldest first
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def post(self, message: object) -> None:
@@ -313,7 +313,7 @@ class PeerLink:
         versions = [version for other, version in self._queue if version and other is kind]
         if len(versions) > _QUEUED_VERSIONS_MAX:
             del self._queue[kind, min(versions)]
-        self._news.set()
+        self._changed.set()
 
     def close(self) -> None:
         """Stop."""
@@ -332,11 +332,11 @@ class PeerLink:
                 async with channel:
                     await channel.send(self._hail)
                     while True:
-                        await self._news.wait()
+                        await self._changed.wait()
                         while self._queue:
                             message = self._queue.pop(next(iter(self._queue)))
                             await channel.send(message)
-                        self._news.clear()
+                        self._changed.clear()
             except AuthenticationError as error:
                 if not warned:
                     self._on_trouble(

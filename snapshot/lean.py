@@ -26,7 +26,7 @@ class LeanMode:
     Args:
         automatic: whether it may give a rank fewer slots than configured.
         on_drop: the memory of a rank's slot was given back.
-        on_chosen: receives a sentence for the user, once.
+        on_chosen: receives a message for the user, once.
     """
 
     def __init__(

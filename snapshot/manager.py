@@ -29,7 +29,7 @@ from ftrain.comms.process import (
 )
 from ftrain.comms.protocol.messages import Held, HeldParity, Notice, VersionId
 from ftrain.snapshot.chunks import ChunkServer, Request
-from ftrain.snapshot.counts import CountsNews
+from ftrain.snapshot.counts import CountsReporter
 from ftrain.snapshot.fetch import serve_fetch
 from ftrain.snapshot.fetcher import Fetcher
 from ftrain.snapshot.flush import Flusher, Written
@@ -80,7 +80,7 @@ _SETUP_S_MAX = 30.0
 _REPAIRS_REMEMBERED = 256
 _PARITY_TOLD_EVERY_S = 5.0  # what a round took, for the event log
 _PARITY_TOLD_NODES = 16  # more would push the incidents out of it
-_GROWTH_SETTLES_S = 0.5  # moments come with the first optimizer step
+_GROWTH_SETTLES_S = 0.5  # optimizer state appears in the first optimizer step
 _LANES_CONNECTING = 1024  # of all other nodes at once
 _OOM_SCORE = -500  # what it holds is the way back for everybody else
 
@@ -93,7 +93,7 @@ class Manager:
         self._loop = asyncio.get_running_loop()
         self._over = asyncio.Event()
         self._finishing: dict[int, asyncio.TimerHandle] = {}  # epoch -> deadline
-        self._news: VersionId | None = None  # committed, the agent was not told yet
+        self._unreported: VersionId | None = None  # committed, the agent was not told yet
         self._stating: asyncio.TimerHandle | None = None
         self._repairs: deque[str] = deque(maxlen=_REPAIRS_REMEMBERED)  # told already
         self._parity = 0  # nodes that may be lost at once
@@ -136,7 +136,7 @@ class Manager:
             self._offer_for_parity,
         )
         self._link = LocalLink(sock, self._from_agent, lambda _: self._over.set())
-        self._counts = CountsNews(self._link.post)
+        self._counts = CountsReporter(self._link.post)
         self._flusher = self._make_flusher()
         self._identity = identity
         self._secret = secret
@@ -253,7 +253,7 @@ class Manager:
             self._secret,
             every_s=self._setup.scrub_every_s,
             address_of=self._gossip.address_of,
-            on_mended=lambda text: self._link.post(Notice("repair", text, self._about_node)),
+            on_repaired=lambda text: self._link.post(Notice("repair", text, self._about_node)),
             on_trouble=self._trouble,
         )
 
@@ -417,19 +417,19 @@ class Manager:
         figures = {"node": self._setup.node, "bytes": nbytes, "slots": slots, "ranks": ranks}
         self._link.post(Notice("memory", text, {**figures}))
 
-    def _repaired(self, news: Repaired) -> None:
+    def _repaired(self, repair: Repaired) -> None:
         """Told once, although every rank that reads an image finds its damage."""
-        found = [text for text in news.damage if text not in self._repairs]
+        found = [text for text in repair.damage if text not in self._repairs]
         if not found:
             return
         self._repairs += found
         what = " and ".join(text.removesuffix(": take another copy") for text in found)
-        sources = " and ".join(news.sources)
+        sources = " and ".join(repair.sources)
         data = {
             "node": self._setup.node,
-            "version": asdict(news.version),
-            "damage": list(news.damage),
-            "sources": list(news.sources),
+            "version": asdict(repair.version),
+            "damage": list(repair.damage),
+            "sources": list(repair.sources),
         }
         remedy = f"repaired from {sources}" if sources else "what was in it was not needed"
         self._link.post(Notice("repair", f"{what}; {remedy}", data))
@@ -509,9 +509,9 @@ class Manager:
         self._offer_for_parity()
         self._drop_surplus()
         self._ranks.committed()
-        if self._news is None:
+        if self._unreported is None:
             asyncio.get_running_loop().call_soon(self._tell_committed)
-        self._news = version
+        self._unreported = version
 
     def _offer_for_parity(self) -> None:
         """Also after a new schedule: in lean mode nothing more commits until this has parity."""
@@ -524,9 +524,11 @@ class Manager:
             self._link.post(Drop(rank, slot))
 
     def _tell_committed(self) -> None:
-        if self._news is not None:
-            self._link.post(Committed(self._news, self._gossip.replicated(self._news, 1)))
-            self._news = None
+        if self._unreported is not None:
+            self._link.post(
+                Committed(self._unreported, self._gossip.replicated(self._unreported, 1))
+            )
+            self._unreported = None
 
     # ------------------------------------------------------------ other nodes
 

@@ -27,13 +27,13 @@ class Progress:
         """During the block, call ``report`` after every second in which work advanced."""
         seen = self.count
 
-        def report_news() -> None:
+        def report_progress() -> None:
             nonlocal seen
             if seen != self.count:
                 seen = self.count
                 report()
 
-        with heartbeats(report_news):
+        with heartbeats(report_progress):
             yield
 
 

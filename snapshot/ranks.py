@@ -78,7 +78,7 @@ class RankServer:
         on_grown: slots take more memory than before.
         on_repaired: a rank was restored although images were damaged.
         on_wish: a rank has said which intervals it can afford.
-        on_trouble: one sentence for the user.
+        on_trouble: a message for the user.
         settled: returns once a version is not being rebuilt here.
     """
 

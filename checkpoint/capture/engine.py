@@ -334,7 +334,7 @@ class CaptureEngine:
     def _run(self) -> None:
         let_others_run_on()
         while True:
-            self._await_news()
+            self._await_progress()
             with self._lock:
                 if self._closing:
                     return
@@ -404,7 +404,7 @@ class CaptureEngine:
         finally:
             self._changing.release()
 
-    def _await_news(self) -> None:
+    def _await_progress(self) -> None:
         watched = select.poll()  # select knows no descriptors from 1024 on
         for fd in (self._wake, self._slots.fileno()):
             if fd >= 0:

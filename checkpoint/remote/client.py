@@ -48,7 +48,7 @@ class StoreClient:
     Args:
         uri: the place; ConfigError when it is none.
         limits: how patient and how fast it is used.
-        on_told: gets a sentence for each attempt that failed and is made again.
+        on_told: gets a message for each attempt that failed and is made again.
         watch: in a process that reaps all its children, takes a pid and a callback for its status.
         low_priority: whether the process yields the CPU to training.
     """

@@ -38,7 +38,7 @@ def _silent(text: str) -> None:
 class Place:
     """Objects under a URI; thread-safe.  Names are relative to it, with slashes.
 
-    ``tell`` gets a sentence for each attempt that failed and is made again.  All operations raise
+    ``tell`` gets a message for each attempt that failed and is made again.  All operations raise
     :class:`ObjectStoreError` after their last attempt, and ConfigError for a URI that is none.
     """
 

@@ -1,4 +1,4 @@
-"""What goes wrong with an object store: in one sentence, of a type, and tried again."""
+"""Translates an object store's failures into typed errors, and retries requests."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
+from ftrain._compat import moved_names
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.comms.errors import (
     FtrainError,
@@ -81,10 +82,10 @@ def explained(place: str) -> Iterator[None]:
     except FtrainError:
         raise
     except (OSError, ArrowException) as error:
-        raise sentence(place, error) from error
+        raise translate_error(place, error) from error
 
 
-def sentence(place: str, error: BaseException) -> ObjectStoreError:
+def translate_error(place: str, error: BaseException) -> ObjectStoreError:
     """What ``error`` means and what to do; ``place`` is the URI without anything secret."""
     text = str(error)
     number = error.errno if isinstance(error, OSError) else None
@@ -188,3 +189,6 @@ class Retrying:
         limits = self._limits
         longest = min(limits.pause_s_max, limits.pause_s * 2.0 ** (attempt - 1))
         return longest * (0.5 + self._random.random() / 2)
+
+
+__getattr__ = moved_names(__name__)

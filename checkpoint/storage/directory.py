@@ -28,7 +28,7 @@ _NUMBER = re.compile(r"0|[1-9]\d{0,17}")  # and the next one fits into 64 bits a
 
 @contextmanager
 def explained(folder: Path, nbytes: int) -> Iterator[None]:
-    """Turn what the file system says into one sentence."""
+    """Translate an OSError into an error with a message for the user."""
     try:
         yield
     except FtrainError:

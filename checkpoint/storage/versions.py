@@ -33,7 +33,7 @@ class Damaged(Generic[_V_co]):
     """A version whose manifest can be read, but whose files are not there as it says."""
 
     version: _V_co
-    damage: str  # what is wrong first, in a sentence
+    damage: str  # describes the first problem
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Survey(Generic[_V_co]):
     versions: tuple[_V_co, ...]  # complete, of the history, unmarked; newest first by (fence, step)
     hidden: tuple[_V_co, ...]  # complete, published by what was over, or never granted
     damaged: tuple[Damaged[_V_co], ...]
-    problems: tuple[str, ...]  # a sentence for each that does not count, the newest version's first
+    problems: tuple[str, ...]  # a message for each that does not count, the newest version's first
     fence: int  # highest that anything is filed under; 0: nothing is
     granted: int = 0  # newest that was begun; 0: none was
     marked: tuple[Marked[_V_co], ...] = ()  # newest first

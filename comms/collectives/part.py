@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from ftrain.comms.collectives.codec import Codec
 from ftrain.comms.collectives.lanes import copy
 from ftrain.comms.collectives.work import Work
-from ftrain.comms.protocol.ring import ChunkId, Kind, Layout, MendOperation, RingOperation
+from ftrain.comms.protocol.ring import ChunkId, Kind, Layout, RepairOperation, RingOperation
 
 
 @dataclass(slots=True)
@@ -22,7 +22,7 @@ class Part:
     work: Work
     rank: int  # in the ring in which it began
     layout: Layout
-    plan: RingOperation | MendOperation
+    plan: RingOperation | RepairOperation
     digest: int
     codec: Codec
     saved: set[tuple[int, int]] = field(default_factory=set)  # bytes of the target, in the backup
@@ -59,7 +59,7 @@ class Part:
         return [self.plan.holds(chunk) for chunk in self.layout.ids()]
 
     def save(self, start: int, stop: int) -> None:
-        """Before the result takes the place of inputs: keep them, if they may have to be put back
+        """Before the result takes the place of inputs: keep them, if they may have to be restored
         and this was not done before."""
         if self.work.backup is not None and stop > start and (start, stop) not in self.saved:
             copy(self.work.target[start:stop], self.work.backup[start:stop])

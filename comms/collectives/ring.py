@@ -41,9 +41,9 @@ from ftrain.comms.protocol.ring import (
     ChunkId,
     Do,
     Layout,
-    MendOperation,
     OpId,
     Phase,
+    RepairOperation,
     RingOperation,
 )
 from ftrain.comms.protocol.ring_barrier import RingBarrier
@@ -187,7 +187,7 @@ class Ring:
     ) -> None:
         """Go on with a part that another ring left undone: its ranks hold all of its result."""
         lacks = frozenset(chunk for chunk in sources if not part.plan.holds(chunk))
-        plan = MendOperation(self.rank, self.ranks, sources, lacks)
+        plan = RepairOperation(self.rank, self.ranks, sources, lacks)
         made = Part(part.work, part.rank, part.layout, plan, 0, Plain(None), part.saved)
         self._put(op, number, made, last, Operation(over, ask, allowed=ask is None))
 
@@ -446,8 +446,8 @@ class Ring:
             self._speak(op)  # ranks that do not mean the same hear of it before a chunk comes
             self._startable -= 1
             phase, chunk = part.plan.start()
-            mends = isinstance(part.plan, MendOperation)
-            read = part.result if mends else part.own
+            repairs = isinstance(part.plan, RepairOperation)
+            read = part.result if repairs else part.own
             own = read(*part.place(chunk))
             head = _head(op, number, phase, chunk, part.codec.wire_bytes(own.nbytes))
             assert self._out is not None

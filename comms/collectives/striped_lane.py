@@ -246,7 +246,7 @@ class StripedOut:
             self._drop(way)
 
     def _take_frame(self) -> None:
-        """Have the next one dealt out, if there is room for it."""
+        """Schedule the next frame, if there is room for it."""
         with self._changed:
             if not self._queue:
                 return

@@ -18,7 +18,7 @@ class Work:
     ``source`` and ``target`` are bytes: of all elements, or of the rank's own segment where a
     collective takes or leaves only that.  They may be the same memory.  What an all-reduce or a
     broadcast overwrites is first copied to ``backup``, if that is given (as long as the target), so
-    that it can be put back.  The root of a broadcast gives a source only, the others a target.
+    that it can be restored.  The root of a broadcast gives a source only, the others a target.
     """
 
     kind: Kind

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from ftrain.comms.collectives.counters import LinkTraffic, TrafficTotals
-from ftrain.comms.collectives.meeting import Meeting
+from ftrain.comms.collectives.meeting import RingRendezvous
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import (
@@ -123,8 +123,8 @@ class Fleet:
         self._ending = ending
         self._traffic, self._on_traffic = TrafficTotals(), on_traffic
         identity = Identity(run_id, "rank", peer, incarnation)
-        self._meeting = Meeting(identity, secret, bind, host, state, ways)
-        self.place = self._meeting.place
+        self._rendezvous = RingRendezvous(identity, secret, bind, host, state, ways)
+        self.place = self._rendezvous.place
         self.access = Access(identity, secret, bind, host)
         self._group_peers = GroupPeers(self.access, rank, ranks, self._end) if ranks > 1 else None
         self._one_halt = threading.Lock()
@@ -147,7 +147,7 @@ class Fleet:
         self._stalls, self._checking_until_s = StallDetector(self._settings.stall_s), 0.0
         self._link_reporter = LinkReporter(self._settings.report_s)
         machine = FleetPeer(
-            self._meeting.place,
+            self._rendezvous.place,
             terms=terms,
             launch=launch,
             resend_ticks=self._settings.ticks(self._settings.resend_s),
@@ -189,7 +189,7 @@ class Fleet:
         return self._link.absent_s
 
     def tell_of_absence(self, tell: Callable[[str], None]) -> None:
-        """Say in a sentence, by another thread, when that is for long, and when it is over."""
+        """Report from another thread when an outage lasts long, and when it ends."""
         self._link.outage_reporter = OutageReporter(tell, self._settings.alone_s)
 
     @property
@@ -354,7 +354,7 @@ class Fleet:
         """Disconnect at once. Open operations end with FleetLeftError."""
         self._end(FleetLeftError("the fleet was closed here"))
         self._link.stop()
-        self._meeting.close()
+        self._rendezvous.close()
         if self._group_peers is not None:
             self._group_peers.close()
 
@@ -388,7 +388,7 @@ class Fleet:
     def _measure(self, wanted: MeasureLink) -> None:
         found = 0, 0.0, 0.0
         with suppress(FtrainError):
-            found = self._meeting.measure(wanted.target, wanted.nbytes, wanted.seconds)
+            found = self._rendezvous.measure(wanted.target, wanted.nbytes, wanted.seconds)
         self._link.say(LinkMeasured(wanted.number, *found))
 
     def _spawn(self, what: Callable[..., object], *args: object) -> None:
@@ -398,7 +398,7 @@ class Fleet:
         """Make a ring; None when it could not be made or is not wanted any more."""
         places = {place.node: place for place in effect.places}
         try:
-            ring = self._meeting.join(
+            ring = self._rendezvous.join(
                 effect.view,
                 [places.get(peer) for peer in effect.ring],
                 self._settings.ring,
@@ -485,7 +485,7 @@ class Fleet:
             self._enter(effect, effect, ring)
             for op in list(self._ops.running.values()):
                 if op.attempt and op.op in decisions:
-                    self._mend(op, ring, decisions[op.op], effect)
+                    self._repair(op, ring, decisions[op.op], effect)
             self._put_all()
             self._link.call(lambda: self._machine.moved(effect.view))
 
@@ -495,7 +495,7 @@ class Fleet:
         elif decision.verdict is Verdict.DONE:
             self._finish(op)
 
-    def _mend(self, op: FleetOp, ring: Ring, decision: Decision, effect: Install) -> None:
+    def _repair(self, op: FleetOp, ring: Ring, decision: Decision, effect: Install) -> None:
         sources = op.sources(decision, effect.ring)
         parts, op.parts = op.parts, {}
         for number, part in parts.items():

@@ -104,9 +104,9 @@ class FleetOp:
         if not self.attempt or not self.complete or len(parts) < len(self.works):
             return OpState(self.op, self.attempt, False)
         whole = all(part.plan.done for part in parts)
-        can_mend = all(part.work.kind is not Kind.REDUCE_SCATTER for part in parts)
+        can_repair = all(part.work.kind is not Kind.REDUCE_SCATTER for part in parts)
         held = [here for part in parts for here in part.held()]
-        return OpState(self.op, self.attempt, whole, bitmap_of(held) if can_mend else b"")
+        return OpState(self.op, self.attempt, whole, bitmap_of(held) if can_repair else b"")
 
     def undo(self, backups: BufferPool) -> None:
         """It never was: put the inputs back."""

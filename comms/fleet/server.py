@@ -64,7 +64,7 @@ class FleetServer:
         machine: made from what the store held.
         save: stores durably before it returns, from a thread; what it raises is told, and it is
             tried again, while nothing that depends on it is said.
-        announce: news, for whoever watches.
+        announce: receives events for observers.
         assured_s: for how long nobody else can lead; nothing is said when that is not positive.
         topology: has links measured, for a better order of the ring; None: nobody does.
         dark_s: after which the connection to a peer counts as ended whose host is silent, though

@@ -52,7 +52,7 @@ class Fetcher:
     """One peer's fetching, and what there is to tell about it.
 
     ``received``: bytes of tensors that came, right or wrong, from each member.  ``faults``: a
-    sentence for everything that had to be got elsewhere.
+    message for everything that had to be got elsewhere.
     """
 
     def __init__(self, access: Access, timeout_s: float) -> None:
@@ -64,7 +64,7 @@ class Fetcher:
         self._lost: set[int] = set()  # members whose connection ended, in this attempt
 
     def tell(self, fault: str) -> None:
-        """Something went wrong that may be mended."""
+        """Something went wrong that may be repaired."""
         with self._lock:
             self.faults.append(fault)
 

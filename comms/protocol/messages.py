@@ -653,7 +653,7 @@ class LastStepAge:
 
 @dataclass(frozen=True, slots=True)
 class NodeGone:
-    """The front saw a node's agent end, or a node's lease ran out."""
+    """The supervisor saw a node's agent end, or a node's lease ran out."""
 
     node: int
     incarnation: int
@@ -662,7 +662,7 @@ class NodeGone:
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """The first message of another host's front: what has to be the same on every host.
+    """The first message of another host's supervisor: what must be the same on every host.
 
     Its fields and those of its answer never change: a host of another release must be told so.
     """
@@ -678,7 +678,7 @@ class JoinRequest:
 class JoinAnswer:
     """The coordinator's answer to :class:`JoinRequest`."""
 
-    refused: str = ""  # what differs, as a sentence; empty: welcome
+    refused: str = ""  # a message that says what differs; empty: welcome
     mark: str = ""  # name of a file that must be seen in the checkpoint directory; "": none
     incarnation: int = 0  # newest of the node's agents that the coordinator knows
 
@@ -720,7 +720,7 @@ class SealedSeen:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """One line of news for whoever watches the job (the front prints it)."""
+    """A one-line message for the job's observers (the supervisor prints it)."""
 
     # incident | repair | memory | info | warning | error | progress | traceback | summary | …
     kind: str

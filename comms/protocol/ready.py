@@ -1,7 +1,7 @@
 """The shape of every pure protocol machine: inputs are calls, the only output is a value.
 
 A machine never waits, reads a clock, sends or stores anything.  Time comes in as
-:meth:`Machine.tick`, news as :meth:`Machine.receive` and as the machine's own inputs (answers to
+:meth:`Machine.tick`, input as :meth:`Machine.receive` and as the machine's own inputs (answers to
 its effects); what has to happen comes out of :meth:`Machine.ready`, and the driver does it.
 """
 

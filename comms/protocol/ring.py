@@ -26,6 +26,8 @@ from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
+from ftrain._compat import moved_names
+
 
 class Kind(IntEnum):
     """What a collective does."""
@@ -243,7 +245,7 @@ class RingOperation(Plan):
 
 
 @dataclass(slots=True)
-class MendOperation(Plan):
+class RepairOperation(Plan):
     """Of passing on a result that the ranks hold between them.
 
     Args:
@@ -276,3 +278,6 @@ class MendOperation(Plan):
             return (Phase.SPENT, chunk), Do.NOTHING
         last = (self.rank + 1) % self.ranks == source
         return (Phase.GATHER, chunk), Do.KEEP_AND_TELL if last else Do.KEEP_AND_SEND
+
+
+__getattr__ = moved_names(__name__)

@@ -299,16 +299,16 @@ def _exchange(one: Path, other: Path) -> bool:
 
 @contextmanager
 def _said(directory: Path) -> Iterator[None]:
-    """Turn what the system says into a sentence."""
+    """Translate an OSError into an error with a message for the user."""
     try:
         yield
     except FtrainError:
         raise
     except OSError as error:
-        raise _sentence(directory, error) from None
+        raise _translate_error(directory, error) from None
 
 
-def _sentence(directory: Path, error: OSError) -> ObjectStoreError:
+def _translate_error(directory: Path, error: OSError) -> ObjectStoreError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StoreFullError(f"{directory} has no room for the coordinator's state: make some")
     return StoreUnreachableError(

@@ -71,8 +71,8 @@ class RemoteCopies:
         durable: the versions.
         run_id: whose versions in the store may be removed.
         on_copied: told what was copied, as fields of an event.
-        on_failed: told a sentence, and the kind of the error; ``again``: as the time before.
-        on_told: told a sentence for each attempt that failed and is made again.
+        on_failed: told a message, and the kind of the error; ``again``: as the time before.
+        on_told: told a message for each attempt that failed and is made again.
         spread: has all files uploaded, given a way to do it here; None: all are uploaded here.
         low_priority: whether the upload yields the CPU to training.
     """

@@ -68,7 +68,7 @@ class JobFailureRate:
         """Bring the history up to date; also to be called at each change of the job's phase."""
         nodes = len(self._machine.members)
         trained = self.history.after_training(now_s - self._looked_s, self._training_nodes)
-        self.history = self._with_news(trained)
+        self.history = self._updated(trained)
         training = self._machine.phase is Phase.RUNNING and self._machine.hard.incident is None
         self._training_nodes, self._looked_s = nodes * training, now_s
         if nodes and self._config.snapshot.follows_failures:
@@ -78,7 +78,7 @@ class JobFailureRate:
             self._stored, self._stored_s = self.history, now_s
             self._files.submit(partial(_store, self._path, self.history))
 
-    def _with_news(self, history: FailureHistory) -> FailureHistory:
+    def _updated(self, history: FailureHistory) -> FailureHistory:
         """An incident without a failed rank or a lost node is a drain, a swap or a resize."""
         before, self._signs = self._signs, _signs_of_trouble(self._launch)
         if self._signs > before:

@@ -148,11 +148,11 @@ def _recovery(scenario: Scenario, evidence: Evidence) -> tuple[int, int, str]:
 def _incident(scenario: Scenario, evidence: Evidence) -> IncidentEvent:
     fault = scenario.fault
     assert fault is not None
-    struck = dict(evidence.faults).get(fault.kind)
-    if struck is None:
+    fault_epoch = dict(evidence.faults).get(fault.kind)
+    if fault_epoch is None:
         raise _Failed(f"the fault ({fault.kind} at step {fault.at_step}) was never injected")
     incident = next(
-        (one for one in evidence.incidents if one.epoch <= struck < one.new_epoch), None
+        (one for one in evidence.incidents if one.epoch <= fault_epoch < one.new_epoch), None
     )
     if incident is None:
         raise _Failed("the fault was injected, and the job did not recover from it")

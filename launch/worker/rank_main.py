@@ -59,7 +59,7 @@ from ftrain.runtime.monitor.allow_idle import allow_idle
 from ftrain.runtime.trackers.hooks import follow_trackers
 
 _OWN_FILES = os.path.dirname(ftrain.__file__ or "") + os.sep
-# What comes back however often the script is started: nothing but the user can mend it.
+# What comes back however often the script is started: nothing but the user can fix it.
 _MISTAKES = (UsageError, StateError, RunDirectoryError, MemoryShortError)
 _BOOTSTRAP_FILES = (__file__, *BOOTSTRAP_FILES)
 _DEBUGGER_FILES = tuple(

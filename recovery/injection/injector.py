@@ -134,7 +134,7 @@ class Injector:
                 action.fault = await self._found(action.fault, local)
                 if together is not None and _may_wait_for_others(fault):
                     await together.wait()
-                if not action.by_rank:  # as soon as it has struck, or has to wait for its target
+                if not action.by_rank:  # once the fault is injected, or waits for its target
                     asyncio.get_running_loop().call_soon(self._tools.holds.release, action.id)
                 ends.append(await action.commit())
             finally:

@@ -1,6 +1,6 @@
 """Which versions may not be restored from any more, and which are suspected to be bad.
 
-A version that can't be put back is bad for good.  One after whose restore the loss soon is not
+A version that can't be restored is bad for good.  One after whose restore the loss soon is not
 finite is only suspected, because the data or the script may do that by themselves: then the same
 comes from an older version, and none is suspected any more.
 """
@@ -46,12 +46,12 @@ class Choice:
 
     plan: RestorePlan
     remarks: tuple[str, ...] = ()  # durable versions that are of no use
-    news: str = ""  # why versions are trusted again, once
+    notice: str = ""  # why versions are trusted again, once
 
 
 @dataclass(slots=True)
 class BadVersions:
-    """Versions that a rank could not put back, or withdrew, or that made the loss go bad.
+    """Versions that a rank could not restore, or withdrew, or that made the loss go bad.
 
     Memory and durable files are told apart: a version's file may be good where its memory is not.
     Of a suspected version neither is.
@@ -65,7 +65,7 @@ class BadVersions:
     _suspects: list[_Suspects] = field(default_factory=list)
     _in_row: int = 0  # of the newest suspects, each one older than the one before
     _places: set[int] = field(default_factory=set)  # boundaries with a loss that is not finite
-    _news: str = ""
+    _notice: str = ""
 
     def add(self, plan: RestorePlan) -> bool:
         """What ``plan`` names is bad; False when that is known already, or it names nothing."""
@@ -120,7 +120,7 @@ class BadVersions:
         """No version is suspected, now or later, because of ``why``."""
         self.trusted = True
         self._suspects.clear()
-        self._news = (
+        self._notice = (
             f"{why}; training continues from the newest state, and in this launch non-finite "
             "losses no longer cause a rollback"
         )
@@ -148,8 +148,8 @@ class BadVersions:
                 "checkpoint is left"
             )
             choice = self._choose(memory, durable, recovery)
-        news, self._news = self._news, ""
-        return replace(choice, plan=replace(choice.plan, trusted=self.trusted), news=news)
+        notice, self._notice = self._notice, ""
+        return replace(choice, plan=replace(choice.plan, trusted=self.trusted), notice=notice)
 
     def plan_without(
         self, memory: Memory, durable: Iterable[DurableVersion], versions: Collection[VersionId]

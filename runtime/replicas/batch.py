@@ -16,7 +16,7 @@ class BatchPolicy(StrEnum):
     """What becomes of a step in which a replica group is lost."""
 
     RESCALE = "rescale"  # it is the average over the others
-    DROP = "drop"  # it changes nothing, and its samples are dealt out again
+    DROP = "drop"  # it changes nothing, and its samples are assigned again
     CONSTANT = "constant"  # the others take over what the lost one had to do
 
 

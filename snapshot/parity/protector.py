@@ -90,7 +90,7 @@ class Protector:
         on_begun: a round has begun.
         on_made: all of this node's parity of a version is there.
         on_protected: every node's is.
-        on_trouble: a sentence for the user.
+        on_trouble: a message for the user.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Looks in the background whether what is protected is still as it was, and mends what is not.
+"""Checks protected snapshots in the background, and repairs the damage that it finds.
 
 What is wanted of the newest round of parity is compared with its digests now and then: this node's
 images and its parity.  A damaged range is made anew from what the others hold, so that damage in
@@ -39,7 +39,7 @@ class Scrubber:
     Args:
         chunks: has this node's images.
         address_of: where another node's manager listens.
-        on_mended: a sentence for the user, about damage that is no more.
+        on_repaired: a message for the user, about damage that was repaired.
         on_trouble: ... about damage that still is.
     """
 
@@ -52,7 +52,7 @@ class Scrubber:
         *,
         every_s: float,
         address_of: Callable[[int], str],
-        on_mended: Callable[[str], None],
+        on_repaired: Callable[[str], None],
         on_trouble: Callable[[str], None],
     ) -> None:
         self._slots = slots
@@ -60,7 +60,7 @@ class Scrubber:
         self._connections = Connections(chunks.network or Network(identity, secret), address_of)
         self._identity, self._secret = identity, secret
         self._every_s = every_s
-        self._on_mended = on_mended
+        self._on_repaired = on_repaired
         self._on_trouble = on_trouble
         self._told = ""
         self._thread = ThreadPoolExecutor(1, "ftrain-scrub", run_in_background)
@@ -112,7 +112,9 @@ class Scrubber:
         if left:
             raise CorruptionError("; ".join(describe(left)))
         others = ", ".join(str(n) for n in reader.record.group.nodes if n != reader.record.holder)
-        self._on_mended(f"{' and '.join(describe(damage))}; repaired from what nodes {others} hold")
+        self._on_repaired(
+            f"{' and '.join(describe(damage))}; repaired from what nodes {others} hold"
+        )
 
     async def _repair(self, reader: ParityReader, damaged: StripeRange) -> None:
         """The bytes are written by the event loop, which also gives the slots to other rounds."""

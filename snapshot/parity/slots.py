@@ -69,7 +69,7 @@ class ParitySlots:
         return reader
 
     def writable(self, round_: RoundId, number: int) -> memoryview:
-        """A row of a round's parity, to be mended in place; StateError."""
+        """A row of a round's parity, to be repaired in place; StateError."""
         reader = self.reader(round_)
         first = reader.data_offset + number * reader.record.chunk_bytes
         return self._regions[self._slots[round_]].view[first:][: reader.record.chunk_bytes]

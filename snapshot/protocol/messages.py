@@ -275,7 +275,7 @@ class RebuildProgress:
 
 @dataclass(frozen=True, slots=True)
 class FlushRefused:
-    """``asked`` can't be written, and why in one sentence."""
+    """``asked`` can't be written, with the reason."""
 
     asked: VersionId
     fence: int

@@ -77,8 +77,8 @@ def groups_of(racks: Mapping[int, str], size: int, parity: int) -> tuple[ParityG
     # Nodes of one rack follow each other here, and go to different groups.
     sizes = Counter(rack for rack in racks.values() if rack)
     ordered = sorted(racks, key=lambda node: (-sizes[racks[node]], racks[node], node))
-    dealt = [tuple(sorted(ordered[number::count])) for number in range(count)]
-    return tuple(ParityGroup(nodes, min(parity, len(nodes) - 1)) for nodes in dealt if nodes)
+    assigned = [tuple(sorted(ordered[number::count])) for number in range(count)]
+    return tuple(ParityGroup(nodes, min(parity, len(nodes) - 1)) for nodes in assigned if nodes)
 
 
 def chunk_bytes(node_bytes: Sequence[int], data: int, alignment: int) -> int:

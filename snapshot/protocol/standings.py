@@ -1,4 +1,4 @@
-"""Spreads the news that some node skipped a version, so that all nodes can reuse its slots.
+"""Announces that some node skipped a version, so that all nodes can reuse its slots.
 
 Holders hear a node's own standing.  A neighbour in the tree hears one standing for all nodes on the
 sender's side of their edge, so a standing never returns to where it came from.
@@ -29,11 +29,11 @@ class Standings:
         self._told: dict[int, _Standing] = {}
 
     def tell(self, *, repeat: bool = True) -> list[tuple[int, Standing]]:
-        """For every neighbour; without ``repeat``, only where it is news."""
+        """For every neighbour; without ``repeat``, only where it has changed."""
         return self._messages(self._neighbours.nodes, repeat=repeat)
 
     def hear(self, standing: Standing) -> list[tuple[int, Standing]]:
-        """Take in a neighbour's standing; returns what is news to the rest of the tree."""
+        """Take in a neighbour's standing; returns what is new to the rest of the tree."""
         sender, tree = standing.node, self._neighbours.tree
         before = self._custody.standing_of(sender)
         self._custody.hear(sender, standing.floor, standing.possible)

@@ -23,7 +23,7 @@ from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.store import RemoteStore
-from ftrain.checkpoint.remote.trouble import sentence
+from ftrain.checkpoint.remote.trouble import translate_error
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import (
@@ -314,7 +314,7 @@ def test_hdfs_without_java_is_said() -> None:
     ],
 )
 def test_what_to_do_fits_the_store(place: str, error: OSError, advice: str) -> None:
-    assert advice in str(sentence(place, error))
+    assert advice in str(translate_error(place, error))
 
 
 @pytest.mark.slow
@@ -342,7 +342,7 @@ def test_a_server_over_http_and_requests_without_credentials(
     ],
 )
 def test_other_stores_words_are_understood(text: str, kind: type[ObjectStoreError]) -> None:
-    found = sentence("s3://b", OSError(text))
+    found = translate_error("s3://b", OSError(text))
     assert type(found) is kind
     assert found.transient == (kind not in (StoreFullError, StoreRefusedError))
 

@@ -29,9 +29,9 @@ from ftrain.comms.protocol.ring import (
     Do,
     Kind,
     Layout,
-    MendOperation,
     OpId,
     Phase,
+    RepairOperation,
     RingOperation,
 )
 from ftrain.comms.protocol.ring_barrier import RingBarrier
@@ -56,7 +56,7 @@ class SimOp:
     members: tuple[int, ...] = ()
     rank: int = 0
     layout: Layout = field(default_factory=lambda: Layout(1, 1, 1))
-    plan: RingOperation | MendOperation | None = None
+    plan: RingOperation | RepairOperation | None = None
     values: dict[ChunkId, Value] = field(default_factory=dict)
     finished: bool = False  # the ring says that all have it
 
@@ -253,7 +253,7 @@ class SimPeer:
         decisions = {d.op: d for d in effect.decisions}
         for op in list(self.ops.values()):
             if op.attempt:
-                self._mend(op, decisions[op.op])
+                self._repair(op, decisions[op.op])
         self._enter(effect.view, effect.first, effect.waiting)
 
     # ---------------------------------------------------------------- operations
@@ -295,7 +295,7 @@ class SimPeer:
             op.values = {chunk: frozenset([self.peer]) for chunk in op.layout.ids()}
         self._put(op)
 
-    def _mend(self, op: SimOp, decision: Decision) -> None:
+    def _repair(self, op: SimOp, decision: Decision) -> None:
         ring = self.ring
         assert ring is not None
         assert op.plan is not None
@@ -309,7 +309,7 @@ class SimPeer:
         }
         lacks = frozenset(chunk for chunk in sources if not op.plan.holds(chunk))
         op.finished = False
-        op.plan = MendOperation(ring.rank, len(ring.ring), sources, lacks)
+        op.plan = RepairOperation(ring.rank, len(ring.ring), sources, lacks)
         self._put(op)
 
     def _put(self, op: SimOp) -> None:

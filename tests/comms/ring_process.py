@@ -13,7 +13,7 @@ import msgspec
 import torch
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import Meeting, RingSettings
+from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
 from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.handshake import Identity
@@ -27,7 +27,7 @@ def say(value: object) -> None:
 
 def main() -> None:
     rank, count, shares = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3] == "memory"
-    meeting = Meeting(Identity("run", "rank", rank, 1), bytes(32))
+    meeting = RingRendezvous(Identity("run", "rank", rank, 1), bytes(32))
     say(msgspec.to_builtins(meeting.place))
     places = msgspec.json.decode(sys.stdin.readline(), type=list[Place])
     ring = meeting.join(1, places, RingSettings(share_memory=shares), timeout_s=20)

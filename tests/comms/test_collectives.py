@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import Meeting, RingSettings
+from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.work import Handle, Work
 from ftrain.comms.errors import PeerLostError, UsageError
@@ -38,7 +38,7 @@ LINKS_AND_HOSTS = [*((links, "") for links in LINKS), ("memory", "aabba")]  # th
 @contextmanager
 def rings(ranks: int, settings: RingSettings, hosts: str = "") -> Iterator[list[Ring]]:
     """So many ranks, all in this process, maybe as if on hosts of these letters."""
-    meetings = [Meeting(Identity("run", "rank", n, 7), SECRET) for n in range(ranks)]
+    meetings = [RingRendezvous(Identity("run", "rank", n, 7), SECRET) for n in range(ranks)]
     for meeting, host in zip(meetings, hosts, strict=False):
         meeting.place = replace(meeting.place, host=host)
     places = [meeting.place for meeting in meetings]
@@ -275,10 +275,10 @@ def test_who_is_done_may_leave(links: str) -> None:
     how = Arithmetic(Reduction.SUM, torch.float32)
     with ThreadPoolExecutor(3) as pool:
         for _ in range(15):
-            meetings = [Meeting(Identity("run", "rank", n, 7), SECRET) for n in range(3)]
+            meetings = [RingRendezvous(Identity("run", "rank", n, 7), SECRET) for n in range(3)]
             places = [meeting.place for meeting in meetings]
 
-            def one(meeting: Meeting, places: list[Place] = places) -> None:
+            def one(meeting: RingRendezvous, places: list[Place] = places) -> None:
                 ring = meeting.join(1, places, LINKS[links], timeout_s=5)
                 part = memory(torch.ones(2000))
                 ring.begin(Work(Kind.ALL_REDUCE, 2000, 4, part, part, how)).wait(10)
@@ -292,7 +292,7 @@ def test_who_is_done_may_leave(links: str) -> None:
 def test_memory_on_one_side_and_connections_on_the_other() -> None:
     how = Arithmetic(Reduction.SUM, torch.float32)
     settings = RingSettings(chunk_bytes=4096, connections=3)
-    meetings = [Meeting(Identity("run", "rank", n, 7), SECRET) for n in range(4)]
+    meetings = [RingRendezvous(Identity("run", "rank", n, 7), SECRET) for n in range(4)]
     for elsewhere in meetings[2:]:
         elsewhere.place = replace(elsewhere.place, host="another")
     places = [meeting.place for meeting in meetings]
@@ -328,11 +328,11 @@ def test_what_can_not_be_a_collective_is_refused() -> None:
         with pytest.raises(UsageError):
             RingSettings(**bad)  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="needs a host name"):
-        Meeting(Identity("run", "rank", 0, 7), SECRET, bind="0.0.0.0")
+        RingRendezvous(Identity("run", "rank", 0, 7), SECRET, bind="0.0.0.0")
 
 
 def test_a_neighbour_that_is_another_one_or_does_not_come() -> None:
-    meetings = [Meeting(Identity("run", "rank", n, 7), SECRET) for n in range(2)]
+    meetings = [RingRendezvous(Identity("run", "rank", n, 7), SECRET) for n in range(2)]
     with ThreadPoolExecutor(2) as pool:
         gone = replace(meetings[1].place, incarnation=8)
         with pytest.raises(PeerLostError, match="answered in its place"):
@@ -352,7 +352,7 @@ def test_a_neighbour_that_is_another_one_or_does_not_come() -> None:
 
 
 def test_strangers_do_not_keep_members_out() -> None:
-    meetings = [Meeting(Identity("run", "rank", n, 7), SECRET) for n in range(2)]
+    meetings = [RingRendezvous(Identity("run", "rank", n, 7), SECRET) for n in range(2)]
     places = [meeting.place for meeting in meetings]
     host, _, port = places[1].address.rpartition(":")
     strangers = [socket.create_connection((host, int(port))) for _ in range(150)]

@@ -16,7 +16,7 @@ from networks import benchmark
 from test_collectives import memory
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import Meeting, RingSettings
+from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
 from ftrain.comms.collectives.quantise import Quantisation
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.striped_lane import StripedOut
@@ -40,7 +40,7 @@ SUM = Arithmetic(Reduction.SUM, torch.float32)
 def ring_of(*settings: RingSettings) -> Iterator[list[Ring]]:
     """So many ranks on loopback."""
     ranks = len(settings)
-    meetings = [Meeting(Identity("run", "rank", n, 7), bytes(32)) for n in range(ranks)]
+    meetings = [RingRendezvous(Identity("run", "rank", n, 7), bytes(32)) for n in range(ranks)]
     places = [meeting.place for meeting in meetings]
     with ThreadPoolExecutor(ranks) as pool:
         joins = [
@@ -79,9 +79,11 @@ def test_a_way_that_is_cut_stops_nobody() -> None:
                 ThreadPoolExecutor(1, initializer=wan.enter, initargs=(name,))
             )
 
-        def meet(rank: int) -> Meeting:
+        def meet(rank: int) -> RingRendezvous:
             hosts = [net.address(rank, path) for path in range(2)]
-            return Meeting(Identity("run", "rank", rank, 7), bytes(32), hosts[0], ways=hosts[1:])
+            return RingRendezvous(
+                Identity("run", "rank", rank, 7), bytes(32), hosts[0], ways=hosts[1:]
+            )
 
         hosts = [host(rank) for rank in range(2)]
         meetings = [hosts[rank].submit(meet, rank).result() for rank in range(2)]
@@ -161,7 +163,7 @@ def test_ranks_with_different_numbers_of_connections(quantise: Quantisation | No
 
 
 def test_one_way_that_can_not_be_reached_is_left_out() -> None:
-    meetings = [Meeting(Identity("run", "rank", n, 7), bytes(32)) for n in range(2)]
+    meetings = [RingRendezvous(Identity("run", "rank", n, 7), bytes(32)) for n in range(2)]
     with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor(2) as pool:
         dead = f"127.0.0.1:{silent.getsockname()[1]}"
         own = [meeting.place for meeting in meetings]

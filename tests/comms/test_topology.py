@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 from networks import benchmark
 
-from ftrain.comms.collectives.meeting import Meeting
+from ftrain.comms.collectives.meeting import RingRendezvous
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.fleet.protocol.messages import LinkMeasured, Member, View
 from ftrain.comms.fleet.protocol.topology import Better, Topology, better_order
@@ -132,7 +132,7 @@ def test_a_real_fleet_goes_round_a_slow_link() -> None:
 
 
 def test_a_link_on_which_all_arrives_between_two_looks_is_not_broken() -> None:
-    one, other = (Meeting(Identity("run", "rank", node, 1), bytes(32)) for node in range(2))
+    one, other = (RingRendezvous(Identity("run", "rank", node, 1), bytes(32)) for node in range(2))
     try:
         nbytes, seconds, latency_s = one.measure(other.place, 64 * 1024, 2.0)
         assert nbytes >= 32 * 1024  # the second half

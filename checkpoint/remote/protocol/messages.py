@@ -140,7 +140,7 @@ class StoreProgress:
 
 @dataclass(frozen=True, slots=True)
 class StoreTold:
-    """An attempt failed and is made again: a sentence for the user."""
+    """An attempt failed and is made again: a message for the user."""
 
     text: str
 

@@ -93,7 +93,7 @@ class Peers:
             record.silent_ticks = 0
 
     def accept(self, status: PeerStatus) -> bool:
-        """Whether a peer's word is news."""
+        """Whether a peer's message is new."""
         record = self._record(status.peer, status.incarnation)
         if record is None or (record.status and record.status.sequence >= status.sequence):
             return False

@@ -25,7 +25,7 @@ from enum import Enum
 from ftrain.comms.errors import StateError
 
 BLOCK_BYTES = 1024 * 1024
-_NAMED_MAX = 4  # tensors, in a sentence
+_NAMED_MAX = 4  # tensors named in an error message
 
 BlockId = tuple[int, int]
 """Position of a tensor in its content, number of the block in the tensor."""

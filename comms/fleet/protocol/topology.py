@@ -86,14 +86,14 @@ class Topology:
         self._hosts: dict[Member, tuple[int, ...]] = {}  # who is probed for a host, and its members
         self._places: dict[Member, Place] = {}
         self._current: tuple[Member, ...] = ()  # hosts as the ring passes them
-        self._news = False
+        self._changed = False
         self._quiet_ticks = 0
 
     def stands(self, view: View) -> None:
         """This is the fleet now, and nothing is about to change."""
         if view.number == self._view:
             return
-        self._view, self._news = view.number, True
+        self._view, self._changed = view.number, True
         places = {place.node: place for place in view.places}
         on_host: dict[str, list[Member]] = {}
         ring: list[str] = []
@@ -141,16 +141,16 @@ class Topology:
             self._probing.measured(message.number, message.nbytes, max(message.seconds, least_s))
         else:
             self._probing.failed(message.number)
-        self._news = True
+        self._changed = True
 
     def question(self) -> Question | None:
-        """What to ask :func:`better_order`, if there is news and the ring's links are known."""
-        if not (self._news and self._hosts and self._quiet_ticks >= self._settle_ticks):
+        """What to ask :func:`better_order`, if inputs changed and the ring's links are known."""
+        if not (self._changed and self._hosts and self._quiet_ticks >= self._settle_ticks):
             return None
         rates = self._probing.rates()
         if any(link not in rates for link in _links(self._current)):
             return None
-        self._news, self._quiet_ticks = False, 0
+        self._changed, self._quiet_ticks = False, 0
         hosts = tuple(self._hosts)
         return Question(
             tuple(self._hosts.values()),

@@ -4,7 +4,7 @@ A peer returns from an operation only when it has heard that all peers of the ri
 result.  So, of the reports of *all* survivors:
 
 * somebody has returned from it, or everybody has the whole result: it is done;
-* between them they hold every chunk of the same attempt's result: they mend it, by passing chunks
+* between them they hold every chunk of the same attempt's result: they repair it by passing chunks
   on in the next ring.  It counts as done only when all have it, which the next ring says; should
   that one break as well, the same is asked again;
 * else nobody can have returned and nobody ever will: it never was, its inputs are restored.  Who
@@ -64,7 +64,7 @@ def decide(
         ]
         known = [decision for decision in found if decision is not None]
         if joint and any(decision.verdict is Verdict.MEND for decision in known):
-            known = [_mend(op, lane, peers) for lane, peers in enumerate(lanes)]
+            known = [_repair(op, lane, peers) for lane, peers in enumerate(lanes)]
         decisions += known + undone
     return tuple(decisions)
 
@@ -84,7 +84,7 @@ def _decide(op: OpId, lane: int, reports: Sequence[_Report]) -> Decision | None:
         return None  # they do not mean the same by it
     if not known[0].held or not _complete(state.held for state in known):
         return None
-    return _mend(op, lane, reports)
+    return _repair(op, lane, reports)
 
 
 def _torn(op: OpId, reports: Sequence[_Report]) -> bool:
@@ -93,7 +93,7 @@ def _torn(op: OpId, reports: Sequence[_Report]) -> bool:
     return len(attempts) > 1 and not any(returned(op, report) for report in reports)
 
 
-def _mend(op: OpId, lane: int, reports: Sequence[_Report]) -> Decision:
+def _repair(op: OpId, lane: int, reports: Sequence[_Report]) -> Decision:
     """Also of a lane in which all have the whole: nobody returns before the other lanes may."""
     states = ((report.peer, _state(op, report)) for report in reports)
     held = tuple((peer, state.held) for peer, state in states if state is not None)

@@ -1,4 +1,4 @@
-"""An elected job coordinator: news of its predecessor, and its limits without a valid lease."""
+"""An elected job coordinator: reports on its predecessor, and its limits without a valid lease."""
 
 from __future__ import annotations
 

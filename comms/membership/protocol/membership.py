@@ -276,7 +276,7 @@ class Membership:
         self._advance()
 
     def receive(self, message: object) -> None:
-        """A node's report, news of a node's end, or a wish to stop."""
+        """A node's report, a notice of a node's end, or a stop request."""
         self.receive_all([message])
 
     def receive_all(self, messages: Iterable[object]) -> None:

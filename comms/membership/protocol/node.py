@@ -482,7 +482,7 @@ class NodeMember:
         self._urgent = True
 
     def _tell(self, **changes: object) -> None:
-        """Change the report; news that can't wait for the next tick also set ``_urgent``."""
+        """Change the report; changes that can't wait for the next tick also set ``_urgent``."""
         if any(getattr(self._report, name) != value for name, value in changes.items()):
             self._report = replace(self._report, **changes)  # type: ignore[arg-type]
             self._changed = True

@@ -193,7 +193,7 @@ def count_trouble(
     counted: int = -1,
 ) -> MembershipHard:
     """Count what ended ``hard.epoch``, once per epoch, whoever counts."""
-    # A version that can't be put back is refused from then on, so such failures are finite.
+    # A version that can't be restored is refused from then on, so such failures are finite.
     named = hard.formation is not None and hard.formation.restore.version is not None
     finite = named and any(
         f.kind in (FailureKind.RESTORE, FailureKind.LOSS) for f in trouble.failures

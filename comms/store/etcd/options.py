@@ -62,5 +62,5 @@ class EtcdOptions:
 
     @property
     def place(self) -> str:
-        """What to call it in a sentence."""
+        """The name to use in messages."""
         return f"etcd at {', '.join(self.endpoints)}"

@@ -1,4 +1,4 @@
-"""What grpc and etcd say went wrong, as a sentence and a way to go on."""
+"""Translates grpc and etcd errors into messages with advice."""
 
 from __future__ import annotations
 

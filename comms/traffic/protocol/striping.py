@@ -90,7 +90,7 @@ class _Path:
 
 
 class Striping:
-    """Deals out what is sent to one peer by several connections (``paths``, numbered from 0).
+    """Stripes what is sent to one peer over several connections (``paths``, numbered from 0).
 
     Args:
         window_bytes: of frames that may be under way; twice the longest at least.
