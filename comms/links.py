@@ -53,7 +53,7 @@ class LocalLink:
             self._loop.call_soon(self._lost, str(error))
 
     def drain(self) -> None:
-        """Take in at once what the peer has said so far, its last words if it is gone."""
+        """Take in at once what the peer has said so far, its last messages if it is gone."""
         if self._open:
             self._readable()
 

@@ -321,7 +321,7 @@ class PeerLink:
 
     async def _run(self) -> None:
         if not self.peer.address:
-            return  # its own word or a new SetGroup will bring it
+            return  # its own message or a new SetGroup will bring it
         retry_s, warned = _RETRY_S_MIN, False
         while True:
             try:

@@ -255,7 +255,7 @@ class _Process:
         self._ended()
 
     def _ended(self) -> None:
-        self.link.drain()  # its last words
+        self.link.drain()  # its last messages
         self.link.close()
         self._loop.remove_reader(self._pidfd)
         os.close(self._pidfd)

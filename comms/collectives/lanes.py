@@ -60,7 +60,7 @@ class OutLane(Protocol):
         """Send what could not be sent before; does not wait."""
 
     def say(self, head: Head) -> None:
-        """Send a word; does not wait."""
+        """Send a control frame; does not wait."""
 
     def room(self) -> memoryview:
         """A buffer to put the next chunk into; waits until there is one."""

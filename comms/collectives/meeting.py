@@ -40,10 +40,10 @@ from ftrain.comms.errors import (
 from ftrain.comms.protocol.chunk_frames import (
     CHUNK_BYTES_MAX,
     HEADER_BYTES,
+    FrameKind,
     Head,
     HeadReceiver,
     HeadSender,
-    Word,
 )
 from ftrain.comms.protocol.handshake import (
     NONCE_BYTES,
@@ -220,7 +220,7 @@ class RingRendezvous:
             target, target.address, RingSettings(), time.monotonic() + _GREETING_S
         )
         with sock, _reaching(target):
-            sock.sendall(HeadSender(agreement.send_key).seal(Head(Word.PROBE, value=nbytes)))
+            sock.sendall(HeadSender(agreement.send_key).seal(Head(FrameKind.PROBE, value=nbytes)))
             return *send_probe(sock, nbytes, seconds), (round_trip_s(sock) or 0.0) / 2
 
     def close(self) -> None:
@@ -249,7 +249,7 @@ class RingRendezvous:
     ) -> OutLane:
         """The link to the right neighbour."""
         slots, nbytes = settings.starts + 1, settings.chunk_bytes
-        join = Head(Word.JOIN, OpId(0, epoch))
+        join = Head(FrameKind.JOIN, OpId(0, epoch))
         with ExitStack() as undo:
             if self._shares(right, settings):
                 where = "\0" + right.local
@@ -268,9 +268,9 @@ class RingRendezvous:
                 for sock, _ in found:
                     undo.callback(sock.close)
                 for number, (sock, agreement) in enumerate(found):
-                    word = join._replace(number=number, value=len(found), phase=_STRIPED)
+                    striped_join = join._replace(number=number, value=len(found), phase=_STRIPED)
                     with _reaching(right):
-                        sock.sendall(HeadSender(agreement.send_key).seal(word))
+                        sock.sendall(HeadSender(agreement.send_key).seal(striped_join))
                 ways = [(sock, agreement.send_key) for sock, agreement in found]
                 lane = StripedOut(ways, found[0][1].peer, slots, nbytes)
             undo.pop_all()
@@ -414,12 +414,12 @@ class RingRendezvous:
             if sock.family != socket.AF_UNIX:
                 tune(sock)
             head = HeadReceiver(agreement.receive_key).open(header)
-            if head.word is Word.PROBE:
+            if head.kind is FrameKind.PROBE:
                 with sock:
                     take_probe(sock, min(head.value, _PROBE_BYTES_MAX), _PROBE_S_MAX)
                 return
             shared = head.phase == _SHARED
-            if head.word is not Word.JOIN or len(fds) != shared or not _sealed(fds):
+            if head.kind is not FrameKind.JOIN or len(fds) != shared or not _sealed(fds):
                 raise RemoteProtocolError("a connection must begin with JOIN")
             peer = agreement.peer
             with self._changed:

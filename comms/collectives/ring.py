@@ -35,7 +35,7 @@ from ftrain.comms.errors import (
     StateError,
     UsageError,
 )
-from ftrain.comms.protocol.chunk_frames import Head, Word
+from ftrain.comms.protocol.chunk_frames import FrameKind, Head
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.ring import (
     ChunkId,
@@ -48,7 +48,7 @@ from ftrain.comms.protocol.ring import (
 )
 from ftrain.comms.protocol.ring_barrier import RingBarrier
 
-_CHUNK, _NOTHING = Word.CHUNK, Do.NOTHING  # looking them up in there takes longer
+_CHUNK, _NOTHING = FrameKind.CHUNK, Do.NOTHING  # looking them up in there takes longer
 _AHEAD_MAX = 65536  # parts that a neighbour may have begun before this rank
 _UNEQUAL = (
     "the ranks do not mean the same by a collective: kind, number of elements, dtype, reduction, "
@@ -58,7 +58,7 @@ _UNEQUAL = (
 
 @dataclass(slots=True)
 class _Begun:
-    """Of one part; words may come before it is begun here."""
+    """Of one part; control frames may come before it is begun here."""
 
     barrier: RingBarrier
     digest: int = 0  # that the left neighbour says
@@ -90,7 +90,7 @@ class Ring:
         failed: Callable[[FtrainError], None] | None = None,
     ) -> None:
         self.rank, self.ranks = rank, ranks
-        self.moved = 0  # chunks and words that came so far
+        self.moved = 0  # chunks and control frames that came so far
         self._in, self._out = lane_in, lane_out
         if lane_in is not None and lane_out is not None:
             lane_in.attend(lane_out)
@@ -299,7 +299,7 @@ class Ring:
         with suppress(FtrainError):
             unequal = isinstance(error, UsageError)
             if self._out is not None and (in_order or unequal):
-                self._out.say(Head(Word.HALT if unequal else Word.LEAVE))
+                self._out.say(Head(FrameKind.HALT if unequal else FrameKind.LEAVE))
         if not in_order:
             self._shut()
         if self._failed is None:
@@ -348,17 +348,17 @@ class Ring:
     def _take(self, lane: InLane, head: Head) -> bool:
         """False when nothing follows on this lane."""
         self.moved += 1
-        if head.word is _CHUNK:
+        if head.kind is _CHUNK:
             self._take_chunk(lane, head)
             return True
-        if head.word is Word.LEAVE:
+        if head.kind is FrameKind.LEAVE:
             self._raise_if_undone(lane, "it left in the middle of a collective")
             lane.close()
             return False
-        if head.word is Word.HALT:
+        if head.kind is FrameKind.HALT:
             raise self._unequal()
-        if head.word not in (Word.BEGUN, Word.DONE):
-            raise RemoteProtocolError(f"{head.word.name} came in the middle of a ring's life")
+        if head.kind not in (FrameKind.BEGUN, FrameKind.DONE):
+            raise RemoteProtocolError(f"{head.kind.name} came in the middle of a ring's life")
         self._hear(head)
         self._start()
         self._speak(head.op)
@@ -368,7 +368,7 @@ class Ring:
         with self._lock:
             if max(len(self._begun), len(self._done)) > _AHEAD_MAX:
                 raise RemoteProtocolError(f"words came about more than {_AHEAD_MAX} parts ahead")
-            if head.word is Word.BEGUN:
+            if head.kind is FrameKind.BEGUN:
                 begun = self._barriers(head.op, head.part)
                 begun.digest = head.value
                 barrier = begun.barrier
@@ -469,7 +469,7 @@ class Ring:
 
     def _speak(self, op: OpId) -> None:
         """Say to the right what there is to say about an operation, and end it when it is over."""
-        words: list[Head] = []
+        controls: list[Head] = []
         with self._lock:
             operation = self._running.get(op)
             if operation is None:  # not begun here, or over since
@@ -479,7 +479,7 @@ class Ring:
                 if begun.digest not in (0, part.digest):
                     raise self._unequal()
                 if ranks := begun.barrier.to_say():
-                    words.append(Head(Word.BEGUN, op, number, ranks, value=part.digest))
+                    controls.append(Head(FrameKind.BEGUN, op, number, ranks, value=part.digest))
             done = self._done_of(op)
             ask = None
             if operation.whole and all(
@@ -489,15 +489,15 @@ class Ring:
                 if operation.allowed:
                     done.reach()
             if ranks := done.to_say():
-                words.append(Head(Word.DONE, op, 0, ranks))
+                controls.append(Head(FrameKind.DONE, op, 0, ranks))
             if over := done.passed:
                 del self._running[op], self._done[op]
                 for number in operation.parts:
                     del self._begun[op, number]
         try:
             if not self._right_over and self._out is not None:
-                for word in words:
-                    self._out.say(word)
+                for control in controls:
+                    self._out.say(control)
             if ask is not None:
                 ask()
         finally:  # a neighbour that dies just now takes no result back
@@ -519,7 +519,7 @@ class Ring:
         """Whether an operation can't do without a neighbour that has left.
 
         In a ring that somebody watches over, what that one has not begun waits to be withdrawn:
-        it left for the next ring, and the word to follow it is on its way.
+        it left for the next ring, and the message to follow it is on its way.
         """
         if operation.whole:
             return False
@@ -548,4 +548,4 @@ class Ring:
 
 
 def _head(op: OpId, part: int, phase: Phase, chunk: ChunkId, nbytes: int) -> Head:
-    return Head(Word.CHUNK, op, part, chunk.number, phase, chunk.segment, nbytes=nbytes)
+    return Head(FrameKind.CHUNK, op, part, chunk.number, phase, chunk.segment, nbytes=nbytes)

@@ -23,7 +23,13 @@ from ftrain.comms.collectives.lanes import (
     shut,
 )
 from ftrain.comms.errors import RemoteProtocolError
-from ftrain.comms.protocol.chunk_frames import HEADER_BYTES, Head, HeadReceiver, HeadSender, Word
+from ftrain.comms.protocol.chunk_frames import (
+    HEADER_BYTES,
+    FrameKind,
+    Head,
+    HeadReceiver,
+    HeadSender,
+)
 from ftrain.comms.protocol.handshake import Identity
 
 _FREED = b"\0"
@@ -200,7 +206,7 @@ class SharedIn(BorrowedIn):
         self._slots = _Slots(fd, slots, nbytes)
         self._nbytes = nbytes
         self._header = memoryview(bytearray(HEADER_BYTES))
-        self._head = Head(Word.LEAVE)
+        self._head = Head(FrameKind.LEAVE)
         not_in_children(sock)
 
     def fileno(self) -> int:

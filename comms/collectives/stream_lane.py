@@ -16,14 +16,20 @@ import xxhash
 
 from ftrain.comms.collectives.lanes import OutLane, lost, not_in_children, shut, tcp_bytes
 from ftrain.comms.errors import FtrainError, RemoteProtocolError
-from ftrain.comms.protocol.chunk_frames import HEADER_BYTES, Head, HeadReceiver, HeadSender, Word
+from ftrain.comms.protocol.chunk_frames import (
+    HEADER_BYTES,
+    FrameKind,
+    Head,
+    HeadReceiver,
+    HeadSender,
+)
 from ftrain.comms.protocol.handshake import Identity
 
 _LEAVE_S = 1.0
 
 
 class StreamOut:
-    """Sends as much as the socket takes, words first; see
+    """Sends as much as the socket takes, control frames first; see
     :class:`~ftrain.comms.collectives.lanes.OutLane`.
 
     Args:
@@ -39,7 +45,7 @@ class StreamOut:
         self.peer = peer
         self.behind = False
         self._rooms = [memoryview(bytearray(nbytes)) for _ in range(rooms)]
-        self._words: deque[Head] = deque()
+        self._controls: deque[Head] = deque()
         self._chunks: deque[tuple[Head, memoryview, memoryview | None]] = deque()
         self._parts: list[memoryview] = []  # what the socket takes next
         self._room: memoryview | None = None  # that those are in
@@ -77,7 +83,7 @@ class StreamOut:
 
     def say(self, head: Head) -> None:
         """See :class:`~ftrain.comms.collectives.lanes.OutLane`."""
-        self._words.append(head)
+        self._controls.append(head)
         self.catch_up()
 
     def room(self) -> memoryview:
@@ -113,12 +119,12 @@ class StreamOut:
         self.catch_up()
 
     def _next(self) -> bool:
-        """Whether there are parts to send: a word, or a chunk."""
+        """Whether there are parts to send: a control frame, or a chunk."""
         if self._room is not None:
             self._rooms.append(self._room)
             self._room = None
-        if self._words:
-            self._parts.append(memoryview(self._sender.seal(self._words.popleft())))
+        if self._controls:
+            self._parts.append(memoryview(self._sender.seal(self._controls.popleft())))
         elif self._chunks:
             head, chunk, self._room = self._chunks.popleft()
             self._parts.append(memoryview(self._sender.seal(head)))
@@ -140,7 +146,7 @@ class StreamIn:
         self.peer = peer
         self._header = memoryview(bytearray(HEADER_BYTES))
         self._room = memoryview(bytearray(nbytes))
-        self._head = Head(Word.LEAVE)
+        self._head = Head(FrameKind.LEAVE)
         self._beside: OutLane | None = None
         self._wakes_at = 1  # bytes
         not_in_children(sock)

@@ -27,7 +27,7 @@ import xxhash
 
 from ftrain.comms.collectives.lanes import BorrowedIn, lost, not_in_children, shut, tcp_bytes
 from ftrain.comms.errors import FtrainError, RemoteProtocolError, StateError
-from ftrain.comms.protocol.chunk_frames import Head, Word
+from ftrain.comms.protocol.chunk_frames import FrameKind, Head
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.piece_frames import (
     PIECE_HEADER_BYTES,
@@ -37,7 +37,7 @@ from ftrain.comms.protocol.piece_frames import (
 )
 from ftrain.comms.traffic.protocol.striping import Striping
 
-_WORD_FIRST, _CHUNK, _WORD_LAST = range(3)
+_CONTROL_FIRST, _CHUNK, _CONTROL_LAST = range(3)
 _LEAVE_S = 1.0
 _UNSENT_BYTES = 64 * 1024  # in a connection's buffer: what is there can't go another way
 _TCP_NOTSENT_LOWAT = 25  # of Linux; the module socket names it from Python 3.12 on
@@ -82,7 +82,7 @@ class _Way:
 
 
 class StripedOut:
-    """Sends by a thread of its own, words first; see
+    """Sends by a thread of its own, control frames first; see
     :class:`~ftrain.comms.collectives.lanes.OutLane`.
 
     Args:
@@ -139,7 +139,7 @@ class StripedOut:
 
     def say(self, head: Head) -> None:
         """See :class:`~ftrain.comms.collectives.lanes.OutLane`."""
-        urgency = _WORD_LAST if head.word is Word.LEAVE else _WORD_FIRST
+        urgency = _CONTROL_LAST if head.kind is FrameKind.LEAVE else _CONTROL_FIRST
         self._put(urgency, head, None, None)
 
     def room(self) -> memoryview:
@@ -349,7 +349,7 @@ class StripedIn(BorrowedIn):
         self._whole: deque[tuple[Head, int]] = deque()  # in order
         self._error: FtrainError | None = None
         self._closed = False
-        self._current = Head(Word.LEAVE), 0
+        self._current = Head(FrameKind.LEAVE), 0
         self._ready = os.eventfd(0, os.EFD_SEMAPHORE | os.EFD_CLOEXEC)
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         for source in self._sources:

@@ -30,7 +30,7 @@ Point = tuple[int, int, int]
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """The word of one round of a barrier."""
+    """The message of one round of a barrier."""
 
     point: Point
     number: int
@@ -139,16 +139,16 @@ class GroupPeers:
             return  # it is none
         try:
             while True:
-                word = channel.receive()
-                if not isinstance(word, Reached):
+                message = channel.receive()
+                if not isinstance(message, Reached):
                     raise RemoteProtocolError(
                         f"{channel.peer} sent something other than a barrier message"
                     )
                 with self._lock:
-                    if word.point[0] < self._oldest:
+                    if message.point[0] < self._oldest:
                         continue
-                    self._barrier(word.point).heard(word.number)
-                self._go_on(word.point)
+                    self._barrier(message.point).heard(message.number)
+                self._go_on(message.point)
         except (FtrainError, ValueError) as error:
             with self._lock:
                 self._gone = self._gone or error

@@ -2,13 +2,13 @@
 
 ::
 
-    exchange: what I have, where it is to be got       all get the same words, so make the same plan
+    exchange: what I have, where it is to be got       all get the same messages and the same plan
     fetch what I lack, from whoever has it             directly, beside the ring
     exchange: I have everything                        nobody goes on before all have said so
 
-An exchange is an all-gather of words of equal length among the members of the moment; it is tried
-again among the rest when one is lost, so every member gets the same words.  Lists of digests are
-longer than a word: they are fetched where they differ, so that equal members need one word each.
+An exchange is an all-gather of equal-length messages among the current members; it is tried
+again among the rest when one is lost, so every member gets the same messages.  Digest lists are
+too long for one: they are fetched where they differ, so equal members need one message each.
 Whatever goes wrong, or whoever comes in between, everything begins again with what there is then.
 
 PCCL's shared state (Keiblinger et al., arXiv:2505.14065) is the model. ``docs/reference/fleet.md``
@@ -40,7 +40,7 @@ __all__ = ["Role", "Serving", "Synchronised", "fetch", "serve", "synchronise"]
 TAG = 65535  # of all operations here
 ATTEMPTS_MAX = 3  # that fail with the same members
 PATIENCE_S = 10.0
-_WORD_BYTES = 1024
+_MESSAGE_BYTES = 1024
 _WHY_BYTES_MAX = 300
 
 
@@ -104,7 +104,7 @@ def synchronise(
             landing = Landing(snapshot.memories, landing, in_place=role is Role.RECEIVE_ONLY)
             offered.clear()
             offered[snapshot.digest.hex()] = snapshot
-            word = StateWord(
+            message = StateWord(
                 StateStep.OFFER,
                 fleet.peer,
                 attempt,
@@ -114,10 +114,10 @@ def synchronise(
                 server.address,
                 snapshot.digest,
             )
-            offers = _exchange(fleet, word)
+            offers = _exchange(fleet, message)
             member = next(m for m, other in offers.items() if other.peer == fleet.peer)
             outcome = _fetch(fetcher, offers, member, snapshot, landing)
-            ends = _exchange(fleet, outcome.word(word))
+            ends = _exchange(fleet, outcome.message(message))
             if all(end.step is StateStep.DONE for end in ends.values()):
                 assert outcome.plan is not None
                 landing.commit(outcome.plan, member)
@@ -144,7 +144,7 @@ class _Outcome:
     error: StateError | None = None  # the same for all
     why: str = ""  # it could not get everything
 
-    def word(self, offer: StateWord) -> StateWord:
+    def message(self, offer: StateWord) -> StateWord:
         step = StateStep.FAILED if self.why else StateStep.DONE
         step = StateStep.REFUSED if self.error is not None else step
         why = self.why.encode()[:_WHY_BYTES_MAX].decode(errors="ignore")
@@ -153,24 +153,24 @@ class _Outcome:
 
 def _fetch(
     fetcher: Fetcher,
-    words: Mapping[int, StateWord],
+    messages: Mapping[int, StateWord],
     member: int,
     snapshot: Snapshot,
     landing: Landing,
 ) -> _Outcome:
     try:
-        contents = _contents(fetcher, words, snapshot)
+        contents = _contents(fetcher, messages, snapshot)
         offers = [
-            Offer(number, word.revision, word.role, contents[word.digest], word.expects)
-            for number, word in words.items()
+            Offer(number, message.revision, message.role, contents[message.digest], message.expects)
+            for number, message in messages.items()
         ]
         try:
             plan = agree(offers)
         except StateError as error:
             return _Outcome(error=error)
         donors = {
-            number: Donor(number, word.peer, word.address, word.digest.hex())
-            for number, word in words.items()
+            number: Donor(number, message.peer, message.address, message.digest.hex())
+            for number, message in messages.items()
         }
         fetcher.blocks(plan, member, donors, landing)
         return _Outcome(plan)
@@ -179,23 +179,23 @@ def _fetch(
 
 
 def _contents(
-    fetcher: Fetcher, words: Mapping[int, StateWord], snapshot: Snapshot
+    fetcher: Fetcher, messages: Mapping[int, StateWord], snapshot: Snapshot
 ) -> dict[bytes, Content]:
     """Of each digest the list of tensors, from anybody who has it."""
     found = {snapshot.digest: snapshot.content}
     error: Exception | None = None
-    for number, word in words.items():
-        if word.digest in found:
+    for number, message in messages.items():
+        if message.digest in found:
             continue
         try:
-            there = fetcher.content(word.address, word.digest.hex())
-            if there.digest != word.digest:
+            there = fetcher.content(message.address, message.digest.hex())
+            if there.digest != message.digest:
                 raise RemoteProtocolError(f"member {number} sent another list than it announced")
-            found[word.digest] = there.content
+            found[message.digest] = there.content
         except (FtrainError, OSError) as caught:
             fetcher.tell(f"member {number} did not say what it has: {caught}")
             error = caught
-    missing = [number for number, word in words.items() if word.digest not in found]
+    missing = [number for number, message in messages.items() if message.digest not in found]
     if missing:
         raise PeerLostError(f"member {missing[0]} did not say what it has: {error}")
     return found
@@ -216,29 +216,29 @@ def _attempts(offers: Mapping[int, StateWord], ends: Mapping[int, StateWord]) ->
     return attempt
 
 
-def _exchange(fleet: Fleet, word: StateWord) -> dict[int, StateWord]:
-    """All members' words, by member."""
-    encoded = wire.encode(word)
+def _exchange(fleet: Fleet, message: StateWord) -> dict[int, StateWord]:
+    """All members' messages, by member."""
+    encoded = wire.encode(message)
     record = len(encoded).to_bytes(2, "little") + encoded
-    source = memoryview(record.ljust(_WORD_BYTES, b"\0"))
+    source = memoryview(record.ljust(_MESSAGE_BYTES, b"\0"))
     target = memoryview(b"")
 
     def make(rank: int, ranks: int) -> Work:  # anew for every ring in which it is tried
         nonlocal target
-        target = memoryview(bytearray(ranks * _WORD_BYTES))
+        target = memoryview(bytearray(ranks * _MESSAGE_BYTES))
         return Work(Kind.ALL_GATHER, target.nbytes, 1, source, target)
 
     handle = fleet.begin(make, tag=TAG)
     handle.wait()
-    words: dict[int, StateWord] = {}
+    messages: dict[int, StateWord] = {}
     for rank, member in enumerate(handle.members):
-        data = target[rank * _WORD_BYTES : (rank + 1) * _WORD_BYTES]
+        data = target[rank * _MESSAGE_BYTES : (rank + 1) * _MESSAGE_BYTES]
         end = 2 + int.from_bytes(data[:2], "little")
-        message = wire.decode(data[2:end])
-        if not isinstance(message, StateWord):
+        decoded = wire.decode(data[2:end])
+        if not isinstance(decoded, StateWord):
             raise RemoteProtocolError(f"member {member} said what it may not say")
-        words[member] = message
-    return dict(sorted(words.items()))
+        messages[member] = decoded
+    return dict(sorted(messages.items()))
 
 
 # ------------------------------------------------------------------ without the fleet

@@ -3,15 +3,15 @@
 ::
 
     0   u32  bytes of the chunk that follows
-    4   u8   what it is (Word)
+    4   u8   what it is (FrameKind)
     5   u8   phase of the chunk
     6   u16  segment
     8   u16  tag of the operation
     10  u16  part of the operation
     12  u64  number of the operation
-    20  u32  index of the chunk in its segment, or the word's number
+    20  u32  index of the chunk in its segment, or a control frame's number
     24  u64  sequence, counted per direction from 0
-    32  u64  checksum of the chunk, or the word's value
+    32  u64  checksum of the chunk, or a control frame's value
     40  12 B tag: keyed BLAKE2b of bytes 0..40
 
 As in :mod:`ftrain.comms.protocol.frames` the header is authenticated, the chunk is only checked
@@ -26,6 +26,7 @@ from hashlib import blake2b
 from hmac import compare_digest
 from typing import NamedTuple
 
+from ftrain._compat import moved_names
 from ftrain.comms.errors import LocalProtocolError, RemoteProtocolError
 from ftrain.comms.protocol.ring import OpId
 
@@ -40,7 +41,7 @@ _TAG_BYTES = HEADER_BYTES - _PACKED_BYTES
 _NONE = OpId(0, 0)
 
 
-class Word(IntEnum):
+class FrameKind(IntEnum):
     """What a frame is."""
 
     CHUNK = 1
@@ -52,20 +53,20 @@ class Word(IntEnum):
     PROBE = 7  # the first on a connection that only measures: so many bytes follow
 
 
-_WORDS = {int(word): word for word in Word}  # quicker than to ask the class, which is Python
-_CHUNK = Word.CHUNK
+_KINDS = {int(kind): kind for kind in FrameKind}  # faster than calling the enum
+_CHUNK = FrameKind.CHUNK
 
 
 class Head(NamedTuple):
     """A frame's header."""
 
-    word: Word
+    kind: FrameKind
     op: OpId = _NONE
     part: int = 0
     number: int = 0  # index of the chunk, or ranks
     phase: int = 0
     segment: int = 0
-    value: int = 0  # checksum of the chunk, or a word's value
+    value: int = 0  # checksum of the chunk, or a control frame's value
     nbytes: int = 0
 
 
@@ -81,7 +82,7 @@ class HeadSender:
         try:
             packed = _HEAD.pack(
                 head.nbytes,
-                head.word,
+                head.kind,
                 head.phase,
                 head.segment,
                 head.op.tag,
@@ -110,17 +111,20 @@ class HeadReceiver:
         if not compare_digest(_tag(self._key, packed), header[_PACKED_BYTES:]):
             raise RemoteProtocolError("a frame's authentication tag is wrong")
         fields = _HEAD.unpack(packed)
-        nbytes, word, phase, segment, tag, part, number, index, sequence, value = fields
+        nbytes, kind, phase, segment, tag, part, number, index, sequence, value = fields
         if sequence != self._sequence:
             raise RemoteProtocolError(f"frame {sequence} came in place of {self._sequence}")
-        if nbytes > CHUNK_BYTES_MAX or (nbytes and word != _CHUNK):
-            raise RemoteProtocolError(f"a frame of kind {word} announces {nbytes} bytes")
-        if word not in _WORDS:
-            raise RemoteProtocolError(f"a frame of an unknown kind came: {word}")
+        if nbytes > CHUNK_BYTES_MAX or (nbytes and kind != _CHUNK):
+            raise RemoteProtocolError(f"a frame of kind {kind} announces {nbytes} bytes")
+        if kind not in _KINDS:
+            raise RemoteProtocolError(f"a frame of an unknown kind came: {kind}")
         self._sequence += 1
         op = OpId(tag, number)
-        return Head(_WORDS[word], op, part, index, phase, segment, value, nbytes)
+        return Head(_KINDS[kind], op, part, index, phase, segment, value, nbytes)
 
 
 def _tag(key: bytes, packed: bytes) -> bytes:
     return blake2b(packed, key=key, digest_size=_TAG_BYTES).digest()
+
+
+__getattr__ = moved_names(__name__)

@@ -188,8 +188,8 @@ class Handshake(ABC):
     def _keyed(self, label: bytes) -> bytes:
         return hmac.digest(self._secret, label + self._transcript, hashlib.sha256)
 
-    def _refuse(self, why: int, words: str) -> bytes:
-        return self._fail(why, AuthenticationError(f"{words}: connection refused"))
+    def _refuse(self, why: int, reason: str) -> bytes:
+        return self._fail(why, AuthenticationError(f"{reason}: connection refused"))
 
     def _fail(self, why: int, error: FtrainError) -> bytes:
         self.error = error

@@ -3,8 +3,8 @@
 A chunk travels in pieces, each by any of the connections; every piece says of which frame it is,
 and repeats that one's header.  A piece is a header of 64 bytes, and its bytes::
 
-    0   24 B  the frame: bytes, word, phase, segment, tag, part, number of the operation, number
-    24  u64   checksum of the frame's bytes, or the word's value
+    0   24 B  the frame: bytes, kind, phase, segment, tag, part, number of the operation, number
+    24  u64   checksum of the frame's bytes, or a control frame's value
     32  u32   number of the frame
     36  u64   place of its first byte among those of all frames
     44  u32   place of the piece in the frame
@@ -23,7 +23,7 @@ import struct
 from dataclasses import dataclass
 
 from ftrain.comms.errors import LocalProtocolError, RemoteProtocolError
-from ftrain.comms.protocol.chunk_frames import CHUNK_BYTES_MAX, Head, Word
+from ftrain.comms.protocol.chunk_frames import CHUNK_BYTES_MAX, FrameKind, Head
 from ftrain.comms.protocol.ring import OpId
 
 PIECE_HEADER_BYTES = 64
@@ -56,7 +56,7 @@ class PieceSender:
         try:
             packed = _HEAD.pack(
                 head.nbytes,
-                head.word,
+                head.kind,
                 head.phase,
                 head.segment,
                 head.op.tag,
@@ -90,13 +90,13 @@ class PieceReceiver:
         if not hmac.compare_digest(tag, bytes(header[_HEAD.size :])):
             raise RemoteProtocolError("a piece's authentication tag is wrong")
         fields = _HEAD.unpack(packed)
-        size, word, phase, segment, tag_, part, op, number, value, frame, start, offset, n = fields
-        if size > CHUNK_BYTES_MAX or (size and word != Word.CHUNK):
-            raise RemoteProtocolError(f"a frame of kind {word} announces {size} bytes")
+        size, kind, phase, segment, tag_, part, op, number, value, frame, start, offset, n = fields
+        if size > CHUNK_BYTES_MAX or (size and kind != FrameKind.CHUNK):
+            raise RemoteProtocolError(f"a frame of kind {kind} announces {size} bytes")
         if offset + n > size or (size and not n):
             raise RemoteProtocolError(f"a piece of {n} bytes at {offset} of {size}")
         try:
-            head = Head(Word(word), OpId(tag_, op), part, number, phase, segment, value, size)
+            head = Head(FrameKind(kind), OpId(tag_, op), part, number, phase, segment, value, size)
         except ValueError as error:
             raise RemoteProtocolError(f"unknown frame: {error}") from None
         return PieceHead(head, frame, start, offset, n)

@@ -1,4 +1,4 @@
-"""All ranks of a ring learn that all of them have come to a point, with words to the right only.
+"""All ranks of a ring learn that all of them have come to a point, by messages to the right.
 
 A rank that has come to the point and heard that the ``h`` ranks to its left have, tells its right
 neighbour of ``h + 1``.  Who hears of all others knows it of everybody: after as many hops as there

@@ -139,7 +139,7 @@ class ForkServerClient:
     @property
     def ready(self) -> bool:
         """Whether there is a server that has imported everything."""
-        return self._ready and self.pid != 0  # its last words may be that it is
+        return self._ready and self.pid != 0  # its last messages may be that it is
 
     def post(self, request: StoreRequest) -> None:
         """Ask a server that is ready for a store."""

@@ -112,7 +112,7 @@ class HelperProcess:
         self._loop.call_later(_LAST_S, self._reaper.kill, self.pid)
 
     def _ended(self, status: int) -> None:
-        self.pid = 0  # before its last words: nobody answers them
+        self.pid = 0  # before its last messages: nobody answers them
         if self._link is not None:
             self._link.drain()  # descriptors of slots that it just made, say
         self._unlink()

@@ -45,7 +45,7 @@ class Finding:
 
     state: str  # ok | note | missing
     subject: str
-    words: str
+    message: str
 
 
 def show_doctor(script: str | None = None) -> int:
@@ -60,7 +60,7 @@ def show_doctor(script: str | None = None) -> int:
         findings += _script_findings(path)
     width = max(len(finding.subject) for finding in findings)
     for finding in findings:
-        print(f"{finding.state:<8}{finding.subject:<{width}}  {finding.words}")
+        print(f"{finding.state:<8}{finding.subject:<{width}}  {finding.message}")
     print("\nResumption is bit-exact, except where a script")
     for reason in NEVER_EXACT:
         print(f"  - {reason}")
@@ -96,8 +96,8 @@ def _erasure_code() -> Iterator[Finding]:
     except StateError as error:
         yield Finding("missing", "erasure code", str(error))
         return
-    words = choice.engine.name + ("".join(f"; not {why}" for why in choice.refused))
-    yield Finding("note" if choice.slow else "ok", "erasure code", words)
+    message = choice.engine.name + ("".join(f"; not {why}" for why in choice.refused))
+    yield Finding("note" if choice.slow else "ok", "erasure code", message)
 
 
 def _torch(source: bytes) -> Iterator[Finding]:
@@ -137,12 +137,12 @@ def _open_pidfd() -> None:
     os.close(pidfd_open(os.getpid()))
 
 
-def _tried(subject: str, words: str, attempt: Callable[[], None]) -> Finding:
+def _tried(subject: str, message: str, attempt: Callable[[], None]) -> Finding:
     try:
         attempt()
     except OSError as error:
         return Finding("missing", subject, f"the kernel refuses it: {error}")
-    return Finding("ok", subject, words)
+    return Finding("ok", subject, message)
 
 
 def _resources() -> Iterator[Finding]:
@@ -165,8 +165,8 @@ def _direct_io(path: Path) -> Finding:
     """Run directories are made below the present directory, unless --run-dir says otherwise."""
     if takes_direct_io(path):
         return Finding("ok", "direct I/O", f"files in {path} are written around the page cache")
-    words = f"refused in {path}: checkpoints go through the page cache, and take memory"
-    return Finding("note", "direct I/O", words)
+    message = f"refused in {path}: checkpoints go through the page cache, and take memory"
+    return Finding("note", "direct I/O", message)
 
 
 def _shared_memory(path: Path) -> Finding:
@@ -175,16 +175,16 @@ def _shared_memory(path: Path) -> Finding:
         return Finding("note", str(path), "is missing: DataLoader workers need it")
     size = shutil.disk_usage(path).total
     if size < _SHM_BYTES_MIN:
-        words = f"only {size >> 20} MiB: DataLoader workers may fail (docker: --shm-size)"
-        return Finding("note", str(path), words)
+        message = f"only {size >> 20} MiB: DataLoader workers may fail (docker: --shm-size)"
+        return Finding("note", str(path), message)
     return Finding("ok", str(path), f"{size / _GIB:.1f} GiB for DataLoader workers")
 
 
 def _script_findings(path: str) -> list[Finding]:
     source = Path(path).read_bytes()
     found = [
-        Finding("note", f"{Path(path).name}:{line}", words)
-        for line, words in find_obstacles(source)
+        Finding("note", f"{Path(path).name}:{line}", message)
+        for line, message in find_obstacles(source)
     ]
     clean = Finding("ok", Path(path).name, "found nothing that prevents an exact resume")
     return found or [clean]

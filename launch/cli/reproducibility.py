@@ -38,15 +38,15 @@ def find_obstacles(source: bytes) -> list[tuple[int, str]]:
 
     Raises SyntaxError for what is not Python.
     """
-    found = {(node_line, words) for node_line, words in _walk(ast.parse(source))}
+    found = {(node_line, message) for node_line, message in _walk(ast.parse(source))}
     return sorted(found)
 
 
 def _walk(tree: ast.AST) -> Iterator[tuple[int, str]]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
-            for words in _call(node):
-                yield node.lineno, words
+            for message in _call(node):
+                yield node.lineno, message
         elif isinstance(node, ast.ClassDef):
             yield from _class(node)
         elif isinstance(node, ast.Assign):

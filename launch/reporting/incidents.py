@@ -351,7 +351,7 @@ def _describe_new_failures(before: MembershipHard, hard: MembershipHard) -> str:
         tuple(f for f in hard.incident.failures if f not in failures),
         tuple(n for n in hard.incident.nodes if n not in nodes),
     )
-    return trouble.words(hard.formation.places if hard.formation is not None else ())
+    return trouble.describe(hard.formation.places if hard.formation is not None else ())
 
 
 def begins(restore: RestorePlan, published: VersionKey | None = None) -> str:

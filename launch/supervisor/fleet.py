@@ -251,7 +251,7 @@ class FleetSupervisor:
         return any(all(one.durable_step >= past.step for past in pasts) for one in pasts)
 
     def _print_summary(self, codes: Mapping[int, int]) -> None:
-        """Of several groups' words the last ones need not be those that matter.  Where all failed
+        """Of several groups' errors the last ones need not be those that matter.  Where all failed
         they do: the reason stays the last thing said."""
         failed = [str(number) for number, code in codes.items() if code not in (0, EXIT_SAVED)]
         if len(codes) in (1, len(failed)):

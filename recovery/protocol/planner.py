@@ -108,7 +108,10 @@ def plan_restore(
         if not (memory.step_s and _clearly_faster(chosen, other)):
             best, chosen, other = rebuilt, other, chosen
         choice = best.reason.partition("; ")[0]
-        sums = [f"{choice}: {_words(chosen, memory)}", f"{_name(other)}: {_words(other, memory)}"]
+        sums = [
+            f"{choice}: {_describe_estimate(chosen, memory)}",
+            f"{_name(other)}: {_describe_estimate(other, memory)}",
+        ]
         if other.total_s < chosen.total_s:
             sums.append("the newer state is preferred")
         best = replace(best, reason="; ".join([*sums, *notes, *_rest(plain.reason)]))
@@ -204,14 +207,14 @@ def _rebuilt_bytes(plan: RestorePlan, memory: Memory) -> int:
     return max(lost.values(), default=0)
 
 
-def _words(estimate: TierEstimate, memory: Memory) -> str:
+def _describe_estimate(estimate: TierEstimate, memory: Memory) -> str:
     again, step_s = max(0, memory.reached - estimate.step), memory.step_s or _STEP_S
-    words = f"{again} step{'' if again == 1 else 's'} of {step_s:.3g} s to recompute"
+    text = f"{again} step{'' if again == 1 else 's'} of {step_s:.3g} s to recompute"
     if estimate.nbytes:
         basis = "measured" if estimate.measured else "assumed"
-        words += f" + {estimate.nbytes / 1e6:,.1f} MB in {round(estimate.restore_s, 1):g} s"
-        words += f" ({estimate.bytes_per_s / 1e6:,.0f} MB/s, {basis})"
-    return f"{words} = {round(estimate.total_s, 1):g} s"
+        text += f" + {estimate.nbytes / 1e6:,.1f} MB in {round(estimate.restore_s, 1):g} s"
+        text += f" ({estimate.bytes_per_s / 1e6:,.0f} MB/s, {basis})"
+    return f"{text} = {round(estimate.total_s, 1):g} s"
 
 
 def _name(estimate: TierEstimate) -> str:

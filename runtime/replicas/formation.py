@@ -52,7 +52,7 @@ class Formation:
         """Those that the first rank knows: a member may be lost between two ranks' looks."""
         return tuple(map(int, self._told("members", " ".join(map(str, own)), by=0).split()))
 
-    def first_word(self, key: str, own: str) -> str:
+    def first_value(self, key: str, own: str) -> str:
         """What the first rank said that came to this, for all ranks."""
         if self._store is None:
             return own

@@ -240,7 +240,7 @@ class FleetMember:
         """What the first rank of the group said of this step: all follow it."""
         now = self._gradients.now
         assert now is not None
-        return self._formation.first_word(f"stop{now.op.op.number}", str(own)) == str(True)
+        return self._formation.first_value(f"stop{now.op.op.number}", str(own)) == str(True)
 
     def moving(self, parameters: Iterable[torch.Tensor]) -> None:
         """These are about to change."""

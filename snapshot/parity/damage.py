@@ -48,11 +48,11 @@ def sound_answer(
 ) -> SoundAnswer:
     """The answer to a :class:`SoundRequest`; ``lacking`` says why there are no images."""
     record = reader.record
-    chunks, words = ((), (lacking,)) if lacking else sound_chunks(record, images, within)
+    chunks, problems = ((), (lacking,)) if lacking else sound_chunks(record, images, within)
     damage = list(_in_parity(reader, within, ONE_LANE))
     stripes = {one.within.stripe for one in damage}
     rows = tuple((row.stripe, row.row) for row in record.rows if row.stripe not in stripes)
-    return SoundAnswer(encode_record(record), chunks, rows, (*words, *describe(damage)))
+    return SoundAnswer(encode_record(record), chunks, rows, (*problems, *describe(damage)))
 
 
 def sound_chunks(

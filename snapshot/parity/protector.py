@@ -201,7 +201,7 @@ class Protector:
         self._give_up_job()
 
     def receive(self, message: object) -> None:
-        """Another manager's word."""
+        """Another manager's message."""
         if not self._keeping.frozen:
             self._driver.receive(message)
 

@@ -39,7 +39,7 @@ _REMIND_TICKS = 21  # of what is settled
 
 @dataclass(frozen=True, slots=True)
 class Protect:
-    """The leader's word: this round is for this version.
+    """The leader's message: this round is for this version.
 
     Of the rounds from ``first`` on, which its process opened, ``over`` is the newest that was over
     (0: none of them), so that those behind it were given up; of earlier ones it does not know.
@@ -193,7 +193,7 @@ class Protection:
             self._remind()
 
     def receive(self, message: object) -> None:
-        """Another node's word."""
+        """Another node's message."""
         if isinstance(message, Protect) and message.epoch == self._epoch:
             self._messages += [(child, message) for child in self._children]
             self._follow(message)
@@ -226,8 +226,8 @@ class Protection:
     def _propose(self) -> None:
         if self._version is not None:
             first, over = self._first_round, self._over
-            word = Protect(self._epoch, self._round, self._version, first, over)
-            self._messages += [(node, word) for node in self._children]
+            message = Protect(self._epoch, self._round, self._version, first, over)
+            self._messages += [(node, message) for node in self._children]
 
     def _remind(self) -> None:
         if self._over == self._round:
@@ -264,10 +264,10 @@ class Protection:
             assert isinstance(effect, Unanimous)
             self._end(effect.version.step)
 
-    def _begin(self, word: Protect) -> None:
+    def _begin(self, message: Protect) -> None:
         self._made = False
-        self._round, self._version, self._stage = word.round, word.version, _Stage.OPEN
-        self._effects.append(Begin(word.round, word.version, word.first, word.over))
+        self._round, self._version, self._stage = message.round, message.version, _Stage.OPEN
+        self._effects.append(Begin(message.round, message.version, message.first, message.over))
 
     def _follow(self, message: Protect) -> None:
         if not self.leads and message.round > self._round:

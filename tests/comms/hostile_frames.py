@@ -18,7 +18,7 @@ from ftrain.comms.addresses import parse_address
 from ftrain.comms.channel_blocking import shake_hands
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.protocol.messages import PeerStatus
-from ftrain.comms.protocol.chunk_frames import Head, HeadSender, Word
+from ftrain.comms.protocol.chunk_frames import FrameKind, Head, HeadSender
 from ftrain.comms.protocol.frames import FrameSender
 from ftrain.comms.protocol.handshake import (
     NONCE_BYTES,
@@ -83,7 +83,7 @@ def recorded_session(who: Identity) -> bytes:
     place = Place(who.node, who.incarnation, "127.0.0.1:1", "", "")
     status = PeerStatus(who.node, who.incarnation, 1, place)
     frame = FrameSender(key, xxhash.xxh3_64_intdigest).control(wire.encode(status))
-    join = HeadSender(key).seal(Head(Word.JOIN, OpId(0, 1), phase=1))
+    join = HeadSender(key).seal(Head(FrameKind.JOIN, OpId(0, 1), phase=1))
     return hello + proof + frame + join
 
 
@@ -163,7 +163,7 @@ def wrong_joins(
     for number in range(joins):
         with dial() as sock, suppress(OSError):
             sender = HeadSender(known(sock, who).send_key)
-            word = rng.choice(list(Word)) if number % 3 else Word.JOIN
+            word = rng.choice(list(FrameKind)) if number % 3 else FrameKind.JOIN
             epoch = rng.choice((0, 1, 2**31, 2**32 - 1))
             head = Head(word, OpId(0, epoch), 0, rng.randrange(2**32), rng.randrange(3))
             header = sender.seal(head)

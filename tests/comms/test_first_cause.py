@@ -120,4 +120,4 @@ def test_the_log_has_it_and_a_rank_that_lives_on_shows_it(tmp_path, monkeypatch)
 def test_a_hang_during_the_restart_is_named_after_the_death_that_caused_the_restart():
     killed = RankFailure(1, "signal", "SIGKILL", 1)
     hung = RankFailure(1, "stall", "rank 1 is idle", 2, job_wide=True)
-    assert Trouble((killed, hung)).words(()) == "rank 1 died: SIGKILL; rank 1 is idle"
+    assert Trouble((killed, hung)).describe(()) == "rank 1 died: SIGKILL; rank 1 is idle"

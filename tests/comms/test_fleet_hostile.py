@@ -55,7 +55,7 @@ from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.protocol.plausible import fault_of_directive, fault_of_status
 from ftrain.comms.fleet.protocol.state_messages import StateAsk
 from ftrain.comms.fleet.settings import FleetSettings
-from ftrain.comms.protocol.chunk_frames import Head, HeadSender, Word
+from ftrain.comms.protocol.chunk_frames import FrameKind, Head, HeadSender
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
@@ -349,11 +349,11 @@ def other_value(rng: random.Random, head: Head) -> Head:
 
 
 def other_meaning(rng: random.Random, head: Head) -> Head:
-    return head._replace(word=Word.BEGUN, value=rng.randrange(1, 2**64), number=1, nbytes=0)
+    return head._replace(kind=FrameKind.BEGUN, value=rng.randrange(1, 2**64), number=1, nbytes=0)
 
 
 def gives_up(rng: random.Random, head: Head) -> Head:
-    return Head(Word.HALT)
+    return Head(FrameKind.HALT)
 
 
 Change = Callable[[random.Random, Head], Head]
@@ -376,7 +376,7 @@ class Garbler:
         self._seal = HeadSender.seal
 
     def __call__(self, sender: HeadSender, head: Head) -> bytes:
-        if not self.armed or head.word is not Word.CHUNK or self.rng.random() < 0.5:
+        if not self.armed or head.kind is not FrameKind.CHUNK or self.rng.random() < 0.5:
             return self._seal(sender, head)
         if self.change is not None:
             return self._seal(sender, self.change(self.rng, head))

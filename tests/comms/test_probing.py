@@ -347,7 +347,7 @@ class ForgetsOneDirection(Probing):
         self._links.update(known)
 
 
-class BelievesOldNews(Probing):
+class BelievesOldReports(Probing):
     def joined(self, member: Member) -> None:
         self._newest.pop(member.number, None)
         super().joined(member)
@@ -413,7 +413,7 @@ MUTANTS = {
     TargetsMayBeBusy: many_churns,
     FreeWhenTheOtherLeft: many_churns,
     ForgetsOneDirection: many_churns,
-    BelievesOldNews: many_churns,
+    BelievesOldReports: many_churns,
     WaitsForEver: answers_lost,
     NewestOnly: estimates,
     Mean: estimates,

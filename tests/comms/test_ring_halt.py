@@ -18,7 +18,7 @@ from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.stream_lane import StreamIn, StreamOut
 from ftrain.comms.collectives.work import Work
-from ftrain.comms.protocol.chunk_frames import HEADER_BYTES, Head, HeadSender, Word
+from ftrain.comms.protocol.chunk_frames import HEADER_BYTES, FrameKind, Head, HeadSender
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.ring import Kind, OpId, Phase
 
@@ -30,7 +30,7 @@ SMALL, LARGE = 1000, 150_000  # elements, for chunks that come at once and in pa
 def frame(sender: HeadSender, phase: Phase, segment: int, data: bytes) -> bytes:
     """A chunk as it travels."""
     check = xxhash.xxh3_64_intdigest(data)
-    head = Head(Word.CHUNK, OP, 0, 0, phase, segment, nbytes=len(data), value=check)
+    head = Head(FrameKind.CHUNK, OP, 0, 0, phase, segment, nbytes=len(data), value=check)
     return sender.seal(head) + data
 
 
@@ -81,7 +81,7 @@ def test_a_chunk_that_came_in_half_is_not_held(part: float, count: int) -> None:
     with between(count) as (left, right, tensor, ring, failed), drained(right):
         own, result = bytes(2 * count), bytes(range(200)) * (count // 100)
         sender = HeadSender(KEY)
-        left.sendall(sender.seal(Head(Word.BEGUN, OP, 0, 1)))
+        left.sendall(sender.seal(Head(FrameKind.BEGUN, OP, 0, 1)))
         left.sendall(frame(sender, Phase.REDUCE, 0, own))
         whole = frame(sender, Phase.GATHER, 1, result)
         left.sendall(whole[: int(part * len(whole))])
@@ -99,7 +99,7 @@ def test_what_is_garbled_goes_no_further(where: float) -> None:
     """Of a bad chunk neither a sum nor a part of one may be sent."""
     with between(LARGE) as (left, right, _, ring, failed), drained(right) as sent:
         sender = HeadSender(KEY)
-        left.sendall(sender.seal(Head(Word.BEGUN, OP, 0, 1)))
+        left.sendall(sender.seal(Head(FrameKind.BEGUN, OP, 0, 1)))
         bad = bytearray(frame(sender, Phase.REDUCE, 0, bytes(2 * LARGE)))
         bad[int(where * len(bad))] ^= 1
         with suppress(BrokenPipeError):
@@ -114,10 +114,10 @@ def test_a_result_that_all_have_counts_though_the_neighbour_dies_just_then() -> 
     ended = Event()
     with between(LARGE, ended.set) as (left, right, tensor, ring, failed):
         sender, own = HeadSender(KEY), bytes(2 * LARGE)
-        left.sendall(sender.seal(Head(Word.BEGUN, OP, 0, 1)))
+        left.sendall(sender.seal(Head(FrameKind.BEGUN, OP, 0, 1)))
         with drained(right) as sent:
             left.sendall(frame(sender, Phase.REDUCE, 0, own))
-            left.sendall(sender.seal(Head(Word.DONE, OP, 0, 1)))
+            left.sendall(sender.seal(Head(FrameKind.DONE, OP, 0, 1)))
             last = frame(sender, Phase.GATHER, 1, own)
             left.sendall(last[:LARGE])
             while fcntl.ioctl(left, termios.TIOCOUTQ, bytes(4)) != bytes(4):  # it has not read all

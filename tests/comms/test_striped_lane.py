@@ -22,7 +22,7 @@ from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.striped_lane import StripedOut
 from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import PeerLostError, RemoteProtocolError, UsageError
-from ftrain.comms.protocol.chunk_frames import Head, Word
+from ftrain.comms.protocol.chunk_frames import FrameKind, Head
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.piece_frames import (
     PIECE_HEADER_BYTES,
@@ -117,7 +117,7 @@ def test_connections_that_end_take_nothing_along_but_the_last() -> None:
 
 def test_what_a_connection_carried_when_it_was_reset_comes_by_another() -> None:
     """However short before the sender looked at what had arrived."""
-    head = Head(Word.CHUNK, OpId(0, 0), nbytes=128 * 1024)
+    head = Head(FrameKind.CHUNK, OpId(0, 0), nbytes=128 * 1024)
     rng = random.Random(3)
     for _ in range(30):
         with ExitStack() as undo:
@@ -177,7 +177,7 @@ def test_one_way_that_can_not_be_reached_is_left_out() -> None:
 
 def test_a_piece_comes_as_it_was_sent_or_not_at_all() -> None:
     sender, receiver = PieceSender(b"k"), PieceReceiver(b"k")
-    head = Head(Word.CHUNK, OpId(3, 4), 1, 2, 1, 5, 77, 1000)
+    head = Head(FrameKind.CHUNK, OpId(3, 4), 1, 2, 1, 5, 77, 1000)
     for number in range(3):
         piece = PieceHead(head, number, 1 << 40, 900, 100)
         assert receiver.open(sender.seal(piece)) == piece
@@ -185,7 +185,7 @@ def test_a_piece_comes_as_it_was_sent_or_not_at_all() -> None:
     receiver.open(again)
     with pytest.raises(RemoteProtocolError, match="tag"):
         receiver.open(again)
-    for bad in (PieceHead(head, 1, 0, 900, 101), PieceHead(head._replace(word=9), 1, 0, 0, 1000)):  # type: ignore[arg-type]
+    for bad in (PieceHead(head, 1, 0, 900, 101), PieceHead(head._replace(kind=9), 1, 0, 0, 1000)):  # type: ignore[arg-type]
         with pytest.raises(RemoteProtocolError):
             PieceReceiver(b"k").open(PieceSender(b"k").seal(bad))
     rng = random.Random(1)

@@ -39,7 +39,7 @@ def test_a_survivors_timeout_is_a_consequence_of_a_cuda_error(tmp_path):
         rank.stderr.take(b"")
         failures.append(RankGroup(None, (rank,)).failure(rank, number))
     assert [(f.kind, is_consequence(f)) for f in failures] == [("exception", True), ("cuda", False)]
-    assert Trouble(tuple(failures)).words(()) == f"rank 1 raised {texts[1]}"
+    assert Trouble(tuple(failures)).describe(()) == f"rank 1 raised {texts[1]}"
 
 
 @pytest.mark.parametrize(("written", "kind"), [("restore", "restore"), ("custom", "exception")])

@@ -170,7 +170,7 @@ class SaysSoBeforeItIsTrue(Protection):
         self.done(word.round)
 
 
-class FollowsOldWords(Protection):
+class FollowsOldMessages(Protection):
     """Takes up a round that is not newer than its own."""
 
     def _follow(self, message: Protect) -> None:
@@ -216,7 +216,7 @@ class EveryoneLeads(Protection):
     "kind",
     [
         SaysSoBeforeItIsTrue,
-        FollowsOldWords,
+        FollowsOldMessages,
         NeverRepeats,
         RelaysNoUnable,
         DoesNotHeed,

@@ -19,7 +19,7 @@ While nothing changes it hears only link counters, and says nothing.  Theory of 
   operation that nobody has begun.  What disturbs that only puts it off.
 * A member that was in a view never comes back in the same life (``incarnation``): a process that
   was stopped and wakes is told to LEAVE.
-* A coordinator that is new waits for the peers' word; where they all stand in the view of ``hard``
+* A new coordinator waits for the peers' reports; where they all stand in the view of ``hard``
   nothing happens, else everybody halts once.
 """
 
@@ -62,7 +62,7 @@ from ftrain.comms.protocol.waits import Wait
 class Phase(Enum):
     """What the coordinator is busy with."""
 
-    RECOVERING = "recovering"  # it is new, and waits for the peers' word
+    RECOVERING = "recovering"  # it is new, and waits for the peers' reports
     GATHERING = "gathering"  # there is no view yet
     STEADY = "steady"
     PREPARING = "preparing"

@@ -38,13 +38,13 @@ class GroupBarrier:
         self._reached = True
 
     def heard(self, number: int) -> None:
-        """The word of a round has come; ValueError for one that there is not."""
+        """The message of a round has come; ValueError for one that there is not."""
         if not 0 <= number < self._rounds:
             raise ValueError(f"{self.ranks} ranks have no round {number}")
         self._heard.add(number)
 
     def to_say(self) -> range:
-        """Rounds whose word is due now, once."""
+        """Rounds whose message is due now, once."""
         first = self._said
         while self._reached and self._said < self._rounds and self._heard >= {*range(self._said)}:
             self._said += 1

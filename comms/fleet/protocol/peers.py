@@ -1,4 +1,4 @@
-"""What the fleet's coordinator knows of each peer: its newest word, and whether it is gone."""
+"""What the fleet's coordinator knows of each peer: its newest message, and whether it is gone."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ class Peers:
         return record.farewell if record is not None else Farewell.COME_AGAIN
 
     def linked(self, peer: int) -> PeerStatus | None:
-        """The newest word of a peer to whom there is a connection."""
+        """The newest message of a peer to whom there is a connection."""
         record = self._records.get(peer)
         return record.status if record is not None and record.linked else None
 
@@ -197,16 +197,16 @@ class Peers:
                 del self._records[peer]
 
     def newest(self, peer: int) -> PeerStatus | None:
-        """Its newest word."""
+        """Its newest message."""
         record = self._records.get(peer)
         return record.status if record is not None else None
 
     def statuses(self) -> Iterable[PeerStatus]:
-        """The newest word of all."""
+        """The newest messages of all."""
         return [r.status for _, r in sorted(self._records.items()) if r.status is not None]
 
     def of(self, members: Sequence[Member]) -> list[PeerStatus]:
-        """The newest word of the members' peers, as far as they were heard of in this life."""
+        """The newest messages of the members' peers, as far as they were heard of in this life."""
         found = []
         for member in members:
             for peer in self.numbers(member):

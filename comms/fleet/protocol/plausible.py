@@ -37,7 +37,7 @@ _TERMS_MAX = 64
 
 
 def fault_of_status(status: PeerStatus) -> str:
-    """What is impossible about a peer's word, in words; empty: nothing."""
+    """What is impossible about a peer's message, in words; empty: nothing."""
     numbers = (status.view, status.number, *(lost.number for lost in status.lost))
     if not all(0 <= number <= NUMBER_MAX for number in numbers):
         return "a view has an impossible number"
@@ -71,7 +71,7 @@ def fault_of_counters(counters: LinkCounters) -> str:
 
 
 def fault_of_directive(directive: FleetDirective) -> str:
-    """What is impossible about a coordinator's word, in words; empty: nothing."""
+    """What is impossible about a coordinator's message, in words; empty: nothing."""
     if not 0 <= directive.view <= directive.number <= NUMBER_MAX:
         return "a view has an impossible number"
     if not (0 <= directive.ping <= _COUNTER_MAX and 0 <= directive.heard <= _COUNTER_MAX):

@@ -116,7 +116,7 @@ class Plan:
 def agree(offers: Iterable[Offer]) -> Plan:
     """What everybody does; of each member one offer, in any order.
 
-    Raises StateError, with the same words on all of them: their tensors have different keys, dtypes
+    Raises StateError, with the same text on all of them: their tensors have different keys, dtypes
     or shapes, two that are SEND_ONLY differ, nobody's content counts, or there is something to
     fetch though somebody expected that there is not.
     """
@@ -247,15 +247,15 @@ def _check_forms(offers: Sequence[Offer]) -> None:
 def _difference(odd: Offer, usual: Offer) -> str:
     mine = {entry.key: entry for entry in odd.content}
     theirs = {entry.key: entry for entry in usual.content}
-    words = []
+    items = []
     if missing := [key for key in theirs if key not in mine]:
-        words.append(f"it lacks {_named(missing)}")
+        items.append(f"it lacks {_named(missing)}")
     if besides := [key for key in mine if key not in theirs]:
-        words.append(f"only it has {_named(besides)}")
+        items.append(f"only it has {_named(besides)}")
     for key, entry in mine.items():
         if key in theirs and entry.form != theirs[key].form:
-            words.append(f"{key!r} is {entry} there, not {theirs[key]}")
-    return _listed(words)
+            items.append(f"{key!r} is {entry} there, not {theirs[key]}")
+    return _listed(items)
 
 
 def _named(keys: Sequence[str]) -> str:
@@ -267,7 +267,7 @@ def _members(numbers: Iterable[int]) -> str:
     return f"member{'s' * (len(listed) > 1)} {', '.join(listed)}"
 
 
-def _listed(words: Sequence[str]) -> str:
-    more = len(words) - _NAMED_MAX
-    listed = ", ".join(words[:_NAMED_MAX])
+def _listed(items: Sequence[str]) -> str:
+    more = len(items) - _NAMED_MAX
+    listed = ", ".join(items[:_NAMED_MAX])
     return f"{listed} and {more} more" if more > 0 else listed

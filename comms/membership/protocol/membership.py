@@ -714,7 +714,7 @@ class Membership:
             self._hear_failed_step(trouble)
             mistakes = trouble.mistakes()
             if mistakes and not self._hard.ending:
-                self._give_up(None, mistakes.exit_code, mistakes.words(self._places))
+                self._give_up(None, mistakes.exit_code, mistakes.describe(self._places))
                 return
         # A new coordinator must know its spares before it judges a replay.
         unheard = self._hard.replay.heard is not None and self._roster.unheard()
@@ -845,7 +845,7 @@ class Membership:
         return self._roster.trouble(self._places, self._hard.epoch, started=started)
 
     def _break(self, trouble: Trouble) -> None:
-        words = trouble.words(self._places)
+        cause = trouble.describe(self._places)
         counted = self.counted_step
         replayed, hard = self._hear_failed_step(trouble), self._hard
         if not replayed:
@@ -855,14 +855,14 @@ class Membership:
         mistakes = trouble.mistakes()
         may_be_excused = self._blames_nodes or hard.own_checkpoint is not None
         if hard.ending:
-            self._enter(Event.BROKEN, hard.giving_up or words)
+            self._enter(Event.BROKEN, hard.giving_up or cause)
         elif mistakes:
-            self._give_up(Event.BROKEN, mistakes.exit_code, mistakes.words(self._places))
+            self._give_up(Event.BROKEN, mistakes.exit_code, mistakes.describe(self._places))
         elif hard.failures_in_row > self._max_restarts and not may_be_excused:
-            self._give_up(Event.BROKEN, EXIT_FAILED, f"{words}: {describe_failures(hard)}")
+            self._give_up(Event.BROKEN, EXIT_FAILED, f"{cause}: {describe_failures(hard)}")
         else:  # too many failures are then left to _judge, since a swap or a fallback may help
             before = self._phase
-            self._enter(Event.BROKEN, words)
+            self._enter(Event.BROKEN, cause)
             all_alive = not trouble.nodes and all(r.can_park for r in self.member_reports())
             self._in_place.failed(self._hard, before, counted, all_alive=all_alive)
 
@@ -953,12 +953,12 @@ class Membership:
             script = replace(hard.script, failed=())  # the node was the cause, and no checkpoint
             self._hard = replace(self._hard, failures_in_row=row, script=script)
         elif too_many:
-            words = trouble.words(self._places) or hard.last_cause
-            self._give_up(None, EXIT_FAILED, f"{words}: {describe_failures(hard)}")
+            cause = trouble.describe(self._places) or hard.last_cause
+            self._give_up(None, EXIT_FAILED, f"{cause}: {describe_failures(hard)}")
         elif (why := hopeless_start(hard)) and not (
             len(faults) == 1 and self._quarantine.spares(present, self.members)
         ):  # one node's environment may be broken, which a spare would fix
-            self._give_up(None, EXIT_FAILED, f"{trouble.words(self._places)}; {why}")
+            self._give_up(None, EXIT_FAILED, f"{trouble.describe(self._places)}; {why}")
 
     def _watch_resets(self) -> None:
         """Take out the nodes whose GPUs need a reset, but never interrupt ranks that train."""
@@ -989,7 +989,7 @@ class Membership:
         step = max(self._reached, self.counted_step)
         self._hard = begin_incident(hard, trouble, self._places, step)
         self._quarantine.check_all(self._roster.present())
-        self._enter(Event.BROKEN, trouble.words(self._places))
+        self._enter(Event.BROKEN, trouble.describe(self._places))
 
     def _stop_limit(self) -> tuple[int, str]:
         """The ticks that killed ranks have to exit, and the setting."""

@@ -56,7 +56,7 @@ class Move:
         """The next generation will have ``places``; the ranks have reached ``step``."""
         if self.standby is not None and self.standby.places == places:
             return
-        expected = standby_formation(running, places, step, self.leaving.words(running.places))
+        expected = standby_formation(running, places, step, self.leaving.describe(running.places))
         self.standby = replace(expected, epoch=running.epoch + 1)
 
     def problem(self, reports: Sequence[NodeReport]) -> str:

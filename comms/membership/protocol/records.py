@@ -41,9 +41,11 @@ class OpenIncident:
     samples_lost: int = 0
 
     def joined(self, trouble: Trouble, places: tuple[NodePlace, ...]) -> OpenIncident:
-        """With what became known since: the first word is seldom the most telling one."""
+        """With what became known since: the first report is seldom the most telling one."""
         known = Trouble(self.failures, self.nodes).joined(trouble).located(places)
-        return replace(self, cause=known.words(places), failures=known.failures, nodes=known.nodes)
+        return replace(
+            self, cause=known.describe(places), failures=known.failures, nodes=known.nodes
+        )
 
     def rewound(self, reached: int, restored: int) -> OpenIncident:
         """With the steps counted that a formation goes back over."""

@@ -61,7 +61,7 @@ class Trouble:
         return 2 if any(f.kind == FailureKind.USAGE for f in self.failures) else 1
 
     def joined(self, later: Trouble) -> Trouble:
-        """With what became known since: each failure once, of each node the newest word."""
+        """With what became known since: each failure once, of each node the newest message."""
         failures = dict.fromkeys(self.failures)
         counts = Counter((f.kind, is_consequence(f)) for f in failures)
         for failure in later.failures:
@@ -84,7 +84,7 @@ class Trouble:
         kinds = sorted({f"{f.kind}: {f.cause}" for f in telling.failures})
         return name_some([*kinds, *(f"node {n} {why}" for n, why in telling.nodes)], "; ")
 
-    def words(self, places: tuple[NodePlace, ...]) -> str:
+    def describe(self, places: tuple[NodePlace, ...]) -> str:
         """One line: what happened to whom. ``places`` says where the ranks live."""
         telling = self.telling().located(places)
         ranks: dict[str, dict[tuple[int, int], None]] = {}  # rank and node, in order, each once

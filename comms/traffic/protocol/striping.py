@@ -10,7 +10,7 @@ What that leaves is the piece that is stuck where a connection has just become b
   one piece at a time, until some have arrived in time: one at first, twice as many each time it
   disappoints.  So nobody waits for it, and it is known when it is good again.  It can be bad only
   beside others: if all are doubted, none is; then it is the peer that stands still.
-* A word (a frame without bytes) goes by two connections at once: a lost packet does not delay it.
+* A control frame (no payload) uses two connections at once: a lost packet does not delay it.
 
 C4P (C4, HPCA 2025) moves load between paths by the time that messages take; sending again by a good
 path what blocks the rest is opportunistic retransmission (Raiciu et al., "How hard can it be?",
@@ -147,7 +147,7 @@ class Striping:
         """What a path that can take something sends next; it counts as given."""
         path = self._paths[number]
         self._doubt_slower(number, now_s)
-        piece = self._late(number, now_s) or self._word(number)
+        piece = self._late(number, now_s) or self._control_frame(number)
         if piece is None and path.doubted and not self._all_doubted():
             if (piece := self._copy(number)) is None:
                 return None
@@ -225,8 +225,8 @@ class Striping:
                 return None if useless else piece
         return None
 
-    def _word(self, number: int) -> Piece | None:
-        """The newest word, if it went by one other path only."""
+    def _control_frame(self, number: int) -> Piece | None:
+        """The newest control frame, if it went by one other path only."""
         piece = next(reversed(self._pieces), None)
         if piece is None or piece.size or number in piece.paths:
             return None

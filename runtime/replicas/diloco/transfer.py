@@ -170,7 +170,7 @@ class Joiner:
 
         def ready(number: int) -> bool:  # the same answer on all ranks
             own = self._complete and number != skipped
-            return formation.first_word(f"ready{number}", str(own)) == str(True)
+            return formation.first_value(f"ready{number}", str(own)) == str(True)
 
         while True:
             record = self._exchanger.run(Header(Purpose.FOLLOW), ready)
