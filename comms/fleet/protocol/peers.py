@@ -1,4 +1,4 @@
-"""What the fleet's coordinator knows of each peer: its newest word, and whether it is gone."""
+"""What the fleet's coordinator knows of each peer: its newest message, and whether it is gone."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _TIMES_SLOWER = 4  # than three of four answers a peer may be, beyond its silenc
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How long the coordinator is patient, in its ticks."""
+    """The coordinator's timeouts, in its ticks."""
 
     reconnect_ticks: int = 2  # with a connection that ended, once something is wrong
     silence_ticks: int = 10  # with a peer that does not answer while operations stand still
@@ -93,7 +93,7 @@ class Peers:
             record.silent_ticks = 0
 
     def accept(self, status: PeerStatus) -> bool:
-        """Whether a peer's word is news."""
+        """Whether a peer's message is new."""
         record = self._record(status.peer, status.incarnation)
         if record is None or (record.status and record.status.sequence >= status.sequence):
             return False
@@ -143,8 +143,8 @@ class Peers:
         if record.ended or not self._asking:
             return record.ended
         young = record.status is None and self._is_new()
-        patience = 0 if peer in self._accused else limits.reconnect_ticks + 1
-        if not record.linked and record.down_ticks >= patience and not young:
+        grace_ticks = 0 if peer in self._accused else limits.reconnect_ticks + 1
+        if not record.linked and record.down_ticks >= grace_ticks and not young:
             return "its connection ended"
         return "it does not answer" if record.silent_ticks > self._silent_ticks_max() else ""
 
@@ -185,7 +185,7 @@ class Peers:
         return record.farewell if record is not None else Farewell.COME_AGAIN
 
     def linked(self, peer: int) -> PeerStatus | None:
-        """The newest word of a peer to whom there is a connection."""
+        """The newest message of a peer to whom there is a connection."""
         record = self._records.get(peer)
         return record.status if record is not None and record.linked else None
 
@@ -197,16 +197,16 @@ class Peers:
                 del self._records[peer]
 
     def newest(self, peer: int) -> PeerStatus | None:
-        """Its newest word."""
+        """Its newest message."""
         record = self._records.get(peer)
         return record.status if record is not None else None
 
     def statuses(self) -> Iterable[PeerStatus]:
-        """The newest word of all."""
+        """The newest messages of all."""
         return [r.status for _, r in sorted(self._records.items()) if r.status is not None]
 
     def of(self, members: Sequence[Member]) -> list[PeerStatus]:
-        """The newest word of the members' peers, as far as they were heard of in this life."""
+        """The newest messages of the members' peers, as far as they were heard of in this life."""
         found = []
         for member in members:
             for peer in self.numbers(member):

@@ -41,9 +41,11 @@ class OpenIncident:
     samples_lost: int = 0
 
     def joined(self, trouble: Trouble, places: tuple[NodePlace, ...]) -> OpenIncident:
-        """With what became known since: the first word is seldom the most telling one."""
+        """With what became known since: the first report is seldom the most telling one."""
         known = Trouble(self.failures, self.nodes).joined(trouble).located(places)
-        return replace(self, cause=known.words(places), failures=known.failures, nodes=known.nodes)
+        return replace(
+            self, cause=known.describe(places), failures=known.failures, nodes=known.nodes
+        )
 
     def rewound(self, reached: int, restored: int) -> OpenIncident:
         """With the steps counted that a formation goes back over."""
@@ -193,7 +195,7 @@ def count_trouble(
     counted: int = -1,
 ) -> MembershipHard:
     """Count what ended ``hard.epoch``, once per epoch, whoever counts."""
-    # A version that can't be put back is refused from then on, so such failures are finite.
+    # A version that can't be restored is refused from then on, so such failures are finite.
     named = hard.formation is not None and hard.formation.restore.version is not None
     finite = named and any(
         f.kind in (FailureKind.RESTORE, FailureKind.LOSS) for f in trouble.failures
