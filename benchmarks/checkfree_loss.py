@@ -18,13 +18,13 @@ import torch
 import torch.nn.functional as F
 from common import EXAMPLE, Record
 
-from ftrain.runtime.pipeline.averaging import (
+from ftrain.runtime.extensions.pipeline.averaging import (
     average_into,
     gradient_norm,
     neighbour_weights,
     swapped_order,
 )
-from ftrain.runtime.pipeline.skipping import skip
+from ftrain.runtime.extensions.pipeline.skipping import skip
 
 sys.path.insert(0, str(EXAMPLE.parent))
 from train import Llama, LlamaConfig, read_corpus

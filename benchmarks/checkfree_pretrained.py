@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from checkfree_loss import REBUILDS, rebuild
 from common import Record
 
-from ftrain.runtime.pipeline.averaging import gradient_norm
+from ftrain.runtime.extensions.pipeline.averaging import gradient_norm
 
 MODEL = "distilbert/distilgpt2"
 BATCH, LENGTH, RATE = 4, 32, 1e-4

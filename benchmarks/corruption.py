@@ -35,8 +35,8 @@ from safetensors.torch import load_file, save_file
 from ftrain.checkpoint.formats.manifest import open_files
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError
-from ftrain.runtime.restore.restorer import Restoration, restore
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.restorer import Restoration, restore
 
 JOB = Path(__file__).with_name("corruption_job.py")
 KINDS = ("bit", "byte", "hole", "cut", "swap")

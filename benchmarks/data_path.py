@@ -56,8 +56,8 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.handover import plan_handover
-from ftrain.runtime.restore.peers import Donors
-from ftrain.runtime.restore.restorer import Found, Restoration, Source, file_readers
+from ftrain.runtime.step.restore.peers import Donors
+from ftrain.runtime.step.restore.restorer import Found, Restoration, Source, file_readers
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.lanes import Cores, Lanes
 from ftrain.snapshot.parity.damage import find_damage

@@ -23,9 +23,9 @@ from common import Record, print_table
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage
-from ftrain.runtime.collective_kernels import Kernel, Operator, intercepting, keys_below
-from ftrain.runtime.diagnosis.cost import recording_ns
-from ftrain.runtime.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.base.collective_kernels import Kernel, Operator, intercepting, keys_below
+from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.step.budget.hook_cost import recording_ns
 
 STEP_S, BLOCK_STEPS, WARM_UP_STEPS = 0.02, 25, 4
 LOOP_COLLECTIVES = 20

@@ -22,7 +22,7 @@ import peft
 import transformers
 from common import print_table, write_results
 
-from ftrain.runtime.experiment import observer, ownership, weights
+from ftrain.runtime.extensions.experiment import observer, ownership, weights
 from ftrain.runtime.integrations.driver import StepDriver
 
 REPEATS, ROWS = 3, 1_000_000

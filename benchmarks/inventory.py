@@ -22,7 +22,7 @@ import transformers
 from common import print_table, write_results
 
 import ftrain
-from ftrain.runtime.check.resume import ResumeObserver
+from ftrain.runtime.extensions.checks.restart.resume import ResumeObserver
 
 STEPS = 20
 MODULES, CLASSES = 100, 10  # of the large code base, and in each of its modules

@@ -22,11 +22,11 @@ from common import EXAMPLE
 
 import ftrain
 from ftrain.checkpoint.capture.finite import FiniteCheck
-from ftrain.runtime.check.observer import RestartCheckObserver
-from ftrain.runtime.numerics.non_finite import NonFiniteObserver
-from ftrain.runtime.numerics.origin import LocalValues
-from ftrain.runtime.numerics.overflows import OverflowObserver
-from ftrain.runtime.numerics.spikes import SpikeObserver
+from ftrain.runtime.extensions.checks.restart.observer import RestartCheckObserver
+from ftrain.runtime.extensions.numerics.non_finite import NonFiniteObserver
+from ftrain.runtime.extensions.numerics.origin import LocalValues
+from ftrain.runtime.extensions.numerics.overflows import OverflowObserver
+from ftrain.runtime.extensions.numerics.spikes import SpikeObserver
 
 sys.path.insert(0, str(EXAMPLE.parent))
 from train import PRESETS, Llama

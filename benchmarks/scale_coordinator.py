@@ -25,7 +25,7 @@ from ftrain.comms.job import JobSpec, write_job
 from ftrain.comms.process import allow_many_descriptors
 from ftrain.comms.protocol.messages import NodeGone
 from ftrain.launch.exporter.collector import JobSource, RunCollector
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 LOCAL_WORLD = 8
 STEP_S = 1.5

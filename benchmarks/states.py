@@ -14,9 +14,9 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import SnapshotConfig
-from ftrain.runtime.backends.standalone import LocalSlots
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.backends.standalone import LocalSlots
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "examples" / "llama"))
 import train as example

@@ -11,8 +11,8 @@ Arms   plain: torchrun without checkpoints, and only without faults.  torchrun a
 Cases  clean: no fault.  faults: rank kills and node losses in turn, at the same steps in all arms.
        drain: one planned move, only for the arm in-place.
 
-Each run replaces its record in the result file and keeps the others. docs/reference/benchmarks.md has the
-method.
+Each run replaces its record in the result file and keeps the others. docs/reference/benchmarks.md
+has the method.
 """
 
 from __future__ import annotations

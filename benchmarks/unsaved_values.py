@@ -19,7 +19,7 @@ from unittest import mock
 
 from common import ROOT, Record, print_table, write_results
 
-from ftrain.runtime.unsaved.check import UPDATES, UnsavedObserver
+from ftrain.runtime.extensions.checks.unsaved.check import UPDATES, UnsavedObserver
 
 LLAMA = [str(ROOT / "examples/llama/train.py"), "--steps=6", "--seq=16", "--batch-size=2"]
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ftrain.runtime.features.catalog import FEATURES, OPTIONAL
+from ftrain.runtime.base.patching.catalog import FEATURES, OPTIONAL
 
 PAGE = Path(__file__).parent / "reference/patches.md"
 
 TEXT = """\
 # What ftrain changes in your process
 
-<!-- Generated from runtime/features/catalog.py by docs/generate_patches.py. Do not edit. -->
+<!-- Generated from runtime/base/patching/catalog.py by docs/generate_patches.py. Do not edit. -->
 
 To protect an unchanged script, ftrain wraps some functions of torch, Python and other libraries in
 each rank. A library's functions are wrapped only if the script imports it; one entry in

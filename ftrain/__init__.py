@@ -30,14 +30,14 @@ from ftrain.comms.errors import (
 )
 
 if TYPE_CHECKING:
-    from ftrain.runtime.attempts import attempt
-    from ftrain.runtime.cache.cached import cached
+    from ftrain.runtime.base.attempts import attempt
+    from ftrain.runtime.extensions.fast_restart.cache.cached import cached
+    from ftrain.runtime.extensions.pipeline.module import Pipeline
+    from ftrain.runtime.extensions.replicas.identity import replica_group
     from ftrain.runtime.integrations.attach import attach
-    from ftrain.runtime.monitor.allow_idle import allow_idle
-    from ftrain.runtime.pipeline.module import Pipeline
-    from ftrain.runtime.replicas.identity import replica_group
     from ftrain.runtime.session import Session
     from ftrain.runtime.state.kept import keep
+    from ftrain.runtime.step.monitor.allow_idle import allow_idle
 
 __all__ = [
     "AuthenticationError",
@@ -77,7 +77,7 @@ def __getattr__(name: str) -> Any:
 
         return Session
     if name == "allow_idle":
-        from ftrain.runtime.monitor.allow_idle import allow_idle
+        from ftrain.runtime.step.monitor.allow_idle import allow_idle
 
         return allow_idle
     if name == "attach":
@@ -85,11 +85,11 @@ def __getattr__(name: str) -> Any:
 
         return attach
     if name == "attempt":
-        from ftrain.runtime.attempts import attempt
+        from ftrain.runtime.base.attempts import attempt
 
         return attempt
     if name == "cached":
-        from ftrain.runtime.cache.cached import cached
+        from ftrain.runtime.extensions.fast_restart.cache.cached import cached
 
         return cached
     if name == "keep":
@@ -97,11 +97,11 @@ def __getattr__(name: str) -> Any:
 
         return keep
     if name == "Pipeline":
-        from ftrain.runtime.pipeline.module import Pipeline
+        from ftrain.runtime.extensions.pipeline.module import Pipeline
 
         return Pipeline
     if name == "replica_group":
-        from ftrain.runtime.replicas.identity import replica_group
+        from ftrain.runtime.extensions.replicas.identity import replica_group
 
         return replica_group
     raise AttributeError(f"module 'ftrain' has no attribute {name!r}")

@@ -1,1 +1,5 @@
-"""The public API a training script sees: Session, adapters, data position."""
+"""The code inside a rank.  Scripts call the modules of this folder, which rest on five layers."""
+
+from ftrain._compat import moved_names
+
+__getattr__ = moved_names(__name__)

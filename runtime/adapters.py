@@ -10,15 +10,15 @@ from typing import Any
 
 from torch.nn import Module
 
-from ftrain.runtime.data.position import DataPosition
-from ftrain.runtime.features.catalog import Feature
-from ftrain.runtime.framework_packages import PACKAGES
+from ftrain.runtime.base.framework_packages import PACKAGES
+from ftrain.runtime.base.patching.catalog import Feature
+from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.training_state import TrainingState
 
 # A framework's package, and the module that registers its adapter when it is imported.
 BUILT_IN = {
     "accelerate": "ftrain.runtime.integrations.accelerate",
-    "deepspeed": "ftrain.runtime.deepspeed.state",
+    "deepspeed": "ftrain.runtime.integrations.deepspeed.state",
     "lightning.fabric": "ftrain.runtime.integrations.fabric",
     "lightning_fabric": "ftrain.runtime.integrations.fabric",
     **{framework: f"{package}.state" for framework, package in PACKAGES.items()},

@@ -71,10 +71,10 @@ from ftrain.comms.errors import CorruptionError, RestoreError, StateError, Usage
 from ftrain.comms.paths import require_local_path
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
-from ftrain.runtime.features.catalog import DCP_READER, check
-from ftrain.runtime.interop.outline import DCP, all_items
-from ftrain.runtime.interop.whole import WholeVersion, fill_tied
-from ftrain.runtime.restore.from_files import FileRestoration
+from ftrain.runtime.base.patching.catalog import DCP_READER, check
+from ftrain.runtime.integrations.interop.outline import DCP, all_items
+from ftrain.runtime.integrations.interop.whole import WholeVersion, fill_tied
+from ftrain.runtime.step.restore.from_files import FileRestoration
 
 _log = logging.getLogger("ftrain.dcp")
 _READERS = 2

@@ -2,7 +2,7 @@
 
     ftrain.runtime.deepspeed.use()
 
-docs/reference/deepspeed.md tells what is different then.  DeepSpeed is imported when :func:`use` is called.
+docs/reference/deepspeed.md describes what changes.  :func:`use` imports DeepSpeed.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from typing import Any
 
 import torch
 
+from ftrain._compat import moved_names
 from ftrain.comms.errors import RestoreError, RunDirectoryError, UsageError
-from ftrain.runtime.deepspeed import tags
-from ftrain.runtime.deepspeed.engine import DurableEngine, Options, Statistics
-from ftrain.runtime.deepspeed.reading import read_state
-from ftrain.runtime.features.catalog import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.integrations.deepspeed import tags
+from ftrain.runtime.integrations.deepspeed.engine import DurableEngine, Options, Statistics
+from ftrain.runtime.integrations.deepspeed.reading import read_state
 from ftrain.runtime.integrations.versions import requirement
-from ftrain.runtime.monitor.step_counter import report_step
+from ftrain.runtime.step.monitor.step_counter import report_step
 
 __all__ = ["DurableEngine", "Statistics", "complete_tags", "export", "use", "verify"]
 
@@ -180,3 +181,7 @@ def _files(save_dir: Path, tag: str) -> list[Path]:
     if manifest is None:
         raise RestoreError(f"{folder} is not complete; {tags.advice(folder)}")
     return [folder / name for name in manifest.files]
+
+
+__path__: list[str] = []  # it was released as a package, whose modules can still be imported
+__getattr__ = moved_names(__name__)

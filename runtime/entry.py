@@ -13,9 +13,9 @@ from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.handoff import run_handoff
 from ftrain.comms.protocol.messages import FailedUpdate
-from ftrain.runtime.features.catalog import IN_PLACE, missing
-from ftrain.runtime.rank_process import Launcher, is_loaded, set_launcher
-from ftrain.runtime.stop_signals import STOPS
+from ftrain.runtime.base.patching.catalog import IN_PLACE, missing
+from ftrain.runtime.base.rank_process import Launcher, is_loaded, set_launcher
+from ftrain.runtime.base.stop_signals import STOPS
 
 
 def before_script(
@@ -30,14 +30,14 @@ def before_script(
         STOPS.before_script()
     if not is_loaded():
         return
-    from ftrain.runtime.compiler.caches import share_compile_caches
-    from ftrain.runtime.data.worker_signals import protect_forked_workers
-    from ftrain.runtime.experiment.weights import watch_loads, were_loaded
-    from ftrain.runtime.initial_weights import skipping
+    from ftrain.runtime.extensions.experiment.weights import watch_loads, were_loaded
+    from ftrain.runtime.extensions.fast_restart.compiler.caches import share_compile_caches
+    from ftrain.runtime.extensions.fast_restart.initial_weights import skipping
+    from ftrain.runtime.extensions.own_checkpoints.saves import watch_saves
     from ftrain.runtime.integrations.automatic import report_unprotected_steps, report_unused_state
-    from ftrain.runtime.monitor.main_thread import start_sampling
-    from ftrain.runtime.monitor.step_counter import start_counting
-    from ftrain.runtime.own_checkpoints.saves import watch_saves
+    from ftrain.runtime.state.data.worker_signals import protect_forked_workers
+    from ftrain.runtime.step.monitor.main_thread import start_sampling
+    from ftrain.runtime.step.monitor.step_counter import start_counting
 
     protect_forked_workers()
     if context is None:
@@ -52,7 +52,7 @@ def before_script(
         return
     skipping.watch(context, rank, link.fail)
     if context.config.recovery.in_place:
-        from ftrain.runtime.in_place.rank import install
+        from ftrain.runtime.extensions.fast_restart.in_place.rank import install
 
         if not missing(IN_PLACE):  # else the Session warns
             install(context, link, rerun)
@@ -64,7 +64,7 @@ def stop_requested() -> bool:
     """Whether the agent has asked for a stop that no Session loop will carry out."""
     if not is_loaded():
         return False
-    from ftrain.runtime.monitor import step_counter
+    from ftrain.runtime.step.monitor import step_counter
 
     return step_counter.stop_requested()
 
@@ -86,7 +86,7 @@ def numerics_error(*, raised: bool = False) -> NumericsError | None:
     """After the script has ended, in any way: a non-finite update that it has not been told of."""
     if not is_loaded():
         return None
-    from ftrain.runtime.numerics.non_finite import unreported
+    from ftrain.runtime.extensions.numerics.non_finite import unreported
 
     return unreported(raised=raised)
 
@@ -104,7 +104,7 @@ def unsaved() -> str:
     """After the script has ended well: why its last step has no checkpoint, or ""."""
     if not is_loaded():
         return ""
-    from ftrain.runtime import generation
+    from ftrain.runtime.step import generation
 
     return generation.unsaved()
 

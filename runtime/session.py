@@ -14,7 +14,7 @@ from typing import Any, NoReturn, Self
 import torch
 import torch.distributed as dist
 
-import ftrain.runtime.observers.standard  # noqa: F401
+import ftrain.runtime.extensions.standard  # noqa: F401
 from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
@@ -22,34 +22,34 @@ from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.adapters import adapters, first
-from ftrain.runtime.config.installation import require_hydra
-from ftrain.runtime.data.accumulation import StepBatches, accumulation_of
-from ftrain.runtime.data.epochs import EpochLoop
-from ftrain.runtime.data.notices import stream_notice
-from ftrain.runtime.data.position import open_data
-from ftrain.runtime.experiment.ownership import Experiment
-from ftrain.runtime.experiment.program import PROGRAM
-from ftrain.runtime.failures import left_by_break, recorded
-from ftrain.runtime.features.catalog import check
-from ftrain.runtime.features.switches import disable, is_on
-from ftrain.runtime.generation import note, unsaved
-from ftrain.runtime.in_place.rank import installed
-from ftrain.runtime.lifecycle import Stage, StepLifecycle
-from ftrain.runtime.own_checkpoints.adoption import start_of
-from ftrain.runtime.pipeline.stage import find_stage
-from ftrain.runtime.process_group import peer_failed
-from ftrain.runtime.rank_process import before_rerun, mark_loaded, mark_session
-from ftrain.runtime.replicas.batch import Batch
-from ftrain.runtime.replicas.choice import open_strategy
-from ftrain.runtime.replicas.identity import assign_data, group_of
-from ftrain.runtime.replicas.place import rates_of
+from ftrain.runtime.base.config.installation import require_hydra
+from ftrain.runtime.base.failures import left_by_break, recorded
+from ftrain.runtime.base.patching.catalog import check
+from ftrain.runtime.base.patching.switches import disable, is_on
+from ftrain.runtime.base.process_group import peer_failed
+from ftrain.runtime.base.rank_process import before_rerun, mark_loaded, mark_session
+from ftrain.runtime.extensions.experiment.ownership import Experiment
+from ftrain.runtime.extensions.experiment.program import PROGRAM
+from ftrain.runtime.extensions.fast_restart.in_place.rank import installed
+from ftrain.runtime.extensions.own_checkpoints.adoption import start_of
+from ftrain.runtime.extensions.pipeline.stage import find_stage
+from ftrain.runtime.extensions.replicas.choice import open_strategy
+from ftrain.runtime.extensions.replicas.identity import assign_data, group_of
+from ftrain.runtime.extensions.replicas.place import rates_of
 from ftrain.runtime.session_features import features_of
+from ftrain.runtime.state.data.notices import stream_notice
+from ftrain.runtime.state.data.position import open_data
 from ftrain.runtime.state.fsdp1 import fsdp1_units
 from ftrain.runtime.state.loop_exits import LoopExits
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.stages import STAGE
 from ftrain.runtime.state.training_state import TrainingState, named
+from ftrain.runtime.step.accumulation import StepBatches, accumulation_of
+from ftrain.runtime.step.batch import Batch
+from ftrain.runtime.step.epochs import EpochLoop
+from ftrain.runtime.step.generation import note, unsaved
+from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 
 __all__ = ["Session", "linger", "unsaved"]
 
@@ -601,7 +601,7 @@ def environment_with(config: Any) -> RankEnvironment:
     if config is None:
         return rank_environment()
     require_hydra()
-    from ftrain.runtime.config.session_config import configured  # OmegaConf is slow to import
+    from ftrain.runtime.base.config.session_config import configured  # OmegaConf is slow to import
 
     return configured(rank_environment(), config, note)
 

@@ -8,7 +8,7 @@ import torch
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.runtime.adapters import adapters
-from ftrain.runtime.features import catalog as private
+from ftrain.runtime.base.patching import catalog as private
 from ftrain.runtime.state.ddp import modules_of
 from ftrain.runtime.state.fsdp1 import fsdp1_units
 from ftrain.runtime.state.sharding import is_dtensor

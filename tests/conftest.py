@@ -84,7 +84,7 @@ def warm_imports() -> Callable[..., AbstractContextManager[object]]:
 @pytest.fixture(autouse=True)
 def failed_features() -> Iterator[set[str]]:
     """An optional feature that turns itself off fails the test, unless the test removes it here."""
-    from ftrain.runtime.features import switches
+    from ftrain.runtime.base.patching import switches
 
     yield switches.failed
     failed = sorted(switches.failed)

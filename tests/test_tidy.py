@@ -78,21 +78,30 @@ FEATURE_MODULES = (
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
     ("patching", "launch/worker/import_checks.py"): "corrects a rank that a preloaded module read",
-    ("patching", "runtime/cache/cached.py"): "decorates the script's function, on request",
-    ("patching", "runtime/cache/hooks.py"): "builds subclasses of list and of module classes",
-    ("patching", "runtime/config/repository.py"): "restores a setting of Hydra after composing",
-    ("patching", "runtime/failures.py"): "decorates ftrain's own functions",
+    (
+        "patching",
+        "runtime/extensions/fast_restart/cache/cached.py",
+    ): "decorates the script's function, on request",
+    (
+        "patching",
+        "runtime/extensions/fast_restart/cache/hooks.py",
+    ): "builds subclasses of list and of module classes",
+    (
+        "patching",
+        "runtime/base/config/repository.py",
+    ): "restores a setting of Hydra after composing",
+    ("patching", "runtime/base/failures.py"): "decorates ftrain's own functions",
     ("unfinished_marks", "tests/test_tidy.py"): "names the marks it looks for",
     ("device_calls", "launch/selftest/job.py"): "a training script, which sets its own device",
     ("device_calls", "launch/worker/import_checks.py"): "must work without importing torch",
     (
         "unpickling",
-        "runtime/values/walker.py",
+        "runtime/state/values/walker.py",
     ): "hashes what marshal writes, and loads nothing",
     ("unpickling", "tests/warm_start/process_image.py"): "reads a table that it wrote itself",
     (
         "unpickling",
-        "runtime/interop/dcp_directory.py",
+        "runtime/integrations/interop/dcp_directory.py",
     ): "torch keeps DCP's list of contents as a pickle; an import reads it with these classes only",
 }
 
@@ -210,12 +219,12 @@ def environment_reads(source: Source) -> Complaints:
 
 
 def device_calls(source: Source) -> Complaints:
-    """Only checkpoint/device.py calls CUDA, and only runtime/process_group.py detects backends."""
+    """Only checkpoint/device.py calls CUDA, and only process_group.py detects backends."""
     if not source.is_package_code:
         return
     homes = {
         "checkpoint/device.py": ("torch.cuda", "torch.accelerator", "torch.random.fork_rng"),
-        "runtime/process_group.py": (".get_backend", ".get_backend_config", "._get_backend"),
+        "runtime/base/process_group.py": (".get_backend", ".get_backend_config", "._get_backend"),
     }
     used = [(n.lineno, ast.unparse(n)) for n in source.nodes if isinstance(n, ast.Attribute)]
     for line, name in (*used, *source.imports()):
@@ -361,9 +370,9 @@ def message_terms(source: Source) -> Complaints:
 
 
 def patching(source: Source) -> Complaints:
-    """In a rank, only runtime/features/ replaces what belongs to another library."""
+    """In a rank, only runtime/base/patching/ replaces what belongs to another library."""
     in_rank = source.path.startswith(("runtime/", "launch/worker/", "launch/common/"))
-    if not in_rank or source.path.startswith("runtime/features/"):
+    if not in_rank or source.path.startswith("runtime/base/patching/"):
         return
     foreign = {n.rpartition(".")[2] for _, n in source.imports() if not n.startswith("ftrain")}
     foreign |= {n.asname for n in source.nodes if isinstance(n, ast.alias) and n.asname}
@@ -477,7 +486,11 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (patching, "runtime/x.py", "import torch.distributed as dist\nsetattr(dist.Work, 'wait', f)"),
     (patching, "launch/worker/x.py", "import functools\n@functools.wraps(f)\ndef g(): ..."),
     (patching, "runtime/x.py", "import sys\nsys.meta_path.insert(0, finder)"),
-    (core_imports, "runtime/rollback.py", "from ftrain.runtime.pipeline.stage import StageState"),
+    (
+        core_imports,
+        "runtime/step/rollback/parking.py",
+        "from ftrain.runtime.extensions.pipeline.stage import StageState",
+    ),
     (message_terms, "recovery/x.py", "text = f'step {step} of epoch {number}'"),
     (message_terms, "runtime/x.py", "raise StateError('the image is torn')"),
 ]
@@ -552,8 +565,10 @@ def test_imports_in_the_runtime_go_one_way() -> None:
     """Also with a planted cycle, which an import inside a function closes."""
     runtime = [one for one in sources() if one.folder == "runtime"]
     assert import_cycle(runtime) == []
-    planted = Source("runtime/rank_process.py", "def f():\n    from ftrain.runtime import session")
-    assert "ftrain.runtime.rank_process" in import_cycle([*runtime, planted])
+    planted = Source(
+        "runtime/base/rank_process.py", "def f():\n    from ftrain.runtime import session"
+    )
+    assert "ftrain.runtime.base.rank_process" in import_cycle([*runtime, planted])
 
 
 def test_only_its_own_package_names_megatron() -> None:

@@ -10,7 +10,7 @@
 
 The chunks together, decoded and put one behind the other, are the *data* that the footer's tensors
 lie in, and behind them the rank's small state (codec.py).  Everything is written in order, so that
-a file can be streamed to where nothing can be changed afterwards.  docs/reference/checkpoint_format.md
+a file can be streamed to storage that allows no later change.  docs/reference/checkpoint_format.md
 describes it byte by byte.
 """
 

@@ -10,8 +10,11 @@ from pathlib import Path
 from ftrain.comms.background import off_loop
 from ftrain.comms.handoff import SPARE_POLL_S, run_handoff
 from ftrain.configs.schema import FtrainConfig
-from ftrain.runtime.cache.places import announced_results
-from ftrain.runtime.compiler.files import default_cache_directory, install_first_ranks
+from ftrain.runtime.extensions.fast_restart.cache.places import announced_results
+from ftrain.runtime.extensions.fast_restart.compiler.files import (
+    default_cache_directory,
+    install_first_ranks,
+)
 
 _CHUNK_BYTES = 1024 * 1024
 

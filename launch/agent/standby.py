@@ -25,7 +25,7 @@ from ftrain.launch.worker.agent_link import (
 )
 from ftrain.launch.worker.messages import Forked
 from ftrain.launch.worker.rank_main import RankError
-from ftrain.runtime.warm_up import PRIVATE_FILES
+from ftrain.runtime.extensions.fast_restart.warm_up import PRIVATE_FILES
 
 _KILLS_MAX = 3
 

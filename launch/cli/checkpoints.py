@@ -14,7 +14,7 @@ from typing import Any
 
 from ftrain.launch.common.checkpoint_location import is_address
 from ftrain.launch.supervisor.options import Parser
-from ftrain.runtime.interop.target import discard
+from ftrain.runtime.integrations.interop.target import discard
 
 _SIGNAL_POLL_S = 0.1
 _EXIT_INTERRUPTED = 130

@@ -22,7 +22,7 @@ from ftrain.launch.common.launchers import launcher_of
 from ftrain.launch.supervisor.options import LaunchRequest, parse_launch
 from ftrain.launch.supervisor.programs import with_command
 from ftrain.launch.supervisor.scratch import check_scratch_launch, scratch_arguments
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 _PROBE = "ftrain.launch.worker.update_probe"
 _UPDATES_MIN = 8

@@ -19,7 +19,7 @@ from ftrain.launch.common.telemetry_log import TELEMETRY_FILE, read_telemetry, v
 from ftrain.launch.supervisor.options import Parser
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 
 def diagnose_command(tokens: Sequence[str]) -> int:

@@ -22,8 +22,8 @@ from ftrain.comms.process import available_memory_bytes, become_subreaper
 from ftrain.comms.syscalls import memfd_create, pidfd_open
 from ftrain.launch.cli.reproducibility import NEVER_EXACT, find_obstacles
 from ftrain.launch.common.script import check_script
-from ftrain.runtime.config.installation import require_hydra
-from ftrain.runtime.features.catalog import TESTED
+from ftrain.runtime.base.config.installation import require_hydra
+from ftrain.runtime.base.patching.catalog import TESTED
 from ftrain.snapshot.erasure.engines import engine
 
 _PACKAGES = ("torch", "numpy", "msgspec", "xxhash", "hydra-core", "rich", "zstandard")
@@ -32,7 +32,7 @@ _SHM_BYTES_MIN = 64 << 20
 _GIB = 1 << 30
 _TORCH_QUESTIONS = """
 import json, sys, torch, torch.distributed as dist
-from ftrain.runtime.features.catalog import survey
+from ftrain.runtime.base.patching.catalog import survey
 found = [(one.name, bool(one.without), text) for one, text in survey(sys.argv[1:]).items()]
 print()
 print(json.dumps([dist.is_gloo_available(), torch.cuda.device_count(), found]))

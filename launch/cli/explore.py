@@ -21,7 +21,7 @@ from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.scratch import check_scratch_launch
 from ftrain.recovery.injection.injector import check_host
 from ftrain.recovery.protocol.exploration.probes import INJECTABLE
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 REPORT_FILE = "report.html"
 _EXIT_CODES = {NONE_FOUND: 0, FOUND: 1}

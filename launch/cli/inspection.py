@@ -27,7 +27,7 @@ from ftrain.launch.common.formatting import (
     progress_bar,
     size_text,
 )
-from ftrain.runtime.experiment.records import Record, several_trainers
+from ftrain.runtime.extensions.experiment.records import Record, several_trainers
 
 _COLUMNS = ("step", "age", "location", "ranks", "size", "complete", "verified", "")
 _OPTIMIZER = "optim"  # how the names of optimizer state begin

@@ -10,7 +10,7 @@ from ftrain.launch.common.notifications import Run, notification
 from ftrain.launch.notify.receivers import DeliveryError, payload
 from ftrain.launch.supervisor.notifying import configured_receivers
 from ftrain.launch.supervisor.options import Parser, parse_launch
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 
 def notify_command(tokens: Sequence[str]) -> int:

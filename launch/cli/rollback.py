@@ -20,7 +20,7 @@ from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError, UsageError
 from ftrain.comms.protocol.messages import Skip
 from ftrain.launch.common.checkpoint_location import copies_of, is_address, open_place
-from ftrain.runtime.trackers.history import forget_logged_values
+from ftrain.runtime.extensions.trackers.history import forget_logged_values
 
 _RANGE = re.compile(r"([0-9]{1,18}):([0-9]{1,18})")
 _STOP_FIRST = "stop the job and roll back then"

@@ -17,7 +17,7 @@ from ftrain.launch.common.formatting import age_text, size_text, table_text
 from ftrain.launch.selftest.results import Host, Report
 from ftrain.launch.selftest.run import Selftest
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 _OWN = ("--json", "-h", "--help")
 _RATES = {

@@ -16,8 +16,8 @@ from ftrain.launch.common.checkpoint_location import is_address, new_place, open
 from ftrain.launch.common.formatting import parse_size, progress_bar, size_text
 
 if TYPE_CHECKING:
-    from ftrain.runtime.interop.outline import Item
-    from ftrain.runtime.interop.whole import WholeVersion
+    from ftrain.runtime.integrations.interop.outline import Item
+    from ftrain.runtime.integrations.interop.whole import WholeVersion
 
 _Write = Callable[[Callable[[int], None]], None]  # takes what to tell of the bytes written
 
@@ -48,7 +48,7 @@ def export_version(
         raise RunDirectoryError(f"{out} exists already: choose a new name, nothing is overwritten")
     if everything and kind == "huggingface":
         raise UsageError("--to huggingface exports one model: leave out --all")
-    from ftrain.runtime.interop.whole import whole_version
+    from ftrain.runtime.integrations.interop.whole import whole_version
 
     with open_place(place) as store:
         version = store.find(step)
@@ -94,9 +94,12 @@ def _plan(
     kind: str, whole: WholeVersion, model: str | None, target: Path, shard_bytes: int
 ) -> tuple[list[Item], _Write, str]:
     """What to export, the call that writes it, and a note for the user; no ``model``: all."""
-    from ftrain.runtime.interop.outline import all_items, model_items
-    from ftrain.runtime.interop.pretrained import pretrained_folder, safetensors_folder
-    from ftrain.runtime.interop.safetensors_files import write_folder, write_safetensors
+    from ftrain.runtime.integrations.interop.outline import all_items, model_items
+    from ftrain.runtime.integrations.interop.pretrained import pretrained_folder, safetensors_folder
+    from ftrain.runtime.integrations.interop.safetensors_files import (
+        write_folder,
+        write_safetensors,
+    )
 
     if model is not None and kind in ("safetensors", "huggingface"):
         folder = (safetensors_folder if kind == "safetensors" else pretrained_folder)(whole, model)
@@ -105,10 +108,10 @@ def _plan(
     if kind == "safetensors":
         return items, partial(write_safetensors, whole, items, target, shard_bytes), ""
     if kind == "torch":
-        from ftrain.runtime.interop.torch_file import write_torch
+        from ftrain.runtime.integrations.interop.torch_file import write_torch
 
         return items, partial(write_torch, whole, items, target), ""
-    from ftrain.runtime.interop.dcp_directory import write_dcp
+    from ftrain.runtime.integrations.interop.dcp_directory import write_dcp
 
     return items, partial(write_dcp, whole, items, target), ""
 
@@ -133,14 +136,14 @@ def import_version(path: str, place: str, kind: str, *, model: str, dtype: str) 
     _refuse_address("PATH", path)
     store = new_place(place)
     require_local_path("RUN", place)
-    from ftrain.runtime.interop.importing import import_model
+    from ftrain.runtime.integrations.interop.importing import import_model
 
     if kind == "safetensors":
-        from ftrain.runtime.interop.safetensors_files import read_safetensors as read
+        from ftrain.runtime.integrations.interop.safetensors_files import read_safetensors as read
     elif kind == "torch":
-        from ftrain.runtime.interop.torch_file import read_torch as read
+        from ftrain.runtime.integrations.interop.torch_file import read_torch as read
     else:
-        from ftrain.runtime.interop.dcp_directory import read_dcp as read
+        from ftrain.runtime.integrations.interop.dcp_directory import read_dcp as read
     origin = read(Path(path))
     with (
         held_versions(store.directory, "import into a new directory"),

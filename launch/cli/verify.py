@@ -30,7 +30,7 @@ from ftrain.recovery.protocol.divergence import (
     differences,
     kill_steps,
 )
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 STEPS = 30
 _PROGRESS_S = 5.0

@@ -17,8 +17,8 @@ from typing import Any
 from ftrain.comms.environment import current_environment, variable
 from ftrain.launch.command.handover import hand_over, refuse
 from ftrain.launch.common.command_channel import LOCAL_RANK, FoundJob
-from ftrain.runtime.config.option_values import count_ranks
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.config.option_values import count_ranks
+from ftrain.runtime.base.patching.patches import Patches
 
 _Call = Callable[..., Any]
 _PROGRAM = ("training_script", "training_script_args", "use_env")

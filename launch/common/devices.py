@@ -7,7 +7,7 @@ import os
 from ftrain.comms.environment import inherited_environment, launch_context, rank_environment
 from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import LaunchConfig
-from ftrain.runtime.features.catalog import NUMA_BINDING, check
+from ftrain.runtime.base.patching.catalog import NUMA_BINDING, check
 
 
 def virtual_device(settings: LaunchConfig, local_rank: int) -> str | None:

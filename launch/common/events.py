@@ -262,7 +262,7 @@ class FailedStartEvent(TextEvent, frozen=True, kw_only=True, tag="failed_start")
 
 
 class VerdictEvent(TextEvent, frozen=True, kw_only=True, tag="verdict"):
-    """Diagnosis named a hung, slow or corrupt rank or link; docs/reference/diagnosis.md has the fields."""
+    """Diagnosis named a hung, slow or corrupt rank or link; see docs/reference/diagnosis.md."""
 
     syndrome: str
     ranks: tuple[int, ...] = ()

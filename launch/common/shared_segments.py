@@ -16,9 +16,9 @@ from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import Any
 
-from ftrain.runtime.features.catalog import SHARED_MEMORY
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.base.patching.catalog import SHARED_MEMORY
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
 
 _FOLDER = Path("/dev/shm")
 _MARKER = re.compile(r"\.(?P<segment>.+)\.agent-(?P<namespace>\d+)-(?P<pid>\d+)")

@@ -155,7 +155,7 @@ from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.rates import planner_rates
 from ftrain.recovery.protocol.restore_policy import RestoreDecision, RestorePolicy
 from ftrain.recovery.protocol.rewind import RunExtent
-from ftrain.runtime.features.catalog import WARM_SPARES
+from ftrain.runtime.base.patching.catalog import WARM_SPARES
 
 TICK_S = 0.05
 _RESEND_TICKS = 5

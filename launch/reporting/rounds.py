@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from ftrain.launch.common.formatting import count_text, table_text
-from ftrain.runtime.replicas.diloco.protocol.rounds import Effort
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Effort
 
 _TAIL_BYTES = 1 << 18  # two lines of the largest fleet
 _COLUMNS = ("group", "steps per round", "on average", "samples", "waiting", "missed exchanges")

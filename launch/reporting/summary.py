@@ -64,7 +64,7 @@ _RESTART_PHASES = ("stopping", "gathering", "forming", "starting")
 
 @dataclass(frozen=True, slots=True)
 class TimeSplit:
-    """The elapsed time of a launch as goodput and losses; docs/reference/metrics.md defines the causes."""
+    """The elapsed time of a launch as goodput and losses; see docs/reference/metrics.md."""
 
     elapsed_s: float
     goodput_s: float

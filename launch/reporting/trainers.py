@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ftrain.comms.errors import FtrainError
 from ftrain.launch.common.checkpoint_location import versions_folder
-from ftrain.runtime.experiment.records import several_trainers
+from ftrain.runtime.extensions.experiment.records import several_trainers
 
 
 @dataclass(frozen=True, slots=True)

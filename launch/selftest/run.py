@@ -48,7 +48,7 @@ from ftrain.launch.selftest.scenarios import (
 )
 from ftrain.launch.supervisor.options import LaunchRequest
 from ftrain.launch.supervisor.rendezvous import StoppedWaiting
-from ftrain.runtime.config.resolve import to_overrides
+from ftrain.runtime.base.config.resolve import to_overrides
 
 _JOB = str(Path(__file__).with_name("job.py"))
 _PROBE = "ftrain.launch.selftest.probe"

@@ -53,7 +53,7 @@ from ftrain.launch.supervisor.processes import ProcessSupervisor, Service
 from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.recovery.injection.coordinator_hold import is_held
 from ftrain.recovery.injection.faults import assign_faults
-from ftrain.runtime.config.resolve import to_overrides
+from ftrain.runtime.base.config.resolve import to_overrides
 
 _END_S = 3.0  # for the coordinator to let another one take its place
 _FORCED_S = 10.0  # for groups to end once they are forced to

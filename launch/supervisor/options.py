@@ -25,10 +25,10 @@ from ftrain.launch.supervisor.torchrun_options import (
     node_range,
     translate,
 )
-from ftrain.runtime.config.installation import require_hydra
-from ftrain.runtime.config.keys import groups, is_override
-from ftrain.runtime.config.sources import UserConfig, locate
-from ftrain.runtime.config.values import escaped
+from ftrain.runtime.base.config.installation import require_hydra
+from ftrain.runtime.base.config.keys import groups, is_override
+from ftrain.runtime.base.config.sources import UserConfig, locate
+from ftrain.runtime.base.config.values import escaped
 
 EXAMPLES = """\
 The command line has three parts:
@@ -418,6 +418,6 @@ def _own_options(found: argparse.Namespace) -> dict[str, Given]:
 def _literal(text: str) -> str:
     """An override's value that keeps its quotes, and that is not interpolated."""
     require_hydra()
-    from ftrain.runtime.config.compose import override_text
+    from ftrain.runtime.base.config.compose import override_text
 
     return override_text(escaped(text))

@@ -91,7 +91,7 @@ from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_up
 from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
-from ftrain.runtime.config.resolve import resolve, to_yaml
+from ftrain.runtime.base.config.resolve import resolve, to_yaml
 from ftrain.snapshot.memory import in_words
 
 _NODE_BYTES = 256 * 1024 * 1024  # agent, snapshot manager and a fork server with torch in it

@@ -120,7 +120,7 @@ wire.register(RankCannotRestart)
 
 
 class AgentLink:
-    """The runtime's :class:`~ftrain.runtime.rank_process.Launcher`; connects when it is first used.
+    """The runtime's ``Launcher``; connects when it is first used.
 
     Args:
         address: of the agent's socket.

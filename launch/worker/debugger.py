@@ -17,9 +17,9 @@ from ftrain.comms.environment import debugger_terminal, rank_environment
 from ftrain.comms.errors import UsageError
 from ftrain.launch.common.terminal import ERASE_BELOW
 from ftrain.launch.worker.shutdown import flush_standard_streams
-from ftrain.runtime.features.catalog import DEBUGGER
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.base.patching.catalog import DEBUGGER
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
 
 _OUTPUT_S = 0.1
 _NO_TERMINAL = (

@@ -67,7 +67,7 @@ from ftrain.launch.worker.program import Program, compile_script
 from ftrain.launch.worker.seeding import seed_rank
 from ftrain.launch.worker.tcp_store import serve_store
 from ftrain.runtime import entry
-from ftrain.runtime.features.switches import disable
+from ftrain.runtime.base.patching.switches import disable
 
 STACK_SIGNAL = signal.SIGRTMIN + 1  # a rank writes all its stacks to its stderr
 _AGENT_GONE = 3  # exit code of a copy
@@ -96,14 +96,15 @@ PRELOADED = (
     "multiprocessing.queues",
     "multiprocessing.synchronize",
     "ftrain.runtime.session",
-    "ftrain.runtime.initial_weights.skipping",
-    "ftrain.runtime.compiler.caches",
-    "ftrain.runtime.monitor.main_thread",
-    "ftrain.runtime.own_checkpoints.saves",
+    "ftrain.runtime.extensions.fast_restart.initial_weights.skipping",
+    "ftrain.runtime.extensions.fast_restart.compiler.caches",
+    "ftrain.runtime.step.monitor.main_thread",
+    "ftrain.runtime.extensions.own_checkpoints.saves",
     "ftrain.runtime.integrations.accelerate",
     "ftrain.runtime.integrations.automatic",
     "ftrain.runtime.integrations.fabric",
-    "ftrain.runtime.deepspeed.state",
+    "ftrain.runtime.deepspeed",
+    "ftrain.runtime.integrations.deepspeed.state",
 )
 
 

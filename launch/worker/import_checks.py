@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from ftrain.comms.environment import is_rank_variable, watch_environment
-from ftrain.runtime.features.catalog import PRELOADING
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import PRELOADING
+from ftrain.runtime.base.patching.patches import Patches
 
 # Modules that keep the rank in `rank_zero_only.rank`, with the variable that they take it from.
 # `set_ranks` corrects it after the fork.

@@ -19,10 +19,10 @@ from typing import Any
 
 from ftrain.comms.environment import changed_variables, environment_snapshot
 from ftrain.comms.source_files import is_own_file
-from ftrain.runtime.features import imports
-from ftrain.runtime.features.catalog import LATE_IMPORTS
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.base.patching import imports
+from ftrain.runtime.base.patching.catalog import LATE_IMPORTS
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
 
 NO_MATCH = -1  # in place of a digest
 

@@ -20,8 +20,8 @@ from ftrain.comms.handoff import Handoff, launch_handoff
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.launch.worker.import_recorder import NO_MATCH, ImportRecorder
 from ftrain.launch.worker.messages import FileStamp, LateImports, stamp_file
-from ftrain.runtime.features.catalog import LATE_IMPORTS
-from ftrain.runtime.features.switches import guarded, is_on
+from ftrain.runtime.base.patching.catalog import LATE_IMPORTS
+from ftrain.runtime.base.patching.switches import guarded, is_on
 
 _RANKS_MAX = 8  # that record
 _POLL_S = 1.0

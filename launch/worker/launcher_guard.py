@@ -14,9 +14,9 @@ from ftrain.comms.environment import current_environment, rank_environment, vari
 from ftrain.comms.errors import UsageError
 from ftrain.launch.common.command_channel import CHILD_REPORT, with_hooks
 from ftrain.launch.common.launchers import launcher_error, refuse_launcher
-from ftrain.runtime.features.catalog import LAUNCHER_GUARD
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.base.patching.catalog import LAUNCHER_GUARD
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.integrations.automatic import is_protected
 
 _Call = Callable[..., Any]

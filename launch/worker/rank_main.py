@@ -54,9 +54,9 @@ from ftrain.launch.worker.start_errors import (
 )
 from ftrain.launch.worker.warm_up import warm_up
 from ftrain.runtime import entry
-from ftrain.runtime.failures import causes, cuda_error, record_errors
-from ftrain.runtime.monitor.allow_idle import allow_idle
-from ftrain.runtime.trackers.hooks import follow_trackers
+from ftrain.runtime.base.failures import causes, cuda_error, record_errors
+from ftrain.runtime.extensions.trackers.hooks import follow_trackers
+from ftrain.runtime.step.monitor.allow_idle import allow_idle
 
 _OWN_FILES = os.path.dirname(ftrain.__file__ or "") + os.sep
 # What comes back however often the script is started: nothing but the user can fix it.

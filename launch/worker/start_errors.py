@@ -11,11 +11,11 @@ from contextlib import redirect_stderr, suppress
 from typing import Any
 
 from ftrain.comms.environment import rank_environment
-from ftrain.runtime.failures import causes
-from ftrain.runtime.features.catalog import ARGUMENT_ERRORS
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.rank_process import has_session
+from ftrain.runtime.base.failures import causes
+from ftrain.runtime.base.patching.catalog import ARGUMENT_ERRORS
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.base.rank_process import has_session
 
 _ARGUMENT_ERRORS = {  # by package and class
     ("hydra", "ConfigCompositionException"),

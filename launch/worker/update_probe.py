@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from ftrain.comms.environment import rank_environment
 from ftrain.launch.worker.shutdown import exit_process
 from ftrain.runtime.session import linger
-from ftrain.runtime.values.digests import full_digest
+from ftrain.runtime.state.values.digests import full_digest
 
 
 @cache

@@ -14,9 +14,9 @@ from ftrain.launch.worker.agent_link import AgentLink, RankWarm
 from ftrain.launch.worker.import_checks import set_ranks
 from ftrain.launch.worker.program import Program, compile_script, execute
 from ftrain.launch.worker.seeding import seed_rank
-from ftrain.runtime.features.catalog import WARM_SPARES
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.rank_process import is_loaded
+from ftrain.runtime.base.patching.catalog import WARM_SPARES
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.rank_process import is_loaded
 
 
 def warm_up(
@@ -25,8 +25,8 @@ def warm_up(
     """Returns once the process is a rank: what it runs, and the patches for its set-up."""
     if not is_loaded():
         link.restart("torch can't be imported")
-    from ftrain.runtime.compiler.shapes import SHAPES  # imports torch
-    from ftrain.runtime.warm_up.spare import WarmSpare
+    from ftrain.runtime.extensions.fast_restart.warm_up.spare import WarmSpare
+    from ftrain.runtime.state.compiled_shapes import SHAPES  # imports torch
 
     spare = WarmSpare(context, link)
 

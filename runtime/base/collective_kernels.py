@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
 
 KEY = "BackendSelect"  # below autograd and tensor subclasses, and active in inference mode too
 

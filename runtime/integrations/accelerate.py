@@ -9,10 +9,10 @@ from typing import Any
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.adapters import Adapter, register
-from ftrain.runtime.data.parts import has_state
-from ftrain.runtime.data.workers import replaced
-from ftrain.runtime.data.wrapped import WrappedPosition
 from ftrain.runtime.integrations.versions import require_version
+from ftrain.runtime.state.data.parts import has_state
+from ftrain.runtime.state.data.workers import replaced
+from ftrain.runtime.state.data.wrapped import WrappedPosition
 
 _DISTRIBUTED_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "FSDP", "DEEPSPEED")
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data.accumulation import KEY, steps_per_epoch, too_few
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.step.accumulation import KEY, steps_per_epoch, too_few
 
 _Call = Callable[..., Any]
 

@@ -8,8 +8,9 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.failures import recorded
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.failures import recorded
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.rank_process import before_rerun
 from ftrain.runtime.integrations.interface import (
     AnyAdapter,
     Attachment,
@@ -19,7 +20,6 @@ from ftrain.runtime.integrations.interface import (
 )
 from ftrain.runtime.integrations.registry import adapter_for, all_adapters, function_adapter
 from ftrain.runtime.integrations.versions import check_version
-from ftrain.runtime.rank_process import before_rerun
 
 _Trainer = TypeVar("_Trainer")
 _Call = Callable[..., Any]

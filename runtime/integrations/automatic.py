@@ -17,9 +17,11 @@ from types import ModuleType
 from typing import Any
 
 from ftrain.comms.environment import launch_context, rank_environment
-from ftrain.runtime.experiment.records import read_trainers
-from ftrain.runtime.failures import recorded
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.failures import recorded
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.rank_process import has_session
+from ftrain.runtime.extensions.experiment.records import read_trainers
 from ftrain.runtime.integrations.attach import (
     all_have_trained,
     attached_class,
@@ -36,9 +38,7 @@ from ftrain.runtime.integrations.interface import (
     main_module,
     target_of,
 )
-from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
-from ftrain.runtime.rank_process import has_session
 from ftrain.runtime.session import checkpoint_directory, follows_trainer
 
 _wrappers: set[Callable[..., Any]] = set()

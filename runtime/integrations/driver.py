@@ -27,23 +27,23 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.attempts import is_later_launch, launch_of
-from ftrain.runtime.data.accumulation import accumulation_of
-from ftrain.runtime.data.dataset_summary import summarize
-from ftrain.runtime.data.dataset_watch import difference
-from ftrain.runtime.data.epochs import Rewind
-from ftrain.runtime.data.wrapped import WrappedPosition
-from ftrain.runtime.experiment.ownership import Experiment, expects_state
-from ftrain.runtime.experiment.place import loop_variables, output_of
-from ftrain.runtime.experiment.program import PROGRAM, TrainerCall
+from ftrain.runtime.base.attempts import is_later_launch, launch_of
+from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, TrainerAttributes
+from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_state
+from ftrain.runtime.extensions.experiment.place import loop_variables, output_of
+from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.pauses import small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
-from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import Session, checkpoint_directory, driven, environment_with
+from ftrain.runtime.state.data.dataset_summary import summarize
+from ftrain.runtime.state.data.dataset_watch import difference
+from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
-from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
+from ftrain.runtime.step.accumulation import accumulation_of
+from ftrain.runtime.step.epochs import Rewind
+from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
 _STEPS_KEPT = 16  # a non-finite update is found a few steps later at most

@@ -11,8 +11,8 @@ from torch.nn import Module
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.adapters import Adapter, register
-from ftrain.runtime.data.position import DataPosition
 from ftrain.runtime.integrations.fabric_data import open_loader
+from ftrain.runtime.state.data.position import DataPosition
 
 _PACKAGES = ("lightning.fabric", "lightning_fabric")
 _REFUSED_STRATEGIES = {

@@ -15,14 +15,14 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.data.parts import has_state
-from ftrain.runtime.data.position import (
+from ftrain.runtime.state.data.parts import has_state
+from ftrain.runtime.state.data.position import (
     DataPosition,
     LoaderPosition,
     StatefulPosition,
     follows_its_sampler,
 )
-from ftrain.runtime.data.sampling import Stretch
+from ftrain.runtime.state.data.sampling import Stretch
 from ftrain.runtime.state.random_state import set_random_state
 
 _KEY = "fabric_passes"

@@ -17,9 +17,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.data.wrapped import WrappedPosition
-from ftrain.runtime.experiment.program import TrainerCall
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.accumulation import set_up_huggingface
 from ftrain.runtime.integrations.driver import RolledBack, StepDriver
@@ -31,6 +30,7 @@ from ftrain.runtime.integrations.huggingface_state import (
 )
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.trl import subclass_of
+from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.modules import has_extra_state
 
 _Call = Callable[..., Any]

@@ -15,7 +15,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.groups import TrainerGroup, refusal, unshardable
 
 _Call = Callable[..., Any]

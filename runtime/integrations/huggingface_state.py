@@ -9,7 +9,7 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.data.parts import has_state
+from ftrain.runtime.state.data.parts import has_state
 
 # The other fields of TrainerState follow from the arguments and the rank.
 _STATE_FIELDS = (

@@ -21,14 +21,14 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, Dataset
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data.dataset_summary import datasets_of
-from ftrain.runtime.data.wrapped import WrappedPosition
-from ftrain.runtime.experiment.changes import limit_of
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.experiment.changes import limit_of
 from ftrain.runtime.integrations.accumulation import set_up_lightning
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.lightning_groups import join_trainer, prepare_fit
 from ftrain.runtime.integrations.lightning_state import FitProgress, callbacks_of, stateless_objects
+from ftrain.runtime.state.data.dataset_summary import datasets_of
+from ftrain.runtime.state.data.wrapped import WrappedPosition
 
 _Call = Callable[..., Any]
 _STRATEGIES = (

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.groups import TrainerGroup, refusal
 from ftrain.runtime.state.fsdp1 import fsdp1_units
 

@@ -9,14 +9,14 @@ from collections.abc import Iterable
 from functools import cache
 from typing import TYPE_CHECKING
 
-from ftrain.runtime.framework_packages import PACKAGES
+from ftrain.runtime.base.framework_packages import PACKAGES
+from ftrain.runtime.base.notices import notice
 from ftrain.runtime.integrations.interface import (
     AnyAdapter,
     FunctionAdapter,
     TrainerAdapter,
     trainer_classes,
 )
-from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.integrations.versions import requirement
 
 if TYPE_CHECKING:

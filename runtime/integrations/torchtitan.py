@@ -12,11 +12,11 @@ from typing import Any
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.interface import Attachment
-from ftrain.runtime.lifecycle import Stage, StepLifecycle
 from ftrain.runtime.session import driven
 from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 
 # Of the objects in torchtitan's checkpoints, those that the Session gets in another form.
 _OWN_STATES = frozenset({"model", "optimizer", "lr_scheduler", "train_state", "dataloader", "ema"})

@@ -22,12 +22,12 @@ import msgspec
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.attempts import is_later_launch, launch_of
-from ftrain.runtime.features.catalog import TRAINER_FILES
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import contained, is_on
-from ftrain.runtime.lifecycle import StepLifecycle
+from ftrain.runtime.base.attempts import is_later_launch, launch_of
+from ftrain.runtime.base.patching.catalog import TRAINER_FILES
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import contained, is_on
 from ftrain.runtime.session import checkpoint_directory
+from ftrain.runtime.step.lifecycle import StepLifecycle
 
 _Call = Callable[..., Any]
 _Stamp = frozenset[int] | None  # the modification times of a path's files; None: it doesn't exist

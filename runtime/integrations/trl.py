@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftrain.runtime.integrations.notices import notice
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass
 from ftrain.runtime.integrations.versions import require_version
-from ftrain.runtime.unsaved.attributes import Subclass
 
 _OF_THE_PROCESS = (
     "_last_loaded_step",  # whose weights vLLM has: a new engine has the initial ones

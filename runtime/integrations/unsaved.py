@@ -1,4 +1,4 @@
-"""A released class, for programs that import it.  ftrain uses ``ftrain.runtime.unsaved``."""
+"""A released class, for programs that import it.  ftrain uses extensions/checks/unsaved/."""
 
 from __future__ import annotations
 

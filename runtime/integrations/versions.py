@@ -7,8 +7,8 @@ import sys
 
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.features.catalog import Feature, missing
-from ftrain.runtime.integrations.notices import notice
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.patching.catalog import Feature, missing
 
 SUPPORTED = {
     "transformers": ((5, 3), (6,)),
@@ -23,7 +23,7 @@ SUPPORTED = {
 
 _ENGINE = "deepspeed.runtime.engine:DeepSpeedEngine"
 _INCREMENT = "loops.progress:_BatchProgress.increment_by"
-# The interfaces that ftrain uses and that older versions lack, written as in features/catalog.py.
+# The interfaces that ftrain uses and that older versions lack, written as in patching/catalog.py.
 _NEEDED: dict[str, tuple[str, ...]] = {
     "transformers": ("transformers.trainer:Trainer._run_epoch",),
     "accelerate": ("accelerate.data_loader:DataLoaderAdapter",),

@@ -22,8 +22,8 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.features.catalog import DYNAMIC_SHAPES, missing
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import DYNAMIC_SHAPES, missing
+from ftrain.runtime.base.patching.patches import Patches
 
 _Table = dict[str, dict[str, dict[str, Any]]]  # by function, kind of call and input: its sizes
 _DEPTH_MAX = 3

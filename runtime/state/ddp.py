@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain.runtime.features.catalog import DDP_BUCKETS, missing
+from ftrain.runtime.base.patching.catalog import DDP_BUCKETS, missing
 
 
 def supported() -> bool:

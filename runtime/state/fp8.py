@@ -17,7 +17,7 @@ from torch.nn import Module
 
 from ftrain.checkpoint.formats.codec import Deferred
 from ftrain.comms.errors import StateError
-from ftrain.runtime import rank_process
+from ftrain.runtime.base import rank_process
 
 _PACKAGE = "transformer_engine"
 _GUARD = f"{_PACKAGE}.pytorch._extra_state"  # since version 2.18

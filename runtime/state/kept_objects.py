@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.value_types import class_kind, take_apart
-from ftrain.runtime.values.objects import (
+from ftrain.runtime.state.values.objects import (
     CONTAINERS,
     attributes,
     class_members,

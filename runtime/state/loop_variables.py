@@ -14,8 +14,8 @@ from typing import Any
 
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.temporaries import temporaries
-from ftrain.runtime.values.objects import is_scripts, packages_of
-from ftrain.runtime.values.walker import Budget, Change, Reading, Walker
+from ftrain.runtime.state.values.objects import is_scripts, packages_of
+from ftrain.runtime.state.values.walker import Budget, Change, Reading, Walker
 
 _Key = tuple[object, str]  # the scope, and the name
 Attribute = tuple[object, str]

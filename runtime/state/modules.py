@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.restore.readback import check_equal
 from ftrain.runtime.state.fp8 import (
     deferred_extra_state,
     load_extra_state,
@@ -19,6 +18,7 @@ from ftrain.runtime.state.fp8 import (
     without_fp8_state,
 )
 from ftrain.runtime.state.fsdp1 import fsdp1_units, without_gathering
+from ftrain.runtime.state.loading.readback import check_equal
 from ftrain.runtime.state.overrides import load_module, module_entries, module_overrides
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 import torch.optim.optimizer as optimizers
 
-from ftrain.runtime.features.catalog import OPTIMIZER_SIZE, missing
+from ftrain.runtime.base.patching.catalog import OPTIMIZER_SIZE, missing
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.values.samples import has_memory
+from ftrain.runtime.state.values.samples import has_memory
 
 _SHAPE = (2, 3)  # of a parameter to try with, like nothing that is no moment
 _COUNTS_READ = 16  # a parameter that is not used in every step has a lower one

@@ -20,7 +20,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ftrain.checkpoint.formats.codec import is_plain
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.fused_adam import is_fused_adam, load_scales, saved_scales
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.sharding import is_dtensor, local_part

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.runtime.restore.barrier import RestoreBarrier
-from ftrain.runtime.restore.progress import RestoreProgress
+from ftrain.runtime.state.loading.barrier import RestoreBarrier
+from ftrain.runtime.state.loading.progress import RestoreProgress
 
 ReadSaved = Callable[[StateTensor], bool]  # fills it from the saved state; False if it can't
 
@@ -15,7 +15,7 @@ NOT_ADMITTED = "not admitted"  # the only key of the small state of a restore th
 
 
 class Owner:
-    """Takes any saved state.  A Session's knows its own; see experiment/ownership.py."""
+    """Accepts any saved state.  A Session installs a subclass that accepts only its own."""
 
     reads_plan = True  # False: this process has replaced the snapshot that its restore plan names
     is_trainer = False

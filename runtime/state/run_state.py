@@ -14,15 +14,15 @@ from ftrain.checkpoint.protocol import overflows
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.errors import StateError
-from ftrain.runtime import rank_process
-from ftrain.runtime.compiler.shapes import SHAPES
-from ftrain.runtime.data.dataset_watch import DatasetWatch
-from ftrain.runtime.data.position import DataPosition
-from ftrain.runtime.monitor.loss_watch import LossWatch
-from ftrain.runtime.restore.imported import IMPORTED, telling
+from ftrain.runtime.base import rank_process
 from ftrain.runtime.state.comm_hooks import HookStates
+from ftrain.runtime.state.compiled_shapes import SHAPES
+from ftrain.runtime.state.data.dataset_watch import DatasetWatch
+from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.ddp import Layouts
+from ftrain.runtime.state.imported import IMPORTED, telling
 from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 from ftrain.runtime.state.random_state import newcomer_random_state, random_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity

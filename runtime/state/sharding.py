@@ -59,7 +59,7 @@ class ModelPart(torch.nn.Module, ABC):
         return self
 
     def description(self) -> dict[str, Any]:
-        """Further entries for exports; see runtime/interop/description.py."""
+        """Further entries for exports; see runtime/state/description.py."""
         return {}
 
     def held_elsewhere(self, name: str) -> bool:

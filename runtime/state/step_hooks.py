@@ -9,8 +9,8 @@ from typing import Any
 
 from torch.utils.hooks import RemovableHandle
 
-from ftrain.runtime.features.catalog import SESSION, Feature
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import SESSION, Feature
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.loss_scale import ScaledUpdate
 
 _Hook = Callable[..., None]

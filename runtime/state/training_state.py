@@ -21,8 +21,8 @@ from ftrain.checkpoint.formats.codec import Deferred, Item, decode_tree, encode_
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
 from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakened
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.data.position import Stateful
-from ftrain.runtime.interop.description import describe
+from ftrain.runtime.state.data.position import Stateful
+from ftrain.runtime.state.description import describe
 from ftrain.runtime.state.fsdp1 import is_flattened
 from ftrain.runtime.state.fused_adam import is_fused_adam, scaled_sharding
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of

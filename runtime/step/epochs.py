@@ -15,12 +15,12 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.failures import left_by_break
-from ftrain.runtime.lifecycle import Stage, StepLifecycle
+from ftrain.runtime.base.failures import left_by_break
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user_state import remember
+from ftrain.runtime.step.lifecycle import Stage, StepLifecycle
 
 
 class EpochLoop:

@@ -15,20 +15,20 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend, open_backend
-from ftrain.runtime.backends.standalone import Writing
-from ftrain.runtime.monitor.heartbeat import Heartbeat, telemetry_page
-from ftrain.runtime.monitor.labels import labelled
-from ftrain.runtime.monitor.late_records import FLUSH_TIMEOUT_S
-from ftrain.runtime.monitor.loss_watch import LossWatch
-from ftrain.runtime.monitor.records import StepRecords
-from ftrain.runtime.process_group import group_store
-from ftrain.runtime.restore.barrier import Point, RestoreBarrier
-from ftrain.runtime.restore.progress import RestoreProgress
-from ftrain.runtime.restore.restorer import collector_paused
+from ftrain.runtime.base.process_group import group_store
+from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
+from ftrain.runtime.state.loading.progress import RestoreProgress
+from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.resume_notes import NOTES
 from ftrain.runtime.state.run_state import Boundary, RunState
+from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend, open_backend
+from ftrain.runtime.step.backends.standalone import Writing
+from ftrain.runtime.step.monitor.heartbeat import Heartbeat, telemetry_page
+from ftrain.runtime.step.monitor.labels import labelled
+from ftrain.runtime.step.monitor.late_records import FLUSH_TIMEOUT_S
+from ftrain.runtime.step.monitor.records import StepRecords
+from ftrain.runtime.step.restore.restorer import collector_paused
 
 _unsaved = ""  # outlives the generation
 _restores: Counter[int] = Counter()  # by generation, in which a script may make several Sessions

@@ -29,32 +29,32 @@ from ftrain.comms.errors import NumericsError, RestoreError, RunEndedError, Sess
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.backends.snapshots import Backend, SnapshotBackend
-from ftrain.runtime.budget.stalls import Stall, timed
-from ftrain.runtime.data.skips import Skips
-from ftrain.runtime.failures import recorded
-from ftrain.runtime.features.catalog import SESSION
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import failed
-from ftrain.runtime.generation import Generation, note
-from ftrain.runtime.monitor.heartbeat import collectives_enqueued
-from ftrain.runtime.monitor.labels import labelled
-from ftrain.runtime.monitor.loss_watch import has_bad_values
-from ftrain.runtime.monitor.records import StepRecords
-from ftrain.runtime.monitor.step_clock import StepClock
-from ftrain.runtime.observers.base import Events, standard_observers
-from ftrain.runtime.rank_process import launcher
-from ftrain.runtime.replicas.batch import Batch, BatchPolicy
-from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
-from ftrain.runtime.restore.imported import IMPORTED
-from ftrain.runtime.rollback import Rollback
-from ftrain.runtime.rollback_replacement import RankReplacement
+from ftrain.runtime.base.failures import recorded
+from ftrain.runtime.base.patching.catalog import SESSION
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import failed
+from ftrain.runtime.base.rank_process import launcher
+from ftrain.runtime.base.stop_signals import STOPS
+from ftrain.runtime.state.data.skips import Skips
+from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.kept import KEPT
+from ftrain.runtime.state.loss_watch import has_bad_values
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.run_state import Boundary, RunState
-from ftrain.runtime.state.unregistered import UnregisteredOptimizers
+from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend
+from ftrain.runtime.step.batch import Batch, BatchPolicy
+from ftrain.runtime.step.budget.stalls import Stall, timed
+from ftrain.runtime.step.generation import Generation, note
+from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.step.monitor.labels import labelled
+from ftrain.runtime.step.monitor.records import StepRecords
+from ftrain.runtime.step.monitor.step_clock import StepClock
+from ftrain.runtime.step.observers.base import Events, standard_observers
 from ftrain.runtime.step.protocol.boundaries import Boundaries
-from ftrain.runtime.stop_signals import STOPS
+from ftrain.runtime.step.rollback.parking import Rollback
+from ftrain.runtime.step.rollback.replacement import RankReplacement
+from ftrain.runtime.step.strategy import ReplicaStrategy, StopRequested, StrategyContext
+from ftrain.runtime.step.unregistered import UnregisteredOptimizers
 
 _UNSTEPPED_WARNING = 100  # steps without any optimizer.step() before a warning
 _ORIGIN_TIMEOUT_S = 3.0

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.replicas.batch import Batch, BatchPolicy
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.step.batch import Batch, BatchPolicy
 
 
 class StopRequested(Exception):

@@ -32,7 +32,7 @@ from ftrain.comms.protocol.messages import (
 )
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
 from ftrain.launch.coordinator.state import HardStore
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 SETTINGS = ["detection.node_lease_s=600"]
 PARENTS = ((1, None), (2, VersionId(1, 30)), (3, VersionId(2, 40)))

@@ -25,7 +25,7 @@ from s3_server import free_port
 from secured_etcd import authority, certificate
 
 from ftrain.comms.errors import UsageError
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 OLDEST = "1.33"
 

@@ -17,7 +17,7 @@ from ftrain.launch.common.events import CopiedEvent, WrittenData, WrittenEvent
 from ftrain.launch.common.slurm import Allocation, requeue_note
 from ftrain.launch.coordinator.time_limit import TimeLimit
 from ftrain.launch.reporting.summary import RunSummary
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 END = 10_000
 TRAINS = """

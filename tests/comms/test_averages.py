@@ -13,8 +13,8 @@ from fleet_samples import SECRET, Coordinator
 from torch.utils.checkpoint import checkpoint
 
 from ftrain.comms.errors import FleetLeftError, SessionError
-from ftrain.runtime.replicas.batch import Batch, BatchPolicy
-from ftrain.runtime.replicas.member import FleetMember, FleetPlace
+from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
+from ftrain.runtime.step.batch import Batch, BatchPolicy
 
 Script = Callable[[int, FleetMember, Any, Any], object]
 

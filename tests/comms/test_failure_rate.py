@@ -17,7 +17,7 @@ from ftrain.launch.common import events
 from ftrain.launch.coordinator.failure_rate import HISTORY_FILE, JobFailureRate
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.failure_history import MTBF_S_MAX, FailureHistory
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 HOUR = 3600.0
 THROTTLED = HardwareFinding("throttling", "GPU 3", "is throttled (temperature)")

@@ -15,8 +15,8 @@ from fleet_samples import SECRET, Coordinator, until
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import RunEndedError
 from ftrain.comms.fleet.settings import FleetSettings
-from ftrain.runtime.replicas import member as members_of_a_fleet
-from ftrain.runtime.replicas.member import FleetMember, FleetPlace
+from ftrain.runtime.extensions.replicas import member as members_of_a_fleet
+from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
 
 
 class Group:

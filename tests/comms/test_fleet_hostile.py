@@ -60,7 +60,7 @@ from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId
 from ftrain.comms.syscalls import F_ADD_SEALS, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, memfd_create
-from ftrain.runtime.replicas.standing import Standing
+from ftrain.runtime.extensions.replicas.standing import Standing
 
 F_SEAL_WRITE = 8
 FRAMES = {"fixed": 800, "fresh": 10_000}  # at each port

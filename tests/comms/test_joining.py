@@ -9,7 +9,7 @@ import pytest
 from fleet_samples import Coordinator, until
 from test_finishing import Group
 
-from ftrain.runtime.replicas import connection
+from ftrain.runtime.extensions.replicas import connection
 
 
 def give_up_after(group, timeout_s):

@@ -30,7 +30,7 @@ from ftrain.launch.agent.transfers import NodeTransfers
 from ftrain.launch.cli.commands import main
 from ftrain.launch.common.events import WaitData
 from ftrain.launch.common.waits import WaitTracker, read_waits
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 from ftrain.snapshot.protocol.messages import Flushed, FlushProgress, RebuildProgress
 from ftrain.snapshot.protocol.rescue import RescueInventory, RescueResult
 

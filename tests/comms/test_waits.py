@@ -23,7 +23,7 @@ from ftrain.launch.common import waits
 from ftrain.launch.common.waits import WaitTracker, read_waits, recorded
 from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.recovery.protocol.numerics import NumericsRules
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 
 def wait_of(job):

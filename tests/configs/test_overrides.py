@@ -6,7 +6,7 @@ import pytest
 
 from ftrain.comms.errors import ConfigError
 from ftrain.configs.schema import FaultConfig
-from ftrain.runtime.config.resolve import is_override, resolve
+from ftrain.runtime.base.config.resolve import is_override, resolve
 
 
 def test_values_of_every_type() -> None:

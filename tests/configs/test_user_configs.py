@@ -14,7 +14,7 @@ from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.cli import commands
 from ftrain.launch.supervisor.options import parse_launch
-from ftrain.runtime.config.resolve import changed_keys, resolve, to_overrides
+from ftrain.runtime.base.config.resolve import changed_keys, resolve, to_overrides
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import ftrain
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.replicas.diloco import transfer
+from ftrain.runtime.extensions.replicas.diloco import transfer
 
 SAMPLES = 8192
 INPUTS = torch.randn(SAMPLES, 7, generator=torch.Generator().manual_seed(1))

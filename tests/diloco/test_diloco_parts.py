@@ -9,11 +9,11 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import ConfigError, SessionError
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.config.resolve import resolve
-from ftrain.runtime.replicas.buckets import Bucket
-from ftrain.runtime.replicas.diloco.fragments import Shard, make_fragments
-from ftrain.runtime.replicas.diloco.outer import OuterState
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule, split
+from ftrain.runtime.base.config.resolve import resolve
+from ftrain.runtime.extensions.replicas.buckets import Bucket
+from ftrain.runtime.extensions.replicas.diloco.fragments import Shard, make_fragments
+from ftrain.runtime.extensions.replicas.diloco.outer import OuterState
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule, split
 
 
 def outer_state(parameters, config):

@@ -10,7 +10,13 @@ import pytest
 
 HERE = Path(__file__).parent
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
-HELPER_FOLDERS = ("launch", "checkpoint", "runtime")
+HELPER_FOLDERS = (
+    "launch",
+    "checkpoint",
+    "runtime/step",
+    "runtime/extensions",
+    "runtime/integrations",
+)
 # These files take about a minute or more. They start first, so that no worker is left with one.
 LONG_FILES = (
     "test_megatron",

@@ -58,7 +58,7 @@ def capture_a_graph():
 
 def slow_gather(seconds):
     """The backend keeps the host inside the call, as NCCL does while it connects."""
-    from ftrain.runtime.collective_kernels import intercepting
+    from ftrain.runtime.base.collective_kernels import intercepting
 
     one = torch.ones(1, device=device)
     with intercepting(lambda _, below: lambda *args: time.sleep(seconds) or below(*args)):

@@ -25,7 +25,7 @@ from megatron.core.transformer.module import Float16Module
 from megatron_stand_ins import te
 
 import ftrain
-from ftrain.runtime.diagnosis.replicas import replica_digest
+from ftrain.runtime.extensions.diagnosis.replicas import replica_digest
 from ftrain.runtime.session import driven
 
 STEPS, RANK = 6, int(os.environ["RANK"])

@@ -27,15 +27,15 @@ from ftrain.checkpoint.formats.codec import Item, decode_tree
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.deepspeed.shot import Room, Shot
-from ftrain.runtime.deepspeed.tree import Folder
-from ftrain.runtime.monitor.late_records import LateRecords
-from ftrain.runtime.numerics.overflows import OverflowObserver
-from ftrain.runtime.process_group import Agreement
-from ftrain.runtime.replicas.marks import Marks
-from ftrain.runtime.replicas.staging import copy_all, host_buffer
-from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.extensions.numerics.overflows import OverflowObserver
+from ftrain.runtime.extensions.replicas.marks import Marks
+from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
+from ftrain.runtime.integrations.deepspeed.shot import Room, Shot
+from ftrain.runtime.integrations.deepspeed.tree import Folder
 from ftrain.runtime.state.loss_scale import ScaledUpdate
+from ftrain.runtime.step.monitor.late_records import LateRecords
+from ftrain.runtime.step.restore.restorer import Restoration
 
 GPU = torch.device("cuda", 0)
 CHUNK_BYTES = 64 * 1024

@@ -46,7 +46,9 @@ with pytest.raises(ftrain.SessionError, match="stages 0 and 2 were given differe
 
 F.cross_entropy(reference(tokens), tokens + 1).backward()
 norm = nn.utils.clip_grad_norm_(reference.parameters(), 0.1)
-with mock.patch("ftrain.runtime.pipeline.partition.STAGES_MIN", 2):  # it rebuilds nothing
+with mock.patch(
+    "ftrain.runtime.extensions.pipeline.partition.STAGES_MIN", 2
+):  # it rebuilds nothing
     offloading = {"offload_policy": CPUOffloadPolicy(pin_memory=False)}
     with pytest.raises(ftrain.SessionError, match="CPU offloading"):
         ftrain.Pipeline(copy.deepcopy(unsharded), stages=2, shard=offloading, device=GPU, **parts)

@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate
 
 import ftrain
-from ftrain.runtime.backends import standalone as alone
+from ftrain.runtime.step.backends import standalone as alone
 
 alone._LOOK_STEPS_MAX = 1  # the ranks ask each other about a stop as often as with long steps
 dist.init_process_group()

@@ -21,8 +21,8 @@ from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.numerics.audit import _OwnValues
-from ftrain.runtime.values.digests import start_digest
+from ftrain.runtime.extensions.numerics.audit import _OwnValues
+from ftrain.runtime.state.values.digests import start_digest
 
 CHUNK_BYTES = 1024 * 1024
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from ftrain.checkpoint import device
-from ftrain.runtime.features import catalog
+from ftrain.runtime.base.patching import catalog
 
-JOB = str(Path(__file__).parents[1] / "runtime" / "recorder_job.py")
+JOB = str(Path(__file__).parents[1] / "runtime/extensions/recorder_job.py")
 
 
 def test_torch_has_every_private_interface_that_ftrain_uses():

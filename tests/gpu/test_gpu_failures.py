@@ -79,7 +79,7 @@ import sys
 sys.path.insert(0, {str(JOB.parent)!r})
 import ftrain, gpu_controls, torch
 from ftrain.checkpoint.device import copy_to_host
-from ftrain.runtime.replicas.staging import copy_all, host_buffer
+from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
 
 class Holder:
     def __del__(self):  # after the atexit handlers, as a thread that ends late

@@ -6,8 +6,8 @@ from test_nested_state import LARGE, Holder, Projector, TwoTensor
 
 from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore.restorer import Restoration, restore
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.restorer import Restoration, restore
 
 
 def make():

@@ -14,23 +14,23 @@ import torch
 from ftrain.checkpoint import device
 from ftrain.checkpoint.capture.gpu_streams import GpuStreams
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.restore import restorer as restore
+from ftrain.runtime.step.restore import restorer as restore
 
 ROOT = Path(__file__).resolve().parents[2]
 # These use events to measure or to check, and no saved or restored value depends on them.
 NOT_CAPTURE = (
     "checkpoint/capture/spot_checks.py",
-    "runtime/check/",
-    "runtime/diagnosis/",
-    "runtime/numerics/buffers.py",
-    "runtime/numerics/spikes.py",
-    "runtime/numerics/suspects.py",
-    "runtime/pipeline/batch_check.py",
-    "runtime/replicas/diloco/strategy.py",  # times its steps; copies have waits of their own
-    "runtime/rollback.py",  # that its collectives have ended; the restore has a wait of its own
-    "runtime/state/replica_comparison.py",
-    "runtime/state/resizing.py",
-    "runtime/values/",
+    "runtime/extensions/checks/restart/",
+    "runtime/extensions/diagnosis/",
+    "runtime/extensions/numerics/buffers.py",
+    "runtime/extensions/numerics/spikes.py",
+    "runtime/extensions/numerics/suspects.py",
+    "runtime/extensions/pipeline/batch_check.py",
+    "runtime/extensions/replicas/diloco/strategy.py",  # times its steps; copies have own waits
+    "runtime/step/rollback/parking.py",  # for its collectives; the restore has its own wait
+    "runtime/step/observers/replica_comparison.py",
+    "runtime/step/observers/resizing.py",
+    "runtime/state/values/",
 )
 ORDERING_CALLS = {"synchronize", "hold_back", "wait_event", "wait_stream", "behind"}
 ORDERING_CALLS |= {"StreamEvents", "thread_initializer"}

@@ -10,7 +10,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 
 from ftrain.comms.protocol.messages import ScriptStart
 from ftrain.comms.telemetry import TelemetryPage
-from ftrain.runtime.monitor.step_counter import StepCounter
+from ftrain.runtime.step.monitor.step_counter import StepCounter
 
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])

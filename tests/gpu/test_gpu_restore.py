@@ -9,9 +9,9 @@ from test_placing import as_file, as_views, images, layout, whole_tensors
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import RestoreCheckError
-from ftrain.runtime.restore.placement import Target
-from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.state.loading.placement import Target
 from ftrain.runtime.state.random_state import random_state, set_random_state
+from ftrain.runtime.step.restore.restorer import Restoration
 
 
 def assert_equal(live, wanted):

@@ -7,7 +7,7 @@ from launching import launched
 
 import ftrain
 from ftrain.runtime import session as session_module
-from ftrain.runtime.check.inventory import Inventory
+from ftrain.runtime.extensions.checks.restart.inventory import Inventory
 
 # Like Megatron's tracker, whose dropout changes an update by a few percent.
 LIBRARY = """

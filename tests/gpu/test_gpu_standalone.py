@@ -8,7 +8,7 @@ from resume_runs import torchrun
 
 import ftrain
 from ftrain.checkpoint import device
-from ftrain.runtime.monitor.records import StepRecords
+from ftrain.runtime.step.monitor.records import StepRecords
 
 SCRIPT, CASE = "standalone_job.py", "standalone"
 

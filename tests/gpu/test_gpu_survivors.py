@@ -12,9 +12,9 @@ import torch.distributed as dist
 from in_place_runs import assert_undisturbed, from_warm_spares, incidents, surviving
 from resume_runs import DELAYS
 
-from ftrain.runtime.features.catalog import IN_PLACE
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.in_place.groups import Groups
+from ftrain.runtime.base.patching.catalog import IN_PLACE
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.fast_restart.in_place.groups import Groups
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
 

@@ -6,8 +6,8 @@ import torch
 
 import ftrain
 from ftrain.runtime import session as session_module
+from ftrain.runtime.extensions.checks.unsaved.check import UnsavedObserver
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.unsaved.check import UnsavedObserver
 
 
 @pytest.mark.emulated_only  # it counts synchronizations

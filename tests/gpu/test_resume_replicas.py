@@ -10,7 +10,7 @@ import torch
 from resume_runs import HERE, TIMEOUT_S, launching, results, waiting, write_options
 
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.replicas.buckets import Bucket
+from ftrain.runtime.extensions.replicas.buckets import Bucket
 
 sys.path.append(str(HERE.parent / "diloco"))
 from diloco_fleet import Reference, fleet_in, settings

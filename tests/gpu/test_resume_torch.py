@@ -28,8 +28,8 @@ from resume_runs import (
 
 import ftrain
 from ftrain.checkpoint.device import StreamEvents
-from ftrain.runtime.monitor.uneven import JoinWatch
-from ftrain.runtime.pipeline import batch_check
+from ftrain.runtime.extensions.pipeline import batch_check
+from ftrain.runtime.step.observers.uneven import JoinWatch
 
 SCRIPT = "resume_torch_job.py"
 CASES = ["ddp", "fp16", "fsdp", "offload", "tp", "pipeline", "fsdp_without_dropout", "tp_resharded"]

@@ -15,9 +15,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import ftrain
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.runtime import adapters
-from ftrain.runtime.data.position import DataPosition
 from ftrain.runtime.integrations import fabric as adapter
 from ftrain.runtime.state import modules
+from ftrain.runtime.state.data.position import DataPosition
 
 ROWS = torch.arange(28.0).view(14, 2) / 28
 DONE = {}  # steps, by run directory

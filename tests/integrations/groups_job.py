@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import ftrain
 from ftrain.comms.environment import rank_environment
 from ftrain.runtime import session
-from ftrain.runtime.replicas.identity import group_of
+from ftrain.runtime.extensions.replicas.identity import group_of
 
 GROUP = group_of(rank_environment())
 RESTARTED = Path("killed").exists() and GROUP == 0

@@ -1,4 +1,4 @@
-"""What the loops in docs/reference/frameworks.md leave to the reader.  An epoch has 13 batches a rank."""
+"""What the loops in docs/reference/frameworks.md leave out.  An epoch has 13 batches a rank."""
 
 import json
 from pathlib import Path

@@ -15,9 +15,9 @@ import stream_cases as cases
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.data import replay
-from ftrain.runtime.data.position import open_data
-from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.state.data import replay
+from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.random_state import random_state, seed_everything, set_random_state
 
 EPOCHS = 3

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from framework_job import OPTIONS, WITH_FTRAIN, at, report
 
 import ftrain
-from ftrain.runtime.data import replay
+from ftrain.runtime.state.data import replay
 
 sys.path.append(OPTIONS["files"])
 import stream_cases as cases

@@ -11,7 +11,8 @@ from framework_runs import FRAMEWORKS
 
 import ftrain
 from ftrain.adapters import FunctionAdapter, Patches, TrainerAdapter
-from ftrain.runtime.integrations import attach, automatic, notices
+from ftrain.runtime.base import notices
+from ftrain.runtime.integrations import attach, automatic
 from ftrain.runtime.integrations.registry import BUILT_IN, adapter_for, all_adapters
 from ftrain.runtime.integrations.versions import check_version
 from ftrain.testing import assert_adapter_conforms

@@ -16,7 +16,7 @@ from ftrain.launch.common.launchers import refuse_launcher
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.supervisor.programs import with_command
 from ftrain.recovery.protocol.divergence import TraceRecord
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 from ftrain.testing import verify
 
 # It imports its trainer late, overrides fit() twice, and trains a second trainer.

@@ -12,7 +12,7 @@ from framework_runs import FRAMEWORKS, start_python
 from packaging.requirements import Requirement
 
 import ftrain
-from ftrain.runtime.features.catalog import missing
+from ftrain.runtime.base.patching.catalog import missing
 from ftrain.runtime.integrations.unsaved import UnsavedAttributes
 from ftrain.runtime.integrations.versions import require_version, requirement
 
@@ -62,7 +62,7 @@ if sys.argv[1] == "plain":
 elif sys.argv[1] != "refusals":
     fit(ftrain.attach(lightning()))
 else:
-    from ftrain.runtime.features.catalog import Feature, missing
+    from ftrain.runtime.base.patching.catalog import Feature, missing
     from ftrain.runtime.integrations.versions import _NEEDED
     for package in _NEEDED.keys() - {"torchtitan"}:  # what an older version is asked for exists
         assert not missing(Feature(package, _NEEDED[package]))

@@ -15,7 +15,7 @@ from framework_runs import FRAMEWORKS, LIGHTNING_ONLY, killed, plain, start_pyth
 from stream_cases import SIZE, build, numbers, write_files
 from stream_positions_job import CASES, SEEDED_FROM_THE_CLOCK
 
-from ftrain.runtime.data.position import open_data
+from ftrain.runtime.state.data.position import open_data
 
 HERE = Path(__file__).parent
 JOB = "streams_job.py"

@@ -15,10 +15,10 @@ from torch import nn
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.telemetry import TelemetryPage
+from ftrain.runtime.base.stop_signals import StopSignals
+from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, TrainerAttributes
 from ftrain.runtime.integrations import trl
 from ftrain.runtime.state.nested import Extraction, Insertion, Root
-from ftrain.runtime.stop_signals import StopSignals
-from ftrain.runtime.unsaved.attributes import Subclass, TrainerAttributes
 
 JOB = "subclass_job.py"
 
@@ -194,7 +194,9 @@ def test_a_checkpoint_without_attributes_loads_with_a_warning():
 
 
 def test_a_flag_that_a_stop_signal_sets_does_not_stop_the_next_launch(monkeypatch, request):
-    monkeypatch.setattr("ftrain.runtime.unsaved.attributes.STOPS", stops := StopSignals())
+    monkeypatch.setattr(
+        "ftrain.runtime.extensions.checks.unsaved.attributes.STOPS", stops := StopSignals()
+    )
     stops.before_script()
     trainer = Trainer(preempted=False, warmed_up=False)
     before = signal.signal(signal.SIGUSR1, lambda *_: setattr(trainer.own, "preempted", True))

@@ -15,10 +15,10 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
-from ftrain.runtime.features.catalog import TRACKERS
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.trackers import tool_outputs, wrapping
-from ftrain.runtime.trackers.history import History
+from ftrain.runtime.base.patching.catalog import TRACKERS
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.trackers import tool_outputs, wrapping
+from ftrain.runtime.extensions.trackers.history import History
 
 MODULES = "llamafactory.train.callbacks swift.utils.utils swift.utils.io_utils axolotl.utils.tee"
 MODULES += " swift.utils.tb_utils"

@@ -16,8 +16,8 @@ import os
 from pathlib import Path
 import mlflow, wandb
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
-from ftrain.runtime.trackers import mlflow_runs, wandb_runs
-from ftrain.runtime.trackers.history import History
+from ftrain.runtime.extensions.trackers import mlflow_runs, wandb_runs
+from ftrain.runtime.extensions.trackers.history import History
 
 os.environ.update({variables})
 history = History(Path("trackers"), 0, RestorePlan(RestoreLevel.MEMORY, VersionId(1, 0)))
@@ -44,7 +44,7 @@ assert run.status == "RUNNING"
 @pytest.fixture(scope="module", autouse=True)
 def _clients():
     clients = "wandb", "wandb.apis.public", "mlflow.tracking.client"
-    with imported(*clients, "ftrain.runtime.trackers.history"):
+    with imported(*clients, "ftrain.runtime.extensions.trackers.history"):
         yield
 
 

@@ -10,8 +10,8 @@ from tracker_readers import mlflow_rows, mlflow_values, tensorboard_values, wand
 from tracker_servers import MlflowServer, WandbServer
 
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, Skip, VersionId
-from ftrain.runtime.trackers import history as history_module
-from ftrain.runtime.trackers.history import FOLDER, History, forget_logged_values
+from ftrain.runtime.extensions.trackers import history as history_module
+from ftrain.runtime.extensions.trackers.history import FOLDER, History, forget_logged_values
 
 OPTIONS = ("launch.threads_per_rank=1", "snapshot.finish_capture_s=10")
 

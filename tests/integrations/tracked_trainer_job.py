@@ -13,7 +13,7 @@ import wandb
 from lightning.pytorch import loggers
 
 import ftrain
-from ftrain.runtime.trackers.hooks import tracker_history
+from ftrain.runtime.extensions.trackers.hooks import tracker_history
 
 STEPS, URI = 8, sys.argv[2]
 rows = [{"x": row} for row in torch.randn(STEPS, 4)]

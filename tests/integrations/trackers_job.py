@@ -18,7 +18,7 @@ from hydra.core.hydra_config import HydraConfig
 from torch.utils.tensorboard import SummaryWriter
 
 import ftrain
-from ftrain.runtime.trackers.hooks import tracker_history
+from ftrain.runtime.extensions.trackers.hooks import tracker_history
 
 
 @dataclass

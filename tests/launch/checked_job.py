@@ -18,11 +18,11 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import ftrain
 from ftrain.comms.environment import launch_context
-from ftrain.runtime.generation import Generation
+from ftrain.runtime.step.generation import Generation
 
 RESTORE = {
-    "random": "ftrain.runtime.lifecycle.set_random_state",
-    "data": "ftrain.runtime.data.position.LoaderPosition.load",
+    "random": "ftrain.runtime.step.lifecycle.set_random_state",
+    "data": "ftrain.runtime.state.data.position.LoaderPosition.load",
 }
 
 

@@ -23,15 +23,15 @@ STEPS, KILLED_IN = 16, 14
 MODE = sys.argv[1]
 # By the step before which they are planted. Some errors follow the script's own call.
 IN_STEPS = {
-    0: "runtime.unsaved.check:look_at",
-    1: "runtime.state.resizing:per_rank_entries",
-    2: "runtime.numerics.spikes:unscaled",
-    3: "runtime.numerics.origin:local_part",
-    4: "runtime.diagnosis.recorder:CollectiveRecorder.submitted",
-    5: "runtime.trackers.history:History.step_ended",
-    6: "runtime.budget.observer:BudgetObserver._measure",
-    7: "runtime.check.observer:step_digest",
-    8: "runtime.numerics.overflows:OverflowObserver._judge",
+    0: "runtime.extensions.checks.unsaved.check:look_at",
+    1: "runtime.step.observers.resizing:per_rank_entries",
+    2: "runtime.extensions.numerics.spikes:unscaled",
+    3: "runtime.extensions.numerics.origin:local_part",
+    4: "runtime.extensions.diagnosis.recorder:CollectiveRecorder.submitted",
+    5: "runtime.extensions.trackers.history:History.step_ended",
+    6: "runtime.step.observers.budget:BudgetObserver._measure",
+    7: "runtime.extensions.checks.restart.observer:step_digest",
+    8: "runtime.extensions.numerics.overflows:OverflowObserver._judge",
 }
 
 
@@ -53,7 +53,7 @@ def break_the_set_up():
     from torch._inductor.remote_cache import LocalCacheBackend
 
     assert __import__("colorsys").rgb_to_hls(0, 0, 0) == (0, 0, 0)
-    plant("runtime.compiler.caches:_RankCaches._relative")
+    plant("runtime.extensions.fast_restart.compiler.caches:_RankCaches._relative")
     assert LocalCacheBackend()._get(__file__) == Path(__file__).read_bytes()
     plant("launch.worker.start_errors:rank_environment")
     argparse.ArgumentParser("features").print_help()
@@ -67,20 +67,20 @@ def break_the_set_up():
     debugger = pdb.Pdb(nosigint=True, readrc=False)
     debugger.cmdqueue.append("continue")
     debugger.set_trace()
-    plant("runtime.cache.cached:save_result")
+    plant("runtime.extensions.fast_restart.cache.cached:save_result")
     assert __import__("ftrain").cached(lambda: 7)() == 7
-    plant("runtime.monitor.step_counter:_turn")
+    plant("runtime.step.monitor.step_counter:_turn")
     torch.optim.SGD([torch.zeros(1)]).step()
     break_a_trainers_save()
-    plant("runtime.experiment.weights:_note_loaded")
+    plant("runtime.extensions.experiment.weights:_note_loaded")
     assert not torch.nn.Identity().load_state_dict({}).missing_keys
-    plant("runtime.data.worker_signals:_block")
-    plant("runtime.initial_weights.record:Record.add")
+    plant("runtime.state.data.worker_signals:_block")
+    plant("runtime.extensions.fast_restart.initial_weights.record:Record.add")
 
 
 def break_a_trainers_save():
     from ftrain.comms.environment import rank_environment
-    from ftrain.runtime.features.patches import Patches
+    from ftrain.runtime.base.patching.patches import Patches
     from ftrain.runtime.integrations.trainer_files import TrainerFiles
 
     plant("runtime.integrations.trainer_files:TrainerFiles._changing")

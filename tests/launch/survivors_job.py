@@ -115,7 +115,7 @@ def disturb(step, name):
         wait_for_the_move(step)
     fault = OPTIONS.get("faults", {}).get(str(step), {})
     if fault.get("peers_time_out") and fault["in"] == name and once(f"{step}-{RANK}"):
-        from ftrain.runtime.process_group import replacements
+        from ftrain.runtime.base.process_group import replacements
 
         for group in replacements.values():  # before ftrain notices the fault
             group.set_timeout(timedelta(seconds=1))

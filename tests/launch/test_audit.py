@@ -11,7 +11,7 @@ from test_non_finite import schedule
 
 from ftrain.comms.errors import ConfigError
 from ftrain.launch.cli import main
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 EVERY = "numerics.audit_every_steps=3"
 

@@ -12,9 +12,9 @@ from launching import launched, rows, wait_for
 from ftrain.comms.errors import ConfigError
 from ftrain.configs.schema import FtrainConfig
 from ftrain.recovery.node_file import node_file_path, read_node_file
-from ftrain.runtime.budget.observer import BudgetObserver
-from ftrain.runtime.budget.pacer import Pacer
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
+from ftrain.runtime.step.budget.pacer import Pacer
+from ftrain.runtime.step.observers.budget import BudgetObserver
 from ftrain.snapshot.protocol.schedule import NEVER, Schedule, ScheduleStatus
 
 SCRIPT = """

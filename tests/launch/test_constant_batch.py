@@ -14,7 +14,7 @@ import ftrain
 from ftrain.comms.errors import ConfigError, SessionError
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.recovery.injection.coordinator_hold import let_go
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))
 

@@ -13,7 +13,7 @@ from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.launch.reporting.status import read_status
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.recovery.injection.coordinator_hold import hold_node, let_go
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 # Parity is at most one snapshot interval behind, also on a busy machine.
 OPTIONS = (

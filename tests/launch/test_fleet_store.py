@@ -1,6 +1,6 @@
 """Replica groups whose coordinator has its state in etcd: each part of that dies, nobody exits.
 
-With ``-s`` the long ones print how long the groups stood still, which docs/reference/replica_groups.md tells.
+With ``-s`` the long ones print how long the groups stood still.
 """
 
 from __future__ import annotations

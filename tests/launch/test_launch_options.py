@@ -10,7 +10,7 @@ import pytest
 
 from ftrain.comms.errors import UsageError
 from ftrain.launch.supervisor.options import EXAMPLES, parse_launch
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 
 @pytest.mark.parametrize(

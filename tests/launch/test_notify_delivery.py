@@ -19,7 +19,7 @@ from ftrain.launch.common.notifications import EventNotifications, Run, notifica
 from ftrain.launch.notify import outbox, receivers, sender
 from ftrain.launch.notify.outbox import Outbox
 from ftrain.launch.notify.receivers import Command, DeliveryError, Webhook, payload
-from ftrain.runtime.config.resolve import resolve, to_overrides
+from ftrain.runtime.base.config.resolve import resolve, to_overrides
 
 RUN = Run("r")
 MARKUP = "<!channel> @here <http://a|b> *x* & $(touch pwned) `touch pwned` '\"; é\0\udcff"

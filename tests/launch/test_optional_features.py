@@ -11,7 +11,7 @@ import pytest
 from launch_checks import FAILED_FEATURE
 from launching import run_launch
 
-from ftrain.runtime.features.catalog import OPTIONAL
+from ftrain.runtime.base.patching.catalog import OPTIONAL
 
 JOB = Path(__file__).with_name("features_job.py")
 PAGE = Path(__file__).parents[2] / "docs/reference/patches.md"

@@ -25,7 +25,7 @@ BATCHES = (*ENDLESS, "--samples", "400000", "--policy")
 # On a busy machine a stop may reach the second group more than half a second after the first.
 PATIENT = """
 import runpy, sys
-import ftrain.runtime.replicas.sync as sync
+import ftrain.runtime.extensions.replicas.sync as sync
 sync._STOP_SKEW_S += 30
 sys.path.insert(0, {folder!r})
 runpy.run_module({module!r}, run_name="__main__")

@@ -14,7 +14,7 @@ from ftrain.launch.common.own_checkpoints import find_matches, require_same_file
 from ftrain.launch.coordinator.own_checkpoints import choose_checkpoint
 from ftrain.launch.supervisor.options import parse_launch
 from ftrain.launch.worker.import_checks import ImportEffects, watch_arguments
-from ftrain.runtime.config.resolve import resolve, to_overrides, to_yaml
+from ftrain.runtime.base.config.resolve import resolve, to_overrides, to_yaml
 
 
 @pytest.fixture(autouse=True)

@@ -32,7 +32,7 @@ from ftrain.launch.selftest.results import (
     StateDigest,
 )
 from ftrain.launch.selftest.scenarios import plan_scenarios, ranks_per_node, unequal_hosts
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 from ftrain.snapshot.network import Interfaces
 
 SECRET = "a-secret-of-this-test"

@@ -77,7 +77,7 @@ def test_checkpoints_follow_the_step_interval_and_are_logged_and_swept(launch):
 SLOW_WRITES = """
 import os, signal, time, types, torch, ftrain
 from pathlib import Path
-from ftrain.runtime.backends import standalone
+from ftrain.runtime.step.backends import standalone
 
 # On the backend's clock, a step takes 100 s and a write 60 s.
 _clock, write = [0.0], standalone.StandaloneBackend._write_file

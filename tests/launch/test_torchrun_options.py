@@ -19,7 +19,7 @@ from ftrain.launch.cli import main
 from ftrain.launch.common import devices
 from ftrain.launch.common.script import check_program
 from ftrain.launch.supervisor.options import parse_launch
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 VALUES = {
     "nnodes": "2",

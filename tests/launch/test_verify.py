@@ -9,7 +9,7 @@ import torch
 
 from ftrain import UsageError
 from ftrain.recovery.protocol.divergence import Component, TraceRecord, differences, kill_steps
-from ftrain.runtime.monitor.step_trace import digest
+from ftrain.runtime.extensions.checks.step_trace import digest
 from ftrain.testing import assert_resumes_exactly, verify
 
 SCRIPT = """

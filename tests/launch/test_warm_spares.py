@@ -15,7 +15,7 @@ from ftrain.comms.handoff import launch_handoff
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.agent import idle_spare
 from ftrain.recovery.node_file import node_file_path, read_node_file
-from ftrain.runtime.cache.places import results_directory
+from ftrain.runtime.extensions.fast_restart.cache.places import results_directory
 
 pytestmark = pytest.mark.slow
 

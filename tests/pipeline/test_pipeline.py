@@ -16,11 +16,11 @@ from torch.testing import assert_close
 import ftrain
 from ftrain.configs.schema import RecoveryConfig
 from ftrain.launch.cli import main
-from ftrain.runtime.monitor.heartbeat import collectives_enqueued
-from ftrain.runtime.pipeline.averaging import average_into, neighbour_weights
-from ftrain.runtime.pipeline.partition import Partition
-from ftrain.runtime.pipeline.stage import StageState
+from ftrain.runtime.extensions.pipeline.averaging import average_into, neighbour_weights
+from ftrain.runtime.extensions.pipeline.partition import Partition
+from ftrain.runtime.extensions.pipeline.stage import StageState
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
 
 
 def as_rank(function, rank, folder):

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from ftrain.runtime.pipeline.skipping import skip
+from ftrain.runtime.extensions.pipeline.skipping import skip
 
 
 @pytest.mark.parametrize("wrap", [lambda block: block, checkpoint_wrapper])

@@ -13,7 +13,7 @@ from ftrain.recovery.protocol.bad_versions import BadVersions
 from ftrain.recovery.protocol.checkfree import RebuildLog, dead_end, lost_stages, stage_marker
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.planner import Memory
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 ON = RecoveryConfig(checkfree=True)
 

@@ -8,7 +8,7 @@ from ftrain.checkpoint.storage.retention import Retention
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.messages import Skip
 from ftrain.recovery.protocol.rewind import DEPTH, RunExtent, pins, plan_rewind
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,15 @@ from unittest import mock
 
 from shrinking import fewest
 
-from ftrain.runtime.replicas.diloco import pace
-from ftrain.runtime.replicas.diloco.protocol import pacing, rounds
-from ftrain.runtime.replicas.diloco.protocol.rounds import Header, Progress, Purpose, Record
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.extensions.replicas.diloco import pace
+from ftrain.runtime.extensions.replicas.diloco.protocol import pacing, rounds
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
+    Header,
+    Progress,
+    Purpose,
+    Record,
+)
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
 
 LOOK_S, DELAY_S, JITTER = 0.05, 0.01, 0.02
 FAULTS = ("slowdown", "speedup", "stall", "long stall", "kill", "kill in a poll", "join")

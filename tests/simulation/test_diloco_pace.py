@@ -11,11 +11,11 @@ from collections import Counter
 import pytest
 from sim_diloco import FAULTS, World, draw, failure, shrink
 
-from ftrain.runtime.replicas.diloco.pace import OwnPace
-from ftrain.runtime.replicas.diloco.protocol import pacing, rounds
-from ftrain.runtime.replicas.diloco.protocol.pacing import Attendance
-from ftrain.runtime.replicas.diloco.protocol.rounds import Progress
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.extensions.replicas.diloco.pace import OwnPace
+from ftrain.runtime.extensions.replicas.diloco.protocol import pacing, rounds
+from ftrain.runtime.extensions.replicas.diloco.protocol.pacing import Attendance
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Progress
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
 
 # The function, its text, the mistake, and a seed that catches it.
 MUTANTS = {

@@ -16,7 +16,7 @@ from ftrain.checkpoint.storage.files import LocalFile
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restorer import Restoration
 from ftrain.snapshot.client import SnapshotClient
 from ftrain.snapshot.protocol.messages import Flush, Flushed
 

@@ -1,4 +1,4 @@
-"""Writes random tokens to tokens/, and a copy of litgpt with the diff of docs/reference/frameworks.md."""
+"""Writes random tokens to tokens/, and a copy of litgpt with the manual's diff."""
 
 import re
 import shutil

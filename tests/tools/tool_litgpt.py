@@ -1,4 +1,4 @@
-"""litgpt: pretraining with FSDP version 1, from a copy that has the port of docs/reference/frameworks.md."""
+"""litgpt: pretraining with FSDP version 1, from a copy that has the manual's port."""
 
 import json
 

@@ -10,11 +10,12 @@ _FORK_SERVER = "ftrain.launch.worker.fork_server"
 _FLEET_COORDINATOR = "ftrain.launch.coordinator.fleet_coordinator"
 # What each of ftrain's processes imports before it does anything.
 _PROCESSES = {
-    _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session ftrain.runtime.deepspeed.state"
-    " ftrain.runtime.integrations.automatic"
-    " ftrain.runtime.monitor.main_thread ftrain.runtime.monitor.step_counter rank_caches",
+    _FORK_SERVER: f"{_FORK_SERVER} ftrain.runtime.session ftrain.runtime.deepspeed"
+    " ftrain.runtime.integrations.deepspeed.state ftrain.runtime.integrations.automatic"
+    " ftrain.runtime.step.monitor.main_thread ftrain.runtime.step.monitor.step_counter rank_caches",
     "ftrain.launch.cli": "ftrain.launch.supervisor.start ftrain.launch.supervisor.job"
-    " ftrain.launch.supervisor.fleet ftrain.runtime.config.compose launcher_caches encodings.idna",
+    " ftrain.launch.supervisor.fleet ftrain.runtime.base.config.compose"
+    " launcher_caches encodings.idna",
     "ftrain.launch.agent": "ftrain.launch.agent.node_agent encodings.idna",
     "ftrain.launch.coordinator": "ftrain.launch.coordinator.job_coordinator",
     _FLEET_COORDINATOR: _FLEET_COORDINATOR,

@@ -11,7 +11,7 @@ from typing import Any
 
 from ftrain.comms.errors import ConfigError
 from ftrain.configs.schema import NEW_KEYS
-from ftrain.runtime.config.values import converted
+from ftrain.runtime.base.config.values import converted
 
 _STORED_KEYS = {new: old for old, new in NEW_KEYS.items()}
 

@@ -17,8 +17,8 @@ from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.errors import ConfigError
 from ftrain.configs.schema import NEW_KEYS
-from ftrain.runtime.config.aliases import check_aliases, stored_key, with_stored_keys
-from ftrain.runtime.config.keys import (
+from ftrain.runtime.base.config.aliases import check_aliases, stored_key, with_stored_keys
+from ftrain.runtime.base.config.keys import (
     OVERRIDE,
     group_types,
     join_key,
@@ -27,8 +27,8 @@ from ftrain.runtime.config.keys import (
     unknown_key,
     walk,
 )
-from ftrain.runtime.config.repository import Layer, Repository
-from ftrain.runtime.config.sources import UserConfig
+from ftrain.runtime.base.config.repository import Layer, Repository
+from ftrain.runtime.base.config.sources import UserConfig
 
 INTERPOLATIONS_MAX = 2000  # lookups to resolve the whole configuration
 

@@ -29,10 +29,10 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.config.keys import BUILT_IN, group_types, nearest
-from ftrain.runtime.config.sources import SUFFIXES, UserConfig
-from ftrain.runtime.config.values import BOOLEANS
-from ftrain.runtime.config.yaml_file import Document, read_document
+from ftrain.runtime.base.config.keys import BUILT_IN, group_types, nearest
+from ftrain.runtime.base.config.sources import SUFFIXES, UserConfig
+from ftrain.runtime.base.config.values import BOOLEANS
+from ftrain.runtime.base.config.yaml_file import Document, read_document
 
 INCLUDES_MAX = 200
 

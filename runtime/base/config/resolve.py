@@ -22,15 +22,15 @@ from ftrain.comms.errors import ConfigError
 from ftrain.comms.paths import require_expanded, require_local_path
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, NotifyConfig, public_name
 from ftrain.recovery.injection.faults import KINDS, PHASES
-from ftrain.runtime.config.aliases import stored_key, with_public_keys
-from ftrain.runtime.config.installation import require_hydra
-from ftrain.runtime.config.keys import group_types, join_key, known_keys, nearest, walk
-from ftrain.runtime.config.keys import groups as groups
-from ftrain.runtime.config.keys import is_override as is_override
-from ftrain.runtime.config.option_values import count_ranks, expand_short_forms
-from ftrain.runtime.config.sources import UserConfig
-from ftrain.runtime.config.values import converted, escaped, unit_hint
-from ftrain.runtime.features.catalog import OPTIONAL
+from ftrain.runtime.base.config.aliases import stored_key, with_public_keys
+from ftrain.runtime.base.config.installation import require_hydra
+from ftrain.runtime.base.config.keys import group_types, join_key, known_keys, nearest, walk
+from ftrain.runtime.base.config.keys import groups as groups
+from ftrain.runtime.base.config.keys import is_override as is_override
+from ftrain.runtime.base.config.option_values import count_ranks, expand_short_forms
+from ftrain.runtime.base.config.sources import UserConfig
+from ftrain.runtime.base.config.values import converted, escaped, unit_hint
+from ftrain.runtime.base.patching.catalog import OPTIONAL
 
 _CREDENTIALS = re.compile(r"(?<=://)[^\s'\"]*@")
 _WEB_URL = re.compile(r"https?://[^\s'\"]+")
@@ -55,7 +55,7 @@ def resolve(
     key or choice; credentials in a URI are not shown.
     """
     require_hydra()
-    from ftrain.runtime.config.compose import compose
+    from ftrain.runtime.base.config.compose import compose
 
     origins: dict[str, str] = {}
     try:
@@ -90,7 +90,7 @@ def to_overrides(config: FtrainConfig) -> list[str]:
 
     That launch is a part or a trial of this one, so it gets no receivers of notifications.
     """
-    from ftrain.runtime.config.compose import override_text
+    from ftrain.runtime.base.config.compose import override_text
 
     changed = changed_keys(dataclasses.replace(config, notify=NotifyConfig())).items()
     return [f"{public_name(key)}={override_text(escaped(value))}" for key, value in changed]

@@ -14,11 +14,11 @@ from omegaconf.errors import OmegaConfBaseException
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import ConfigError, SessionError
 from ftrain.configs.schema import FtrainConfig, public_name
-from ftrain.runtime.config.keys import is_override
-from ftrain.runtime.config.resolve import changed_keys, resolve
-from ftrain.runtime.config.sources import UserConfig, locate
-from ftrain.runtime.config.values import escaped
-from ftrain.runtime.config.yaml_file import DEPTH_MAX
+from ftrain.runtime.base.config.keys import is_override
+from ftrain.runtime.base.config.resolve import changed_keys, resolve
+from ftrain.runtime.base.config.sources import UserConfig, locate
+from ftrain.runtime.base.config.values import escaped
+from ftrain.runtime.base.config.yaml_file import DEPTH_MAX
 
 # What a rank does by itself. Every other key needs the launcher's processes.
 STANDALONE_KEYS = frozenset(

@@ -1,6 +1,6 @@
 """The features of a rank: what each changes in the process, and which private interfaces it uses.
 
-docs/reference/patches.md is generated from this list.  Any release of torch or DeepSpeed may rename a private
+docs/reference/patches.md is generated from this list.  torch and DeepSpeed may rename any private
 interface.  Code that uses a new one adds it here, which a test enforces, in one of two ways:
 
 - ``module:a.b`` is an attribute.

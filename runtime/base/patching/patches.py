@@ -10,9 +10,9 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.features.catalog import ATTACH, Feature
-from ftrain.runtime.features.imports import forget, when_imported
-from ftrain.runtime.features.switches import guarded, shielded, with_own_code
+from ftrain.runtime.base.patching.catalog import ATTACH, Feature
+from ftrain.runtime.base.patching.imports import forget, when_imported
+from ftrain.runtime.base.patching.switches import guarded, shielded, with_own_code
 
 _Call = Callable[..., Any]
 _ABSENT = object()

@@ -15,7 +15,7 @@ from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import NumericsError, UsageError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.recovery.injection.faults import InjectedFault
-from ftrain.runtime.features.catalog import Feature
+from ftrain.runtime.base.patching.catalog import Feature
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

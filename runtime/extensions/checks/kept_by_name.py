@@ -17,16 +17,16 @@ from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset
 
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.config.keys import nearest
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepControl
+from ftrain.runtime.base.config.keys import nearest
+from ftrain.runtime.extensions.checks.unsaved.reach import Reach
+from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, Look, look_at
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT, Place
 from ftrain.runtime.state.kept_objects import is_set_by_class
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.unsaved.reach import Reach
-from ftrain.runtime.unsaved.values import INSTANCES_MAX, Look, look_at
-from ftrain.runtime.values.walker import is_atom
+from ftrain.runtime.state.values.walker import is_atom
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepControl
 
 _DEPTH_MAX = 4  # attributes between a registered object and an owner
 _ITEMS_MAX = 1024  # a longer container holds samples

@@ -12,7 +12,7 @@ import time
 from dataclasses import dataclass
 
 from ftrain.comms.rank_tables import RankTables, Status
-from ftrain.runtime.diagnosis.gpu_progress import Mark
+from ftrain.runtime.extensions.diagnosis.gpu_progress import Mark
 
 _KEPT = 4096  # more than fit in a launch queue
 

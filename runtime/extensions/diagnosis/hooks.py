@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from ftrain.checkpoint.device import Stream, in_cuda_graph
 from ftrain.comms.rank_tables import OPERATIONS
-from ftrain.runtime.collective_kernels import (
+from ftrain.runtime.base.collective_kernels import (
     KEY,
     Kernel,
     Operator,
@@ -25,18 +25,22 @@ from ftrain.runtime.collective_kernels import (
     never_compiled,
     work_of,
 )
-from ftrain.runtime.diagnosis.cost import CostAccount, dispatch_probes
-from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, Span
-from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
-from ftrain.runtime.diagnosis.recorder import CollectiveRecorder, Operation
-from ftrain.runtime.diagnosis.step_timer import StepTimer
-from ftrain.runtime.diagnosis.wrapper import RAISED, Begin, End, wrapped
-from ftrain.runtime.features.catalog import DIAGNOSIS
-from ftrain.runtime.features.patches import Patches, wrap_with
+from ftrain.runtime.base.patching.catalog import DIAGNOSIS
+from ftrain.runtime.base.patching.patches import Patches, wrap_with
+from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuOperation, Span
+from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
+from ftrain.runtime.extensions.diagnosis.recorder import CollectiveRecorder, Operation
+from ftrain.runtime.extensions.diagnosis.step_timer import StepTimer
+from ftrain.runtime.extensions.diagnosis.wrapper import RAISED, Begin, End, wrapped
+from ftrain.runtime.step.budget.hook_cost import CostAccount, dispatch_probes
 
 _CPU = torch.device("cpu")
 _WITH_PEER = ("send", "recv_", "gather_", "gather_into_tensor_", "scatter_")  # or a root
-_OWN_MODULES = "ftrain.runtime.in_place.", "ftrain.runtime.features.", "ftrain.runtime.diagnosis."
+_OWN_MODULES = (
+    "ftrain.runtime.extensions.fast_restart.in_place.",
+    "ftrain.runtime.base.patching.",
+    "ftrain.runtime.extensions.diagnosis.",
+)
 
 # A call on a GPU: its span, its record, the tensor that it writes, and whether DDP has made it.
 _GpuCall = tuple[Span | None, GpuOperation | None, torch.Tensor, bool]

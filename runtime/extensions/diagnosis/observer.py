@@ -6,13 +6,13 @@ from contextlib import ExitStack
 
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.backends.snapshots import SnapshotBackend
-from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
-from ftrain.runtime.diagnosis.telemetry import RankTelemetry
-from ftrain.runtime.features.catalog import DIAGNOSIS
-from ftrain.runtime.features.switches import failed
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.base.patching.catalog import DIAGNOSIS
+from ftrain.runtime.base.patching.switches import failed
+from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
+from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 
 @observer(Order.DIAGNOSIS, DIAGNOSIS)

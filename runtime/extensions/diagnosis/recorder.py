@@ -22,8 +22,8 @@ import torch.distributed as dist
 import xxhash
 
 from ftrain.comms.rank_tables import COLLECTIVES_KEPT, OPERATIONS, RankTables, Status
-from ftrain.runtime.diagnosis.gpu_operations import GpuOperation, GpuQueue, Span
-from ftrain.runtime.process_group import backend_for, is_observable
+from ftrain.runtime.base.process_group import backend_for, is_observable
+from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuOperation, GpuQueue, Span
 
 _SEND, _RECV = OPERATIONS.index("send"), OPERATIONS.index("recv")
 _TRANSFERS = _SEND, _RECV

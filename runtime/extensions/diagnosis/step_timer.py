@@ -13,7 +13,7 @@ from time import monotonic_ns
 from ftrain.comms.protocol.pacing import telemetry_interval_s
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import TelemetryPage
-from ftrain.runtime.diagnosis.gpu_progress import GpuProgress, Mark
+from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress, Mark
 
 _LOADING, _COMPUTE, _WAITING, _OTHER = range(4)  # in the order of StepTimes
 _IN_STEP = (Phase.STEP, Phase.OPTIMIZER)

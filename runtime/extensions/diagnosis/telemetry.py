@@ -19,16 +19,20 @@ from ftrain.comms.protocol.diagnosis_messages import FIRST_COMPARISONS
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
-from ftrain.runtime.diagnosis.cost import CostAccount
-from ftrain.runtime.diagnosis.digest_schedule import DigestSchedule
-from ftrain.runtime.diagnosis.gpu_progress import GpuProgress
-from ftrain.runtime.diagnosis.hooks import CollectiveHooks
-from ftrain.runtime.diagnosis.recorder import CollectiveRecorder
-from ftrain.runtime.diagnosis.replicas import StartedDigest, role_of, start_replica_digest
-from ftrain.runtime.diagnosis.step_timer import StepTimer
-from ftrain.runtime.features.catalog import DIAGNOSIS, missing
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.process_group import backends, is_observable
+from ftrain.runtime.base.patching.catalog import DIAGNOSIS, missing
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.base.process_group import backends, is_observable
+from ftrain.runtime.extensions.diagnosis.digest_schedule import DigestSchedule
+from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
+from ftrain.runtime.extensions.diagnosis.hooks import CollectiveHooks
+from ftrain.runtime.extensions.diagnosis.recorder import CollectiveRecorder
+from ftrain.runtime.extensions.diagnosis.replicas import (
+    StartedDigest,
+    role_of,
+    start_replica_digest,
+)
+from ftrain.runtime.extensions.diagnosis.step_timer import StepTimer
+from ftrain.runtime.step.budget.hook_cost import CostAccount
 from ftrain.snapshot.protocol.schedule import crossed
 
 _BATCH_ITEMS_MAX = 16  # of each container that are looked at

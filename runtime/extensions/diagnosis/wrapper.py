@@ -6,10 +6,10 @@ from collections.abc import Callable
 from time import thread_time_ns
 from typing import Any
 
-from ftrain.runtime.collective_kernels import never_compiled
-from ftrain.runtime.diagnosis.cost import HookCost
-from ftrain.runtime.features.catalog import DIAGNOSIS
-from ftrain.runtime.features.switches import contained, is_on, with_own_code
+from ftrain.runtime.base.collective_kernels import never_compiled
+from ftrain.runtime.base.patching.catalog import DIAGNOSIS
+from ftrain.runtime.base.patching.switches import contained, is_on, with_own_code
+from ftrain.runtime.step.budget.hook_cost import HookCost
 
 Begin = Callable[[tuple[Any, ...]], Any]  # takes the positional arguments
 End = Callable[[Any, Any], None]  # takes what `Begin` has returned, and the result or RAISED

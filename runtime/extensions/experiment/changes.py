@@ -10,15 +10,19 @@ from numbers import Real
 from typing import Any
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.runtime.data.dataset_summary import datasets_of, describe_sources, summarize_datasets
-from ftrain.runtime.data.dataset_watch import difference
-from ftrain.runtime.experiment.place import is_same_output
-from ftrain.runtime.experiment.program import TrainerCall
-from ftrain.runtime.experiment.records import Identity
-from ftrain.runtime.experiment.rules import Changes
-from ftrain.runtime.experiment.weights import Weights
-from ftrain.runtime.features.catalog import FINGERPRINTS
-from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.base.patching.catalog import FINGERPRINTS
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.experiment.place import is_same_output
+from ftrain.runtime.extensions.experiment.program import TrainerCall
+from ftrain.runtime.extensions.experiment.records import Identity
+from ftrain.runtime.extensions.experiment.rules import Changes
+from ftrain.runtime.extensions.experiment.weights import Weights
+from ftrain.runtime.state.data.dataset_summary import (
+    datasets_of,
+    describe_sources,
+    summarize_datasets,
+)
+from ftrain.runtime.state.data.dataset_watch import difference
 from ftrain.runtime.state.run_state import RunState
 
 SOURCE_CHANGED = "the dataset's"  # begins a data change that the restore does not report itself

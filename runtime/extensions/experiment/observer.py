@@ -15,15 +15,15 @@ from ftrain.comms.errors import FtrainError, StateError
 from ftrain.comms.protocol.messages import RestoreLevel, VersionId
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.backends.snapshots import SnapshotBackend
-from ftrain.runtime.experiment.ownership import Experiment, Source
-from ftrain.runtime.experiment.program import PROGRAM
-from ftrain.runtime.experiment.records import Record, write_trainers
-from ftrain.runtime.experiment.weights import thinned
-from ftrain.runtime.monitor.allow_idle import allow_idle
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepControl
-from ftrain.runtime.restore.barrier import Point, RestoreBarrier
+from ftrain.runtime.extensions.experiment.ownership import Experiment, Source
+from ftrain.runtime.extensions.experiment.program import PROGRAM
+from ftrain.runtime.extensions.experiment.records import Record, write_trainers
+from ftrain.runtime.extensions.experiment.weights import thinned
+from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
+from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.monitor.allow_idle import allow_idle
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepControl
 
 _POLL_S_MIN, _POLL_S_MAX = 0.02, 1.0
 _FILES_WATCHED = 4096

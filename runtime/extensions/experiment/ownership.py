@@ -22,12 +22,19 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import CorruptionError, PeerLostError, RestoreError, StateError
-from ftrain.runtime.attempts import is_later_launch, launch_of
-from ftrain.runtime.experiment import records
-from ftrain.runtime.experiment.changes import SOURCE_CHANGED, changes_of, identify, place_of
-from ftrain.runtime.experiment.program import PROGRAM, History, TrainerCall
-from ftrain.runtime.experiment.records import Identity, Record
-from ftrain.runtime.experiment.rules import (
+from ftrain.runtime.base.attempts import is_later_launch, launch_of
+from ftrain.runtime.base.patching.catalog import FINGERPRINTS
+from ftrain.runtime.base.patching.switches import is_on
+from ftrain.runtime.extensions.experiment import records
+from ftrain.runtime.extensions.experiment.changes import (
+    SOURCE_CHANGED,
+    changes_of,
+    identify,
+    place_of,
+)
+from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
+from ftrain.runtime.extensions.experiment.records import Identity, Record
+from ftrain.runtime.extensions.experiment.rules import (
     Changes,
     Match,
     Situation,
@@ -37,16 +44,14 @@ from ftrain.runtime.experiment.rules import (
     judge,
     stands_in,
 )
-from ftrain.runtime.features.catalog import FINGERPRINTS
-from ftrain.runtime.features.switches import is_on
-from ftrain.runtime.generation import note
-from ftrain.runtime.restore.barrier import RestoreBarrier
-from ftrain.runtime.restore.from_files import FileRestoration
-from ftrain.runtime.restore.progress import RestoreProgress
-from ftrain.runtime.restore.restorer import file_readers, restore
+from ftrain.runtime.state.loading.barrier import RestoreBarrier
+from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.owner import Owner, ReadSaved
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.stages import STAGE
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.restore.from_files import FileRestoration
+from ftrain.runtime.step.restore.restorer import file_readers, restore
 
 _REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
 _ACCEPTED_MAX = 3  # digests in Record.accepted, newest first

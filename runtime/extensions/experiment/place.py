@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from ftrain.runtime.experiment.records import Identity
+from ftrain.runtime.extensions.experiment.records import Identity
 from ftrain.runtime.state.loop_variables import local_variables
-from ftrain.runtime.values.objects import is_scripts
+from ftrain.runtime.state.values.objects import is_scripts
 
 _OUTPUTS = (
     *("args.output_dir", "checkpoint_callback.dirpath", "default_root_dir"),

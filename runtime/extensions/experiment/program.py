@@ -7,8 +7,8 @@ from typing import Any
 
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.experiment.records import Record
-from ftrain.runtime.generation import Generation
+from ftrain.runtime.extensions.experiment.records import Record
+from ftrain.runtime.step.generation import Generation
 
 # The watchdog must take the next trainer for a process that is starting, and may compile.
 _OF_ONE_TRAINER = (

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from ftrain.runtime.experiment.records import Identity, Record
+from ftrain.runtime.extensions.experiment.records import Identity, Record
 
 _NAMES_SHOWN = 2
 

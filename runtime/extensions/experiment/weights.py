@@ -13,14 +13,14 @@ import torch
 import xxhash
 
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.runtime.experiment.rules import Origin, OtherWeights
-from ftrain.runtime.features.catalog import FINGERPRINTS
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.initial_weights.skipping import holds_initial_values
+from ftrain.runtime.base.patching.catalog import FINGERPRINTS
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.experiment.rules import Origin, OtherWeights
+from ftrain.runtime.extensions.fast_restart.initial_weights.skipping import holds_initial_values
 from ftrain.runtime.state.owner import ReadSaved
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.values.samples import Sample
+from ftrain.runtime.state.values.samples import Sample
 
 # Snapshots hold these rows.  `box` identifies the shard that `spread` is of.  `head` is of the
 # tensor's first elements, which rank 0 has however it is sharded.  A digest of 0 is not known.

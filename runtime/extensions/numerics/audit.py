@@ -18,15 +18,19 @@ from torch.utils.hooks import RemovableHandle, unserializable_hook
 from ftrain.checkpoint.capture.checksums import checksum
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.protocol.audit import Auditor, Outcome, Run, Verdict
-from ftrain.runtime import rank_process
-from ftrain.runtime.backends.snapshots import SnapshotBackend
-from ftrain.runtime.monitor.step_trace import computed_digests
-from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.process_group import Agreement, peer_failed
-from ftrain.runtime.rollback import RollbackControl
+from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.process_group import Agreement, peer_failed
+from ftrain.runtime.extensions.checks.step_trace import computed_digests
+from ftrain.runtime.extensions.numerics.backward import (
+    add_listener,
+    parameters_behind,
+    remove_listener,
+)
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.values.digests import full_digest, is_dense
+from ftrain.runtime.state.values.digests import full_digest, is_dense
+from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.rollback.parking import RollbackControl
 
 
 class AuditObserver(StepObserver):

@@ -15,8 +15,8 @@ from torch._subclasses import fake_tensor
 from torch.fx.experimental.proxy_tensor import get_proxy_mode
 
 from ftrain.checkpoint.device import in_cuda_graph
-from ftrain.runtime.features.catalog import BACKWARD
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import BACKWARD
+from ftrain.runtime.base.patching.patches import Patches
 
 Listener = Callable[[Sequence[torch.Tensor]], Sequence[torch.Tensor] | None]
 """Gets the tensors that a backward pass starts from, and may return others to use."""

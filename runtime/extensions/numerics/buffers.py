@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 import torch
 
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of
-from ftrain.runtime.features.catalog import NAN_ORIGIN
-from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
+from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.state.modules import buffers_of
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.device import in_cuda_graph
-from ftrain.runtime.features.catalog import SPIKES
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import SPIKES
+from ftrain.runtime.base.patching.patches import Patches
 
 _listener: Callable[[torch.Tensor], None] | None = None
 _wrapped = False

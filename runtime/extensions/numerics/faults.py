@@ -27,10 +27,14 @@ from ftrain.recovery.injection.numerical import (
     posted_faults,
     record_firing,
 )
-from ftrain.runtime.numerics.backward import add_listener, parameters_behind, remove_listener
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.extensions.numerics.backward import (
+    add_listener,
+    parameters_behind,
+    remove_listener,
+)
 from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 _INJECTOR_START_S_MAX = 20.0
 _SPIKE_SCALE = 100  # times the fault's factor

@@ -17,16 +17,16 @@ from ftrain.comms.errors import FtrainError, NumericsError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.features.catalog import NAN_ORIGIN
-from ftrain.runtime.features.switches import is_on
-from ftrain.runtime.generation import note
-from ftrain.runtime.numerics.buffers import BufferWatch
-from ftrain.runtime.numerics.origin import LocalValues, any_not_finite
-from ftrain.runtime.numerics.suspects import SuspectUpdates
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
-from ftrain.runtime.process_group import Agreement
+from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
+from ftrain.runtime.base.patching.switches import is_on
+from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.extensions.numerics.buffers import BufferWatch
+from ftrain.runtime.extensions.numerics.origin import LocalValues, any_not_finite
+from ftrain.runtime.extensions.numerics.suspects import SuspectUpdates
 from ftrain.runtime.state.sharding import key_of
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 _UPDATES_KEPT = 8  # an alarm is at most two updates late
 _FALSE_ALARMS_MAX = 3  # between two snapshots: each costs a pass over the state

@@ -9,9 +9,9 @@ import torch
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from ftrain.checkpoint.device import in_cuda_graph
-from ftrain.runtime.features.catalog import NAN_ORIGIN
-from ftrain.runtime.features.switches import guarded, is_on
-from ftrain.runtime.numerics.backward import (
+from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
+from ftrain.runtime.base.patching.switches import guarded, is_on
+from ftrain.runtime.extensions.numerics.backward import (
     add_listener,
     has_values,
     parameters_behind,

@@ -16,14 +16,14 @@ from ftrain.comms.errors import NumericsError
 from ftrain.comms.membership.protocol.replay import Action
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime import rank_process
-from ftrain.runtime.features.catalog import OVERFLOWS
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.patching.catalog import OVERFLOWS
+from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.state.loss_scale import ScaledUpdate, grad_scaler_update
 from ftrain.runtime.state.sharding import local_part
 from ftrain.runtime.state.step_hooks import StepHooks
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 _ADVICE = (
     "The last checkpoint from before that step, if there is one, is kept, and `ftrain checkpoints "

@@ -22,14 +22,14 @@ from ftrain.recovery.protocol.spikes import (
     Spike,
     SpikeDetector,
 )
-from ftrain.runtime import rank_process
-from ftrain.runtime.features.catalog import SPIKE_VALUES, SPIKES, check, missing
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.numerics import clipping
-from ftrain.runtime.numerics.backward import add_listener, has_values, remove_listener
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.patching.catalog import SPIKE_VALUES, SPIKES, check, missing
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.numerics import clipping
+from ftrain.runtime.extensions.numerics.backward import add_listener, has_values, remove_listener
 from ftrain.runtime.state.sharding import local_part
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 # A GPU's values are read this many updates later.  It is fixed, so that all ranks and all runs
 # find a spike in the same order, and a host that is so far ahead waits for CUDA's queue anyway.

@@ -6,9 +6,9 @@ import operator
 from typing import Any
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.observers.base import Order, StepObserver, observer
 from ftrain.runtime.state.optimizer_state import has_trained, steps_taken
 from ftrain.runtime.state.run_state import Start
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
 
 def start_of(step: Any, updates: Any, batches_per_step: int, replicas: str | None) -> Start | None:

@@ -15,11 +15,11 @@ import torch
 
 from ftrain.checkpoint.storage.unfinished_saves import replacing
 from ftrain.comms.environment import RankContext
-from ftrain.runtime.features.catalog import OWN_SAVES, check, missing
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.generation import note
-from ftrain.runtime.monitor.step_counter import StepCounter
-from ftrain.runtime.own_checkpoints.start_over import StartOverGuard
+from ftrain.runtime.base.patching.catalog import OWN_SAVES, check, missing
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.own_checkpoints.start_over import StartOverGuard
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.monitor.step_counter import StepCounter
 
 _STEPS_UNTIL_MATCH = 10  # after a save, in which the script may rename or complete it
 

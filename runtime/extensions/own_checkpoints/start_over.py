@@ -15,11 +15,11 @@ from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import StartedOverError
 from ftrain.comms.protocol.messages import ScriptStart
-from ftrain.runtime.features.catalog import STEP_COUNTER
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.generation import note
-from ftrain.runtime.monitor.step_counter import StepCounter
-from ftrain.runtime.rank_process import launcher
+from ftrain.runtime.base.patching.catalog import STEP_COUNTER
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.base.rank_process import launcher
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.monitor.step_counter import StepCounter
 
 LOSS_MAX_S = 600.0
 _SAVES_KEPT = 64
@@ -107,8 +107,8 @@ class StartOverGuard:
         error = StartedOverError(
             f"the script started over: {formation.script_steps} steps lost{minutes}. It was "
             f"stopped before it could overwrite {what}. To continue from its newest checkpoint, "
-            f"{remedy}; or add a ftrain.Session (see docs/reference/own_checkpoints.md). To let it start "
-            f"over, set {consent}. Running the same command again also starts over"
+            f"{remedy}; or add a ftrain.Session (see docs/reference/own_checkpoints.md). To let "
+            f"it start over, set {consent}. Running the same command again also starts over"
         )
         if (link := launcher()) is not None:
             link.fail(error)  # an exception would run the script's handlers, which may save

@@ -12,8 +12,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.pipeline.outline import Outline
-from ftrain.runtime.pipeline.partition import Partition
+from ftrain.runtime.extensions.pipeline.outline import Outline
+from ftrain.runtime.extensions.pipeline.partition import Partition
 
 _IGNORED = -100  # a label that has no loss
 

@@ -20,10 +20,15 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.pipeline.outline import Outline
-from ftrain.runtime.pipeline.partition import Partition, within
-from ftrain.runtime.pipeline.ranks import Ranks
-from ftrain.runtime.pipeline.route import LossFunction, map_tensors, tensors_in, without_trace
+from ftrain.runtime.extensions.pipeline.outline import Outline
+from ftrain.runtime.extensions.pipeline.partition import Partition, within
+from ftrain.runtime.extensions.pipeline.ranks import Ranks
+from ftrain.runtime.extensions.pipeline.route import (
+    LossFunction,
+    map_tensors,
+    tensors_in,
+    without_trace,
+)
 
 # Of the output's norm.  Equal computations may use different kernels, and a GPU may use TF32.
 _TOLERANCES = {torch.bfloat16: 5e-2, torch.float16: 1e-2}

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from ftrain.runtime.pipeline.partition import Partition, within
+from ftrain.runtime.extensions.pipeline.partition import Partition, within
 from ftrain.runtime.state.sharding import is_dtensor, local_part
 
 ADVICE = (

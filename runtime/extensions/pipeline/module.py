@@ -16,16 +16,22 @@ from ftrain.checkpoint.device import fork_rng
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.configs.schema import RecoveryConfig
-from ftrain.runtime.pipeline import causal_lm, fsdp
-from ftrain.runtime.pipeline.averaging import gradient_norm_on, swapped_order
-from ftrain.runtime.pipeline.batch_check import BatchCheck, checksum
-from ftrain.runtime.pipeline.forward_check import ForwardCheck
-from ftrain.runtime.pipeline.outline import Outline
-from ftrain.runtime.pipeline.partition import Partition, within
-from ftrain.runtime.pipeline.ranks import Ranks
-from ftrain.runtime.pipeline.route import SCHEDULES, LossFunction, Route, StageModule, split
-from ftrain.runtime.pipeline.shared import SharedParameters, summing_gradients
-from ftrain.runtime.pipeline.weights import Weights, materialize
+from ftrain.runtime.extensions.pipeline import causal_lm, fsdp
+from ftrain.runtime.extensions.pipeline.averaging import gradient_norm_on, swapped_order
+from ftrain.runtime.extensions.pipeline.batch_check import BatchCheck, checksum
+from ftrain.runtime.extensions.pipeline.forward_check import ForwardCheck
+from ftrain.runtime.extensions.pipeline.outline import Outline
+from ftrain.runtime.extensions.pipeline.partition import Partition, within
+from ftrain.runtime.extensions.pipeline.ranks import Ranks
+from ftrain.runtime.extensions.pipeline.route import (
+    SCHEDULES,
+    LossFunction,
+    Route,
+    StageModule,
+    split,
+)
+from ftrain.runtime.extensions.pipeline.shared import SharedParameters, summing_gradients
+from ftrain.runtime.extensions.pipeline.weights import Weights, materialize
 from ftrain.runtime.state.sharding import (
     ModelPart,
     dtensor_holding,

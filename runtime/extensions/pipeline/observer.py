@@ -6,9 +6,9 @@ from torch.optim import Optimizer
 
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import WEIGHT_ONE, Word
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
-from ftrain.runtime.pipeline.stage import StageState
+from ftrain.runtime.extensions.pipeline.stage import StageState
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 
 class _PipelineObserver(StepObserver):

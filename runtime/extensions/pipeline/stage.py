@@ -20,10 +20,10 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import StageRebuild
 from ftrain.recovery.protocol.checkfree import stage_marker
-from ftrain.runtime.pipeline.averaging import average_into, neighbour_weights
-from ftrain.runtime.pipeline.module import Pipeline
-from ftrain.runtime.pipeline.repartition import Tree, repartition
-from ftrain.runtime.pipeline.skipping import skip
+from ftrain.runtime.extensions.pipeline.averaging import average_into, neighbour_weights
+from ftrain.runtime.extensions.pipeline.module import Pipeline
+from ftrain.runtime.extensions.pipeline.repartition import Tree, repartition
+from ftrain.runtime.extensions.pipeline.skipping import skip
 from ftrain.runtime.state.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.overrides import inner_optimizers
 from ftrain.runtime.state.sharding import is_dtensor, key_of, local_part

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.pipeline.partition import Partition
+from ftrain.runtime.extensions.pipeline.partition import Partition
 
 _FILE = "model.safetensors"
 _INDEX = f"{_FILE}.index.json"

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 import torch.distributed as dist
 
-from ftrain.runtime.replicas.staging import copy_all, host_buffer
+from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
 from ftrain.runtime.state.sharding import local_part
 
 BUCKET_BYTES = 25 * 1024 * 1024  # as DDP's

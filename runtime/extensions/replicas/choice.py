@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ftrain.comms.environment import RankEnvironment
-from ftrain.runtime.replicas.diloco.round_log import RoundLog
-from ftrain.runtime.replicas.diloco.strategy import DilocoStrategy
-from ftrain.runtime.replicas.place import fleet_place
-from ftrain.runtime.replicas.strategy import ReplicaStrategy, StrategyContext
-from ftrain.runtime.replicas.sync import SyncStrategy
+from ftrain.runtime.extensions.replicas.diloco.round_log import RoundLog
+from ftrain.runtime.extensions.replicas.diloco.strategy import DilocoStrategy
+from ftrain.runtime.extensions.replicas.place import fleet_place
+from ftrain.runtime.extensions.replicas.sync import SyncStrategy
+from ftrain.runtime.step.strategy import ReplicaStrategy, StrategyContext
 
 
 def open_strategy(

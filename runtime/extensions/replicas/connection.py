@@ -13,8 +13,8 @@ from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.replicas.formation import Formation
-from ftrain.runtime.replicas.standing import Standing
+from ftrain.runtime.extensions.replicas.formation import Formation
+from ftrain.runtime.extensions.replicas.standing import Standing
 
 _QUIET_S = 10.0  # a longer wait for admission is reported
 

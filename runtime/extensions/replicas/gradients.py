@@ -19,10 +19,10 @@ from ftrain.comms.fleet.collectives import memory
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.operations import FleetOp
 from ftrain.comms.protocol.ring import Kind
-from ftrain.runtime.replicas.batch import Batch, Outcome, Round
-from ftrain.runtime.replicas.buckets import make_buckets
-from ftrain.runtime.replicas.marks import Marks
-from ftrain.runtime.replicas.reduced import groups_of, tell_of_reduced
+from ftrain.runtime.extensions.replicas.buckets import make_buckets
+from ftrain.runtime.extensions.replicas.marks import Marks
+from ftrain.runtime.extensions.replicas.reduced import groups_of, tell_of_reduced
+from ftrain.runtime.step.batch import Batch, Outcome, Round
 
 _WORDS = 5  # behind the last bucket, before those of the parameters
 _MODULO = 4096  # of steps and marks, so that sums of them are exact in float32

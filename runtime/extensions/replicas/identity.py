@@ -9,7 +9,7 @@ from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
 
 if TYPE_CHECKING:
-    from ftrain.runtime.data.position import DataPosition
+    from ftrain.runtime.state.data.position import DataPosition
 
 _asked = False  # the script has called replica_group()
 

@@ -14,7 +14,7 @@ from ftrain.comms.errors import (
     SessionError,
     UsageError,
 )
-from ftrain.runtime.replicas.formation import Formation
+from ftrain.runtime.extensions.replicas.formation import Formation
 
 _T = TypeVar("_T")
 _RELAYED = (RunEndedError, FleetLeftError, SessionError, UsageError, TimeoutError, PeerLostError)

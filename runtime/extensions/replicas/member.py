@@ -25,11 +25,11 @@ from ftrain.comms.fleet.operations import FleetOp
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.comms.protocol.ring import Kind
-from ftrain.runtime.replicas.batch import Batch, BatchPolicy, Outcome
-from ftrain.runtime.replicas.connection import FleetConnection
-from ftrain.runtime.replicas.connection import FleetPlace as FleetPlace
-from ftrain.runtime.replicas.gradients import Gathering, Gradients
-from ftrain.runtime.replicas.healing import Healing
+from ftrain.runtime.extensions.replicas.connection import FleetConnection
+from ftrain.runtime.extensions.replicas.connection import FleetPlace as FleetPlace
+from ftrain.runtime.extensions.replicas.gradients import Gathering, Gradients
+from ftrain.runtime.extensions.replicas.healing import Healing
+from ftrain.runtime.step.batch import Batch, BatchPolicy, Outcome
 
 _LEAVE_S = 5.0
 _HEALINGS_MAX = 20

@@ -16,8 +16,8 @@ from ftrain.comms.errors import SessionError
 from ftrain.comms.fleet.access import run_of
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.replicas.batch import Batch
-from ftrain.runtime.replicas.member import FleetMember, FleetPlace, parameters_of
+from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
+from ftrain.runtime.step.batch import Batch
 
 
 def fleet_place(environment: RankEnvironment, replicas: str | None) -> FleetPlace | None:

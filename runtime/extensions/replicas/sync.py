@@ -11,10 +11,10 @@ import torch
 
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import PeerLostError, RunEndedError, SessionError
-from ftrain.runtime.replicas.gradients import sparse_gradient_error
-from ftrain.runtime.replicas.member import FleetMember, FleetPlace, parameters_of
-from ftrain.runtime.replicas.place import fleet_member
-from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
+from ftrain.runtime.extensions.replicas.gradients import sparse_gradient_error
+from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
+from ftrain.runtime.extensions.replicas.place import fleet_member
+from ftrain.runtime.step.strategy import ReplicaStrategy, StopRequested, StrategyContext
 
 _LAST_JOIN_S = 3.0  # join timeout of a group that had made its last step before it failed
 _STOP_SKEW_S = 0.5  # between the stop requests of two groups that are stopped together

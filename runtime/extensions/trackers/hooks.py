@@ -7,11 +7,16 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 from ftrain.comms.environment import RankContext, rank_environment
-from ftrain.runtime.features.catalog import TRACKERS
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.trackers import mlflow_runs, tensorboard_runs, tool_outputs, wandb_runs
-from ftrain.runtime.trackers.history import FOLDER, History
-from ftrain.runtime.trackers.wrapping import PATCHES
+from ftrain.runtime.base.patching.catalog import TRACKERS
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.trackers import (
+    mlflow_runs,
+    tensorboard_runs,
+    tool_outputs,
+    wandb_runs,
+)
+from ftrain.runtime.extensions.trackers.history import FOLDER, History
+from ftrain.runtime.extensions.trackers.wrapping import PATCHES
 
 _history: History | None = None
 

@@ -13,8 +13,8 @@ from types import ModuleType
 from typing import Any
 
 from ftrain.comms.background import FileQueue
-from ftrain.runtime.trackers.history import History, Pending
-from ftrain.runtime.trackers.wrapping import around
+from ftrain.runtime.extensions.trackers.history import History, Pending
+from ftrain.runtime.extensions.trackers.wrapping import around
 
 _REOPEN_S = 30.0  # MLflow itself would retry for minutes
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from ftrain.runtime.experiment.ownership import Experiment
-from ftrain.runtime.features.catalog import TRACKERS
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
-from ftrain.runtime.trackers.history import History
-from ftrain.runtime.trackers.hooks import tracker_history
+from ftrain.runtime.base.patching.catalog import TRACKERS
+from ftrain.runtime.extensions.experiment.ownership import Experiment
+from ftrain.runtime.extensions.trackers.history import History
+from ftrain.runtime.extensions.trackers.hooks import tracker_history
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 
 class TrackerObserver(StepObserver):

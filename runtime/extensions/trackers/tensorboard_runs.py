@@ -9,8 +9,8 @@ import os
 from types import ModuleType
 from typing import Any
 
-from ftrain.runtime.trackers.history import History, Pending
-from ftrain.runtime.trackers.wrapping import around
+from ftrain.runtime.extensions.trackers.history import History, Pending
+from ftrain.runtime.extensions.trackers.wrapping import around
 
 
 def wrap_event_files(history: History, module: ModuleType) -> None:

@@ -13,10 +13,10 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from ftrain.comms.environment import rank_environment
-from ftrain.runtime.features.catalog import TRACKERS
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.trackers.history import History
-from ftrain.runtime.trackers.wrapping import PATCHES, around
+from ftrain.runtime.base.patching.catalog import TRACKERS
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.trackers.history import History
+from ftrain.runtime.extensions.trackers.wrapping import PATCHES, around
 
 _KEY_LENGTH = 64
 

@@ -11,8 +11,8 @@ from types import ModuleType
 from typing import Any
 
 from ftrain.comms.environment import variable
-from ftrain.runtime.trackers.history import History
-from ftrain.runtime.trackers.wrapping import around
+from ftrain.runtime.extensions.trackers.history import History
+from ftrain.runtime.extensions.trackers.wrapping import around
 
 _ARGUMENTS_BEFORE_ID = 3
 _UPLOAD_S = 11.0  # the agent kills the service by then

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftrain.runtime.features.catalog import TRACKERS
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import TRACKERS
+from ftrain.runtime.base.patching.patches import Patches
 
 PATCHES = Patches(TRACKERS)
 

@@ -34,12 +34,12 @@ from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError, UsageError
 from ftrain.comms.paths import require_local_path
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.deepspeed import tags
-from ftrain.runtime.deepspeed.peers import Peers, group_peers
-from ftrain.runtime.deepspeed.reading import read_state, read_torch_file
-from ftrain.runtime.deepspeed.shot import Room, Shot, changes_of
-from ftrain.runtime.deepspeed.tree import Folder
-from ftrain.runtime.deepspeed.writing import Save, Writer
+from ftrain.runtime.integrations.deepspeed import tags
+from ftrain.runtime.integrations.deepspeed.peers import Peers, group_peers
+from ftrain.runtime.integrations.deepspeed.reading import read_state, read_torch_file
+from ftrain.runtime.integrations.deepspeed.shot import Room, Shot, changes_of
+from ftrain.runtime.integrations.deepspeed.tree import Folder
+from ftrain.runtime.integrations.deepspeed.writing import Save, Writer
 
 _SAVE_DIR = "the directory of save_checkpoint()"
 

@@ -15,8 +15,8 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from ftrain.comms.errors import PeerLostError, UsageError
-from ftrain.runtime.deepspeed.tags import TagFile
-from ftrain.runtime.process_group import Agreement
+from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.integrations.deepspeed.tags import TagFile
 
 _LOOK_EVERY_S = 0.02, 0.5  # at first, and at most: a tenth of the time waited in between
 _EXCHANGE_S = 1800.0  # each may read and verify its part of a checkpoint first

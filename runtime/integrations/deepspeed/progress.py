@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ftrain.runtime.features.catalog import DEEPSPEED_SESSION
+from ftrain.runtime.base.patching.catalog import DEEPSPEED_SESSION
 from ftrain.runtime.state.loss_scale import ScaledUpdate, grad_scaler_update
 from ftrain.runtime.state.step_hooks import StepHooks
 

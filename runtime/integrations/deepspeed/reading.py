@@ -12,7 +12,7 @@ from ftrain.checkpoint.formats.dtypes import item_bytes
 from ftrain.checkpoint.formats.image_plan import Segment
 from ftrain.checkpoint.formats.segment_reader import Scratch, SegmentReader
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.deepspeed.tree import known_classes, unfold
+from ftrain.runtime.integrations.deepspeed.tree import known_classes, unfold
 
 
 def read_state(reader: SegmentReader, map_location: Any = None) -> Any:

@@ -25,8 +25,8 @@ from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.pinning import PinnedPieces
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.protocol.messages import Share
-from ftrain.runtime.deepspeed.tree import Folder, Leaf
-from ftrain.runtime.generation import note
+from ftrain.runtime.integrations.deepspeed.tree import Folder, Leaf
+from ftrain.runtime.step.generation import note
 
 CHUNK_BYTES = 8 * 1024 * 1024
 _SHARE = "file"  # each file is whole in itself

@@ -17,20 +17,24 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.adapters import Adapter, register
-from ftrain.runtime.deepspeed.partitions import PartitionedOptimizer, full_shape, shard_of
-from ftrain.runtime.deepspeed.progress import (
+from ftrain.runtime.base.patching import catalog as private
+from ftrain.runtime.integrations.deepspeed.partitions import (
+    PartitionedOptimizer,
+    full_shape,
+    shard_of,
+)
+from ftrain.runtime.integrations.deepspeed.progress import (
     EngineStepHooks,
     is_accumulating,
     load_progress,
     progress_of,
 )
-from ftrain.runtime.deepspeed.support import (
+from ftrain.runtime.integrations.deepspeed.support import (
     engines_in,
     optimizer_types,
     require_engines,
     require_supported,
 )
-from ftrain.runtime.features import catalog as private
 from ftrain.runtime.state.hyperparameters import Hyperparameters, groups_of
 from ftrain.runtime.state.sharding import Holding, key_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState, named

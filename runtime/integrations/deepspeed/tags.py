@@ -4,7 +4,7 @@
 
     <save_dir>/latest                              names the newest complete tag
     <save_dir>/<tag>/ftrain.json                   names every file of the tag, with its digest
-    <save_dir>/<tag>/mp_rank_00_model_states.pt    a segment file (docs/reference/checkpoint_format.md)
+    <save_dir>/<tag>/mp_rank_00_model_states.pt    a segment file, as in any checkpoint
     <save_dir>/<tag>/<name>.<save>.new             one that is being written
 
 A tag without a manifest is not complete.  A tag may be saved again: the new files lie beside the

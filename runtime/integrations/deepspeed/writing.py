@@ -18,9 +18,9 @@ from ftrain.checkpoint.storage.files import NewFile
 from ftrain.checkpoint.storage.rate_limit import Pace
 from ftrain.comms.errors import FtrainError, PeerLostError
 from ftrain.comms.process import run_in_background
-from ftrain.runtime.deepspeed import tags
-from ftrain.runtime.deepspeed.peers import Peers, Report
-from ftrain.runtime.deepspeed.shot import Shot
+from ftrain.runtime.integrations.deepspeed import tags
+from ftrain.runtime.integrations.deepspeed.peers import Peers, Report
+from ftrain.runtime.integrations.deepspeed.shot import Shot
 
 PEERS_WAIT_S = 600.0  # for the other ranks' files, once one's own are durable
 

@@ -31,11 +31,11 @@ from torch.futures import Future
 
 from ftrain.checkpoint.boxes import Box, disjoint
 from ftrain.comms.errors import CorruptionError, FtrainError, UsageError
-from ftrain.runtime.features.catalog import DCP_FILES, check
-from ftrain.runtime.interop.outline import Item, each, tree_of
-from ftrain.runtime.interop.source import Origin, Reused
-from ftrain.runtime.interop.target import Progress, appearing, failed_in_torch
-from ftrain.runtime.interop.whole import WholeVersion
+from ftrain.runtime.base.patching.catalog import DCP_FILES, check
+from ftrain.runtime.integrations.interop.outline import Item, each, tree_of
+from ftrain.runtime.integrations.interop.source import Origin, Reused
+from ftrain.runtime.integrations.interop.target import Progress, appearing, failed_in_torch
+from ftrain.runtime.integrations.interop.whole import WholeVersion
 
 _METADATA_BYTES_MAX = 1 << 30
 _DATA = "__0_0.distcp"  # as torch calls the first file of rank 0

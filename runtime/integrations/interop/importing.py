@@ -21,9 +21,9 @@ from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
 from ftrain.comms.protocol.messages import Share, VersionId
 from ftrain.configs.schema import SnapshotConfig
-from ftrain.runtime.interop.source import Origin, Reused
-from ftrain.runtime.interop.target import Progress
-from ftrain.runtime.restore.imported import imported_state
+from ftrain.runtime.integrations.interop.source import Origin, Reused
+from ftrain.runtime.integrations.interop.target import Progress
+from ftrain.runtime.state.imported import imported_state
 from ftrain.runtime.state.modules import plain_name
 
 _RUN_ID = "imported"

@@ -21,13 +21,13 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import UsageError
-from ftrain.runtime.interop.parts import Part, Source, assembled, whole_tensors
-from ftrain.runtime.interop.whole import WholeVersion
-from ftrain.runtime.restore.imported import IMPORTED
-from ftrain.runtime.restore.released_names import renamed_state
+from ftrain.runtime.integrations.interop.parts import Part, Source, assembled, whole_tensors
+from ftrain.runtime.integrations.interop.whole import WholeVersion
+from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.modules import current_name
 from ftrain.runtime.state.nested import exported
 from ftrain.runtime.state.sharding import PartPlace, ranks_of
+from ftrain.runtime.step.restore.released_names import renamed_state
 
 DCP = "dcp"  # the key of the small state of a version that torch's DCP saved (runtime/dcp.py)
 

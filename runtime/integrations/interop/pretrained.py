@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ftrain.comms.errors import StateError
-from ftrain.runtime.interop.outline import Item, description_of, model_items
-from ftrain.runtime.interop.whole import WholeVersion
+from ftrain.runtime.integrations.interop.outline import Item, description_of, model_items
+from ftrain.runtime.integrations.interop.whole import WholeVersion
 
 _NAMES_MAX = 4  # in a warning
 

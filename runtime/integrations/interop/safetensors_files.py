@@ -18,11 +18,11 @@ import torch
 from ftrain.checkpoint.storage.files import NewFile, sync_folder
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
-from ftrain.runtime.interop.outline import Item, each
-from ftrain.runtime.interop.pretrained import Folder
-from ftrain.runtime.interop.source import Origin
-from ftrain.runtime.interop.target import Progress, appearing
-from ftrain.runtime.interop.whole import WholeVersion
+from ftrain.runtime.integrations.interop.outline import Item, each
+from ftrain.runtime.integrations.interop.pretrained import Folder
+from ftrain.runtime.integrations.interop.source import Origin
+from ftrain.runtime.integrations.interop.target import Progress, appearing
+from ftrain.runtime.integrations.interop.whole import WholeVersion
 
 _NAMES = {
     "bool": "BOOL",

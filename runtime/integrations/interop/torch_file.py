@@ -14,11 +14,11 @@ import torch
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
-from ftrain.runtime.features.catalog import TORCH_FILE, check
-from ftrain.runtime.interop.outline import Item, each, tree_of
-from ftrain.runtime.interop.source import Origin
-from ftrain.runtime.interop.target import Progress, appearing, failed_in_torch
-from ftrain.runtime.interop.whole import WholeVersion
+from ftrain.runtime.base.patching.catalog import TORCH_FILE, check
+from ftrain.runtime.integrations.interop.outline import Item, each, tree_of
+from ftrain.runtime.integrations.interop.source import Origin
+from ftrain.runtime.integrations.interop.target import Progress, appearing, failed_in_torch
+from ftrain.runtime.integrations.interop.whole import WholeVersion
 
 _ALIGNMENT = 64
 _FOREIGN = re.compile(r"GLOBAL (\S+)")  # in what torch says of a class or function in a pickle

@@ -20,14 +20,14 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError, SessionError
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.attempts import is_later_launch, launch_of
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.attempts import is_later_launch, launch_of
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.interface import Attachment
 from ftrain.runtime.integrations.megatron.layout import unsupported
-from ftrain.runtime.integrations.notices import notice
 from ftrain.runtime.integrations.pauses import small_parts
-from ftrain.runtime.lifecycle import StepLifecycle
 from ftrain.runtime.session import driven
+from ftrain.runtime.step.lifecycle import StepLifecycle
 
 _Call = Callable[..., Any]
 

@@ -18,7 +18,7 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
-from ftrain.runtime.data.parts import DataParts
+from ftrain.runtime.state.data.parts import DataParts
 
 _ENTRIES = 16  # that are read of each container
 _DEPTH_MAX = 8

@@ -7,9 +7,9 @@ from typing import Any
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.data.dataset_summary import has_subset, summarize
-from ftrain.runtime.data.parts import DataParts
-from ftrain.runtime.data.position import DataPosition
+from ftrain.runtime.state.data.dataset_summary import has_subset, summarize
+from ftrain.runtime.state.data.parts import DataParts
+from ftrain.runtime.state.data.position import DataPosition
 
 
 class DatasetWatch:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ftrain.runtime.data import replay
-from ftrain.runtime.data.parts import DataParts
-from ftrain.runtime.data.workers import has_worker_processes
+from ftrain.runtime.state.data import replay
+from ftrain.runtime.state.data.parts import DataParts
+from ftrain.runtime.state.data.workers import has_worker_processes
 
 
 def library_notice(parts: DataParts) -> str:
@@ -30,7 +30,8 @@ def stream_notice(data: object) -> str:
     return (
         f"warning: the data, a {type(data).__name__}, has no position that can be saved, so every "
         "restart reads the whole stream again up to its step, and takes longer as the run goes on. "
-        'Pass an object with state_dict() and load_state_dict(): see "Generators" in docs/reference/data.md'
+        'Pass an object with state_dict() and load_state_dict(): see "Generators" in '
+        "docs/reference/data.md"
     )
 
 

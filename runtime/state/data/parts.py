@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
-from ftrain.runtime.data.kept_attributes import KeptAttributes
-from ftrain.runtime.data.libraries import library_state
-from ftrain.runtime.data.libraries.base import LibraryState
-from ftrain.runtime.data.sampling import from_torchdata
+from ftrain.runtime.state.data.kept_attributes import KeptAttributes
+from ftrain.runtime.state.data.libraries import library_state
+from ftrain.runtime.state.data.libraries.base import LibraryState
+from ftrain.runtime.state.data.sampling import from_torchdata
 from ftrain.runtime.state.random_state import (
     encoded_random_state,
     mix,

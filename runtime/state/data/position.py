@@ -27,12 +27,16 @@ from torch.utils.data import (
 )
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data.notices import kept_in_workers_notice, library_notice, mismatch_remedy
-from ftrain.runtime.data.parts import DataParts, has_state
-from ftrain.runtime.data.replay import RELOADED_MAX, RecordedIterator, digest
-from ftrain.runtime.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
-from ftrain.runtime.data.turns import Turn, Turns
-from ftrain.runtime.data.workers import Workers, has_worker_processes, replaced
+from ftrain.runtime.state.data.notices import (
+    kept_in_workers_notice,
+    library_notice,
+    mismatch_remedy,
+)
+from ftrain.runtime.state.data.parts import DataParts, has_state
+from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator, digest
+from ftrain.runtime.state.data.sampling import ResumableSampler, Stretch, from_torchdata, skipped
+from ftrain.runtime.state.data.turns import Turn, Turns
+from ftrain.runtime.state.data.workers import Workers, has_worker_processes, replaced
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 

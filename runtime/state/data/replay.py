@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ftrain.runtime.data.kept_attributes import KeptChanges
-from ftrain.runtime.data.parts import DataParts, Encoded
-from ftrain.runtime.values.digests import replay_digests
+from ftrain.runtime.state.data.kept_attributes import KeptChanges
+from ftrain.runtime.state.data.parts import DataParts, Encoded
+from ftrain.runtime.state.values.digests import replay_digests
 
 _LOGGED_DRAWS = 16  # RNG states kept for draws from a generator that training uses too
 RELOADED_MAX = 1000  # batches loaded again when a stream's cursor does not reproduce its batch

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ftrain.comms.protocol.messages import FailedUpdate, Skip
-from ftrain.runtime.data.position import DataPosition, LoaderPosition
+from ftrain.runtime.state.data.position import DataPosition, LoaderPosition
 
 _UPDATES_KEPT = 16  # a non-finite update is found a few updates later at most
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import torch
 
-from ftrain.runtime.data.sampling import Order, Stretch
+from ftrain.runtime.state.data.sampling import Order, Stretch
 
 Turn = tuple[int | None, int]
 """Of one draw: where this group's samples begin among those of all groups, or None if it has none;

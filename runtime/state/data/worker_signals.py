@@ -16,9 +16,9 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.features.catalog import WORKER_SIGNALS, missing
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
+from ftrain.runtime.base.patching.catalog import WORKER_SIGNALS, missing
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
 
 _protected_pid = 0
 

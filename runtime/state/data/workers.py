@@ -14,11 +14,11 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from ftrain.comms.errors import SessionError
 from ftrain.comms.process import die_with_parent
-from ftrain.runtime.data.parts import DataParts, has_state
-from ftrain.runtime.data.sampling import BatchIndices, ResumableSampler
-from ftrain.runtime.data.worker_signals import protect_worker
-from ftrain.runtime.features.catalog import DATA_LOADER
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import DATA_LOADER
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.state.data.parts import DataParts, has_state
+from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler
+from ftrain.runtime.state.data.worker_signals import protect_worker
 from ftrain.runtime.state.random_state import mix, seed_everything
 
 _EPOCH, _BASE_SEED = range(2)  # fields of the tensor that a rank shares with its workers

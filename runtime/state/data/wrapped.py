@@ -16,11 +16,11 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader
 
-from ftrain.runtime.data.parts import DataParts, Encoded, has_state
-from ftrain.runtime.data.position import DataPosition, follows_its_sampler
-from ftrain.runtime.data.replay import RecordedIterator
-from ftrain.runtime.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
-from ftrain.runtime.data.workers import Workers, replaced
+from ftrain.runtime.state.data.parts import DataParts, Encoded, has_state
+from ftrain.runtime.state.data.position import DataPosition, follows_its_sampler
+from ftrain.runtime.state.data.replay import RecordedIterator
+from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
+from ftrain.runtime.state.data.workers import Workers, replaced
 from ftrain.runtime.state.random_state import mix
 
 _RELOADED = 3  # batches: the first, the last consumed one, and the draw that prefetched that

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.restore.barrier import RestoreBarrier
+from ftrain.runtime.state.loading.barrier import RestoreBarrier
 
 
 class RestoreProgress:

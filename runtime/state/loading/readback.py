@@ -17,7 +17,7 @@ from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.formats.digest import digest_of
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.errors import RestoreCheckError
-from ftrain.runtime.restore.placement import Staging, Target
+from ftrain.runtime.state.loading.placement import Staging, Target
 
 
 @dataclass(frozen=True, slots=True)

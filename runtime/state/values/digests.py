@@ -16,9 +16,9 @@ from ftrain.checkpoint.formats.codec import Item, is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.values.objects import attributes
-from ftrain.runtime.values.samples import has_memory
-from ftrain.runtime.values.walker import Budget, Holds, Walker, holds_state
+from ftrain.runtime.state.values.objects import attributes
+from ftrain.runtime.state.values.samples import has_memory
+from ftrain.runtime.state.values.walker import Budget, Holds, Walker, holds_state
 
 _BATCH = Budget(items=64, nbytes=1 << 12, elements=1024)
 _READABLE = Holds.INTEGERS | Holds.FLOATS | Holds.TEXT | Holds.ARRAYS

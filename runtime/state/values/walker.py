@@ -28,7 +28,7 @@ from torch.nn import Module
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
-from ftrain.runtime.values.objects import (
+from ftrain.runtime.state.values.objects import (
     CONTAINERS,
     GENERATORS,
     Identity,
@@ -46,8 +46,8 @@ from ftrain.runtime.values.objects import (
     packages_of,
     source_of,
 )
-from ftrain.runtime.values.samples import ELEMENTS, Sample, has_memory
-from ftrain.runtime.values.watch import (
+from ftrain.runtime.state.values.samples import ELEMENTS, Sample, has_memory
+from ftrain.runtime.state.values.watch import (
     UnwatchableError,
     View,
     item_views,

@@ -19,7 +19,13 @@ from typing import Any, Generic, TypeVar
 import torch
 import xxhash
 
-from ftrain.runtime.values.objects import attributes, class_members, classes, globals_of, items
+from ftrain.runtime.state.values.objects import (
+    attributes,
+    class_members,
+    classes,
+    globals_of,
+    items,
+)
 
 View = Callable[[Any], Collection[Any]]
 """Returns some parts of an object: the same objects in each call, until it changes."""

@@ -33,18 +33,18 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.backends.standalone import StandaloneBackend, Writing
-from ftrain.runtime.budget.pacer import Pacer
-from ftrain.runtime.budget.stalls import Stall, timed
-from ftrain.runtime.monitor.labels import labelled
-from ftrain.runtime.restore.from_files import FileRestoration
-from ftrain.runtime.restore.peers import Donors, readable
-from ftrain.runtime.restore.progress import RestoreProgress
-from ftrain.runtime.restore.remote_copies import RemoteImages
-from ftrain.runtime.restore.restorer import Restoration, file_readers, restore
+from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.sharding import GroupView
 from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.backends.standalone import StandaloneBackend, Writing
+from ftrain.runtime.step.budget.pacer import Pacer
+from ftrain.runtime.step.budget.stalls import Stall, timed
+from ftrain.runtime.step.monitor.labels import labelled
+from ftrain.runtime.step.restore.from_files import FileRestoration
+from ftrain.runtime.step.restore.peers import Donors, readable
+from ftrain.runtime.step.restore.remote_copies import RemoteImages
+from ftrain.runtime.step.restore.restorer import Restoration, file_readers, restore
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 
 Note = Callable[[str], None]

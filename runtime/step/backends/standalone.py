@@ -53,15 +53,15 @@ from ftrain.comms.membership.protocol.records import EXIT_SAVED
 from ftrain.comms.process import available_memory_bytes
 from ftrain.comms.protocol.messages import Held, VersionId
 from ftrain.configs.schema import CheckpointConfig
-from ftrain.runtime.budget.stalls import Stall
-from ftrain.runtime.process_group import Agreement
-from ftrain.runtime.restore.barrier import Point
-from ftrain.runtime.restore.from_files import FileRestoration
-from ftrain.runtime.restore.imported import IMPORTED
-from ftrain.runtime.restore.progress import RestoreProgress
-from ftrain.runtime.restore.restorer import file_readers, restore
+from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.state.imported import IMPORTED
+from ftrain.runtime.state.loading.barrier import Point
+from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.step.budget.stalls import Stall
+from ftrain.runtime.step.restore.from_files import FileRestoration
+from ftrain.runtime.step.restore.restorer import file_readers, restore
 from ftrain.snapshot.protocol.schedule import crossed
 
 if TYPE_CHECKING:

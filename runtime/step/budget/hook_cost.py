@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.collective_kernels import KEY, keys_below, library, never_compiled
+from ftrain.runtime.base.collective_kernels import KEY, keys_below, library, never_compiled
 
 _SAMPLES = 16
 _SET_UP_CALLS = 2  # a hook's first calls describe groups and start threads

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from ftrain.comms.environment import launch_context
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime import rank_process
+from ftrain.runtime.base import rank_process
 
 
 @contextlib.contextmanager

@@ -15,10 +15,10 @@ import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Where, Word
-from ftrain.runtime.features.catalog import COLLECTIVE_COUNT
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.monitor.frames import read_stack
-from ftrain.runtime.process_group import current_group
+from ftrain.runtime.base.patching.catalog import COLLECTIVE_COUNT
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.process_group import current_group
+from ftrain.runtime.step.monitor.frames import read_stack
 
 _BEAT_S = 0.05
 _SAMPLE_AFTER_NS = 500_000_000  # a step younger than this is nobody's concern

@@ -25,7 +25,7 @@ import torch
 from ftrain.checkpoint.device import StreamEvents, copy_to_host, gpus_of, use_in_thread
 from ftrain.comms.background import FileQueue
 from ftrain.comms.wire import BAD_INPUT
-from ftrain.runtime.monitor.step_clock import GpuDuration
+from ftrain.runtime.step.monitor.step_clock import GpuDuration
 
 FLUSH_TIMEOUT_S = 10.0  # a hung GPU must not block the exit
 _TAIL_BYTES = 1 << 20

@@ -12,11 +12,11 @@ from ftrain.comms.environment import RankContext
 from ftrain.comms.protocol.phases import Where
 from ftrain.comms.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
-from ftrain.runtime.features.catalog import DIAGNOSIS
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.monitor.frames import read_stack
-from ftrain.runtime.monitor.heartbeat import collectives_enqueued
-from ftrain.runtime.restore.barrier import RestoreBarrier
+from ftrain.runtime.base.patching.catalog import DIAGNOSIS
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.state.loading.barrier import RestoreBarrier
+from ftrain.runtime.step.monitor.frames import read_stack
+from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
 
 _FRAMES_MAX = 60
 _COMMUNICATES = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")

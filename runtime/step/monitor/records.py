@@ -14,9 +14,9 @@ import torch
 from ftrain.comms.background import BRIEF_S, FileQueue
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.events import EventLog
-from ftrain.runtime.monitor.late_records import LateRecords, recover_pending
-from ftrain.runtime.monitor.step_clock import GpuDuration
 from ftrain.runtime.state.sharding import is_dtensor, local_part
+from ftrain.runtime.step.monitor.late_records import LateRecords, recover_pending
+from ftrain.runtime.step.monitor.step_clock import GpuDuration
 
 _NUMBER = int, float
 _TIMED_STEPS = 50

@@ -21,7 +21,7 @@ from torch.optim.optimizer import Optimizer
 from ftrain.comms.protocol.messages import ScriptStart
 from ftrain.runtime.state.optimizer_state import has_trained, steps_taken
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.values.samples import Sample
+from ftrain.runtime.state.values.samples import Sample
 
 WereLoaded = Callable[[Sequence[torch.Tensor]], bool]
 

@@ -28,10 +28,10 @@ from ftrain.comms.protocol.messages import ScriptStart
 from ftrain.comms.telemetry import Phase, TelemetryPage, Word
 from ftrain.recovery.injection.faults import NEED_SESSION, FaultKind, poll_fault
 from ftrain.recovery.injection.step_holds import HoldReader
-from ftrain.runtime.features.catalog import STEP_COUNTER
-from ftrain.runtime.features.switches import contained, guarded
-from ftrain.runtime.monitor.script_start import WeightHistory, WereLoaded, find_start
+from ftrain.runtime.base.patching.catalog import STEP_COUNTER
+from ftrain.runtime.base.patching.switches import contained, guarded
 from ftrain.runtime.state.optimizer_state import first_state, is_nonzero, kept_by
+from ftrain.runtime.step.monitor.script_start import WeightHistory, WereLoaded, find_start
 
 _SET_UP_STEPS = 100  # a load within them, as after a warm-up, sets the count
 _UNKNOWN_STARTS = (ScriptStart.UNKNOWN, ScriptStart.NEW_CHECKPOINT)

@@ -10,9 +10,9 @@ from torch.optim import Optimizer
 
 from ftrain.comms.errors import NumericsError
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.features.catalog import SESSION, Feature
-from ftrain.runtime.features.switches import contained, guarded, is_on
-from ftrain.runtime.observers.views import StepControl, StepView
+from ftrain.runtime.base.patching.catalog import SESSION, Feature
+from ftrain.runtime.base.patching.switches import contained, guarded, is_on
+from ftrain.runtime.step.observers.views import StepControl, StepView
 
 _Factory = TypeVar("_Factory", bound="Callable[[Any], StepObserver | None]")
 _registered: dict[int, tuple[Feature, Callable[[Any], StepObserver | None]]] = {}

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 from ftrain.comms.protocol.messages import Mtbf
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.backends.snapshots import SnapshotBackend
-from ftrain.runtime.budget.stalls import RunQueue, Stall
-from ftrain.runtime.diagnosis.cost import digest_ns, recording_ns
-from ftrain.runtime.features.catalog import BUDGET
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepControl
+from ftrain.runtime.base.patching.catalog import BUDGET
+from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.budget.hook_cost import digest_ns, recording_ns
+from ftrain.runtime.step.budget.stalls import RunQueue, Stall
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepControl
 from ftrain.snapshot.protocol.budget import Budget, Needs, parity_steps
 from ftrain.snapshot.protocol.costs import RECENT_UPDATES, CostMeter, Costs, Update
 from ftrain.snapshot.protocol.schedule import Wish

@@ -9,7 +9,7 @@ from ftrain.comms.telemetry import Word
 from ftrain.recovery.injection.bit_flip import poll_bit_flip
 from ftrain.recovery.injection.faults import poll_fault, poll_loader_fault
 from ftrain.recovery.injection.step_holds import HoldReader
-from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
 
 @observer(Order.FAULTS)

@@ -8,11 +8,11 @@ from torch.optim import Optimizer
 
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.backends.snapshots import SnapshotBackend
-from ftrain.runtime.monitor.step_counter import stop_counting
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepControl
-from ftrain.runtime.stop_signals import STOPS
+from ftrain.runtime.base.stop_signals import STOPS
+from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.monitor.step_counter import stop_counting
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepControl
 from ftrain.snapshot.protocol.budget import parity_steps
 from ftrain.snapshot.protocol.schedule import NEVER
 

@@ -2,7 +2,7 @@
 
 A script may make them differ: by editing gradients after the all-reduce, by updates under
 ``no_sync``, or by per-rank hyperparameters.  Each rank then saves its own from that snapshot on.
-A difference that begins later is found by diagnosis (runtime/diagnosis/replicas.py).
+A difference that begins later is found by diagnosis (runtime/extensions/diagnosis/replicas.py).
 
 The ranks meet in their process group's store.  A collective would hang, or be matched with one of
 the script's, if a rank takes other steps than the rest.
@@ -19,12 +19,12 @@ from typing import Any
 import torch.distributed as dist
 
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.process_group import current_group
+from ftrain.runtime.base.process_group import current_group
 from ftrain.runtime.state.ddp import has_unreduced, supported
 from ftrain.runtime.state.replication import Unequal
 from ftrain.runtime.state.sharding import declared_replicated, key_of
-from ftrain.runtime.values.digests import start_digest
+from ftrain.runtime.state.values.digests import start_digest
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
 _COMPARISONS = 2  # the first update may have a learning rate of 0, or be the synchronized one
 _TIMEOUT_S = 10.0  # for the other ranks; then the comparison finds nothing

@@ -16,13 +16,13 @@ import xxhash
 
 from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.features.catalog import RESIZE_WARNING
-from ftrain.runtime.generation import note
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.base.patching.catalog import RESIZE_WARNING
 from ftrain.runtime.state.replication import per_rank_entries
 from ftrain.runtime.state.stages import stage_of
-from ftrain.runtime.values.digests import start_digest
+from ftrain.runtime.state.values.digests import start_digest
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 _UPDATES = 2  # before the comparison: the first one may have a learning rate of 0
 _TOPOLOGY = "the model"

@@ -19,10 +19,10 @@ from torch.distributed.algorithms.join import Join
 
 from ftrain.checkpoint.device import cuda_in_use, on_stream, own_stream, rank_gpu
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.features.catalog import SESSION
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepControl
+from ftrain.runtime.base.patching.catalog import SESSION
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepControl
 
 _current: weakref.ref[JoinWatch] | None = None
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepControl
-from ftrain.runtime.values.samples import Sample, sample_digest
+from ftrain.runtime.state.values.samples import Sample, sample_digest
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepControl
 
 _GAPS_KEPT = 4
 _QUIET_STEPS_MIN = 8

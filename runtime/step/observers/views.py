@@ -8,11 +8,11 @@ from typing import Any, Protocol
 from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.budget.stalls import Stall
-from ftrain.runtime.data.skips import Skips
-from ftrain.runtime.generation import Generation
-from ftrain.runtime.replicas.strategy import ReplicaStrategy
+from ftrain.runtime.state.data.skips import Skips
 from ftrain.runtime.state.run_state import RunState
+from ftrain.runtime.step.budget.stalls import Stall
+from ftrain.runtime.step.generation import Generation
+from ftrain.runtime.step.strategy import ReplicaStrategy
 
 
 class StepView(Protocol):

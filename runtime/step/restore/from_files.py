@@ -14,9 +14,9 @@ from ftrain.checkpoint.formats.summary import name_hash
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.restore.placement import Target
-from ftrain.runtime.restore.progress import RestoreProgress
-from ftrain.runtime.restore.restorer import Found, Restoration
+from ftrain.runtime.state.loading.placement import Target
+from ftrain.runtime.state.loading.progress import RestoreProgress
+from ftrain.runtime.step.restore.restorer import Found, Restoration
 
 
 class FileRestoration(Restoration):

@@ -16,7 +16,7 @@ from ftrain.comms.channel import Identity
 from ftrain.comms.environment import RankContext
 from ftrain.comms.errors import CorruptionError, PeerLostError, RemoteProtocolError, StateError
 from ftrain.comms.protocol.messages import NodePlace, RestorePlan, VersionId
-from ftrain.runtime.restore.restorer import Found, ReadsAhead
+from ftrain.runtime.step.restore.restorer import Found, ReadsAhead
 from ftrain.snapshot.client import OpenedImage, SnapshotClient
 from ftrain.snapshot.fetch import fetch_images
 from ftrain.snapshot.protocol.messages import ChunkId, Peer

@@ -9,7 +9,7 @@ from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.checkpoint.storage.files import Seen, unseen
 from ftrain.comms.errors import CorruptionError, FtrainError
-from ftrain.runtime.restore.restorer import Found
+from ftrain.runtime.step.restore.restorer import Found
 
 if TYPE_CHECKING:
     from ftrain.checkpoint.remote.reading import RemoteFile

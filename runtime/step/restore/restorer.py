@@ -33,19 +33,19 @@ from ftrain.checkpoint.scatter import Home
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share
-from ftrain.runtime.restore.barrier import Point
-from ftrain.runtime.restore.imported import IMPORTED, take_model
-from ftrain.runtime.restore.placement import Span, Staging, Target, targets_of
-from ftrain.runtime.restore.progress import RestoreProgress
-from ftrain.runtime.restore.readback import written_regions
-from ftrain.runtime.restore.released_names import released_names, renamed_state
 from ftrain.runtime.state.fsdp1 import is_flattened
+from ftrain.runtime.state.imported import IMPORTED, take_model
+from ftrain.runtime.state.loading.barrier import Point
+from ftrain.runtime.state.loading.placement import Span, Staging, Target, targets_of
+from ftrain.runtime.state.loading.progress import RestoreProgress
+from ftrain.runtime.state.loading.readback import written_regions
 from ftrain.runtime.state.modules import current_name
 from ftrain.runtime.state.owner import NOT_ADMITTED
 from ftrain.runtime.state.replication import require_same_state
 from ftrain.runtime.state.sharding import ranks_of
 from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.released_names import released_names, renamed_state
 
 _SAMPLED = 16
 _READERS = 2  # of one file: while one thread waits for the disk, the other compares and copies

@@ -8,14 +8,14 @@ from typing import Any, Protocol
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain.runtime.observers.base import Events
-from ftrain.runtime.observers.views import StepControl
 from ftrain.runtime.state.fsdp1 import fsdp1_units
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import LoopVariables
 from ftrain.runtime.state.training_state import TrainingState
-from ftrain.runtime.values.objects import module_of
-from ftrain.runtime.values.walker import Change
+from ftrain.runtime.state.values.objects import module_of
+from ftrain.runtime.state.values.walker import Change
+from ftrain.runtime.step.observers.base import Events
+from ftrain.runtime.step.observers.views import StepControl
 
 _PLAIN = frozenset({bool, int, float, str, type(None)})
 

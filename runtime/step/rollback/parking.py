@@ -21,13 +21,13 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.protocol.messages import Park
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.telemetry import Word
-from ftrain.runtime import rank_process
-from ftrain.runtime.monitor.loss_watch import LossWatch
-from ftrain.runtime.rollback_obstacles import FrameworkLoop, ObservedSteps, Obstacles
-from ftrain.runtime.rollback_replacement import RankReplacement, Replacement
+from ftrain.runtime.base import rank_process
 from ftrain.runtime.state.held_values import HeldValue
+from ftrain.runtime.state.loss_watch import LossWatch
 from ftrain.runtime.state.random_state import set_random_state
 from ftrain.runtime.state.sharding import reshard
+from ftrain.runtime.step.rollback.obstacles import FrameworkLoop, ObservedSteps, Obstacles
+from ftrain.runtime.step.rollback.replacement import RankReplacement, Replacement
 
 
 class RollbackControl(ObservedSteps, Protocol):

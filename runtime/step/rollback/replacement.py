@@ -13,9 +13,9 @@ from typing import Any, NoReturn, Protocol
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.protocol.messages import Formation
-from ftrain.runtime import rank_process
-from ftrain.runtime.observers.views import StepView
-from ftrain.runtime.rollback_obstacles import Obstacles
+from ftrain.runtime.base import rank_process
+from ftrain.runtime.step.observers.views import StepView
+from ftrain.runtime.step.rollback.obstacles import Obstacles
 
 _WARM_UP_STEP = 1  # scripts evaluate and save in step 0
 _WARM_UP_UPDATES = 3  # of an idle spare: Dynamo traces again when it sees other sizes

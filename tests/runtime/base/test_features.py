@@ -15,10 +15,10 @@ import torch
 
 import ftrain
 from ftrain.comms.errors import NumericsError
-from ftrain.runtime.config.resolve import resolve
-from ftrain.runtime.features import switches
-from ftrain.runtime.features.catalog import OPTIONAL, SESSION, SPIKES
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.config.resolve import resolve
+from ftrain.runtime.base.patching import switches
+from ftrain.runtime.base.patching.catalog import OPTIONAL, SESSION, SPIKES
+from ftrain.runtime.base.patching.patches import Patches
 
 
 class Library:

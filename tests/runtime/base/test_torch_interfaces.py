@@ -13,10 +13,10 @@ import torch
 from torch.utils.data import DataLoader
 
 import ftrain
-from ftrain.runtime.collective_kernels import OPERATORS
-from ftrain.runtime.features import catalog as private
+from ftrain.runtime.base.collective_kernels import OPERATORS
+from ftrain.runtime.base.patching import catalog as private
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 # Of Python, NumPy, Hydra, transformers and Transformer Engine.
 # The adapters' frameworks have a version check.  They deal with other packages.
 NOT_TORCH = ("config", "integrations", "libraries", "megatron", "trackers")

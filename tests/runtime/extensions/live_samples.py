@@ -7,8 +7,8 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.check.digests import SnapshotSampler
-from ftrain.runtime.check.live_sample import LiveSampler
+from ftrain.runtime.extensions.checks.restart.digests import SnapshotSampler
+from ftrain.runtime.extensions.checks.restart.live_sample import LiveSampler
 
 
 def assert_equal_samples(device, rank):

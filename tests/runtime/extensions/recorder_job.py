@@ -17,10 +17,10 @@ from ftrain.comms.environment import rank_environment
 from ftrain.comms.protocol.phases import Phase
 from ftrain.comms.rank_tables import RankTables
 from ftrain.comms.telemetry import TelemetryPage
-from ftrain.runtime.diagnosis.cost import recording_ns
-from ftrain.runtime.diagnosis.recorder import parse_counts
-from ftrain.runtime.diagnosis.telemetry import RankTelemetry
-from ftrain.runtime.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.extensions.diagnosis.recorder import parse_counts
+from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
+from ftrain.runtime.step.budget.hook_cost import recording_ns
+from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
 
 
 def exit_at_once(*error):

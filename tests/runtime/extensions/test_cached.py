@@ -15,10 +15,10 @@ import torch
 import torch.distributed as dist
 
 import ftrain
-from ftrain.runtime.cache import dependencies
-from ftrain.runtime.cache.fingerprint import Fingerprint
-from ftrain.runtime.cache.results import load_result, save_result
-from ftrain.runtime.integrations import notices
+from ftrain.runtime.base import notices
+from ftrain.runtime.extensions.fast_restart.cache import dependencies
+from ftrain.runtime.extensions.fast_restart.cache.fingerprint import Fingerprint
+from ftrain.runtime.extensions.fast_restart.cache.results import load_result, save_result
 
 SCRIPT = """
 import functools, os
@@ -246,7 +246,7 @@ def test_an_error_in_the_cache_is_a_warning(target, tmp_path, monkeypatch, capsy
 
     Path("text").write_text("one")
     originals = os.stat, sys.argv
-    monkeypatch.setattr(f"ftrain.runtime.cache.{target}", lambda *_: 1 / 0)
+    monkeypatch.setattr(f"ftrain.runtime.extensions.fast_restart.cache.{target}", lambda *_: 1 / 0)
     assert ftrain.cached(read)() == "one"
     shown = capsys.readouterr()
     assert shown.out == "ran\n"

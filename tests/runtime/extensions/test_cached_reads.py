@@ -21,7 +21,7 @@ import torch
 from ftrain.comms.environment import CONTEXT_VARIABLE, RankContext, encode_context
 from ftrain.comms.protocol.messages import Formation, RestorePlan
 from ftrain.configs.schema import FtrainConfig
-from ftrain.runtime.integrations import notices
+from ftrain.runtime.base import notices
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import pytest
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.launch.agent import ranks
 from ftrain.recovery.protocol.restart_check import combined
-from ftrain.runtime.check.results import ValuesResult
+from ftrain.runtime.extensions.checks.restart.results import ValuesResult
 from ftrain.runtime.state.resume_notes import Note, Severity
 
 

@@ -7,8 +7,8 @@ from forked_script import Forked
 
 from ftrain.comms.rank_tables import COLLECTIVES_KEPT, RankTables, Status
 from ftrain.comms.telemetry import PAGE_BYTES, TelemetryPage
-from ftrain.runtime.diagnosis.gpu_operations import GpuQueue, Span
-from ftrain.runtime.diagnosis.gpu_progress import Mark
+from ftrain.runtime.extensions.diagnosis.gpu_operations import GpuQueue, Span
+from ftrain.runtime.extensions.diagnosis.gpu_progress import Mark
 
 JOB = str(Path(__file__).with_name("recorder_job.py"))
 

@@ -8,9 +8,9 @@ import torch
 
 import ftrain
 from ftrain.comms.handoff import Handoff
-from ftrain.runtime.compiler import caches, files
-from ftrain.runtime.compiler.files import CompiledFiles, install_first_ranks
-from ftrain.runtime.compiler.shapes import SHAPES
+from ftrain.runtime.extensions.fast_restart.compiler import caches, files
+from ftrain.runtime.extensions.fast_restart.compiler.files import CompiledFiles, install_first_ranks
+from ftrain.runtime.state.compiled_shapes import SHAPES
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler's imports
 

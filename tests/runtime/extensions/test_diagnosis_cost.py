@@ -4,9 +4,9 @@ from itertools import product
 
 import pytest
 
-from ftrain.runtime.diagnosis import wrapper
-from ftrain.runtime.diagnosis.cost import CostAccount, digest_ns, recording_ns
-from ftrain.runtime.features import switches
+from ftrain.runtime.base.patching import switches
+from ftrain.runtime.extensions.diagnosis import wrapper
+from ftrain.runtime.step.budget.hook_cost import CostAccount, digest_ns, recording_ns
 
 
 def charged(account, exposed=1.0):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ftrain.runtime.diagnosis.digest_schedule import DigestSchedule
+from ftrain.runtime.extensions.diagnosis.digest_schedule import DigestSchedule
 
 
 def compared(every_steps, cost_s, step_s, first=1, last=6400):

@@ -12,7 +12,7 @@ from live_samples import assert_equal_samples
 from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint, Writer
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.comms.telemetry import TelemetryPage
-from ftrain.runtime.check.digests import batch_digest
+from ftrain.runtime.extensions.checks.restart.digests import batch_digest
 
 
 @dataclass

@@ -14,8 +14,8 @@ from ftrain.comms.errors import CorruptionError, FleetLeftError, PeerLostError, 
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.place import Place
-from ftrain.runtime.replicas.healing import Healing
-from ftrain.runtime.replicas.standing import Standing
+from ftrain.runtime.extensions.replicas.healing import Healing
+from ftrain.runtime.extensions.replicas.standing import Standing
 
 SECRET = bytes(32)
 MIB = 1 << 20

@@ -18,9 +18,9 @@ from torch.autograd.profiler_legacy import profile
 from ftrain.comms.handoff import Handoff
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan
 from ftrain.configs.schema import FtrainConfig, LaunchConfig, RecoveryConfig
-from ftrain.runtime.features import switches
-from ftrain.runtime.initial_weights import mode, skipping
-from ftrain.runtime.initial_weights.record import Record
+from ftrain.runtime.base.patching import switches
+from ftrain.runtime.extensions.fast_restart.initial_weights import mode, skipping
+from ftrain.runtime.extensions.fast_restart.initial_weights.record import Record
 
 ROWS, COLUMNS = 256, 128
 FILLS = ("aten::normal_", "aten::uniform_")

@@ -12,11 +12,11 @@ from itertools import islice
 import pytest
 from test_unsaved_values import HEAD, defaults, quick_sessions
 
-from ftrain.runtime.check import inventory
-from ftrain.runtime.check.inventory import Inventory, label_digest, short_digest
+from ftrain.runtime.extensions.checks.restart import inventory
+from ftrain.runtime.extensions.checks.restart.inventory import Inventory, label_digest, short_digest
+from ftrain.runtime.extensions.checks.unsaved import reach, values
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.unsaved import reach, values
-from ftrain.runtime.values.walker import Walker
+from ftrain.runtime.state.values.walker import Walker
 
 __all__ = ["defaults", "quick_sessions"]
 PART = """

@@ -8,7 +8,7 @@ import torch
 
 import ftrain
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config.resolve import resolve
 
 
 class Counter:

@@ -15,9 +15,9 @@ from ftrain.checkpoint.storage.unfinished_saves import remove_unfinished, replac
 from ftrain.comms.protocol.messages import Formation, RestorePlan, ScriptStart
 from ftrain.comms.telemetry import TelemetryPage, Word
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
-from ftrain.runtime.monitor.step_counter import StepCounter
-from ftrain.runtime.own_checkpoints import start_over
-from ftrain.runtime.own_checkpoints.saves import watch_saves
+from ftrain.runtime.extensions.own_checkpoints import start_over
+from ftrain.runtime.extensions.own_checkpoints.saves import watch_saves
+from ftrain.runtime.step.monitor.step_counter import StepCounter
 
 OPTIMIZERS = {
     "adam": torch.optim.AdamW,

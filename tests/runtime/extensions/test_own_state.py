@@ -18,15 +18,22 @@ from ftrain.checkpoint.storage import directory
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.retention import Retention
 from ftrain.checkpoint.tensors import StateTensor
-from ftrain.runtime.data.dataset_summary import describe_sources
-from ftrain.runtime.experiment import weights
-from ftrain.runtime.experiment.changes import changes_of
-from ftrain.runtime.experiment.place import is_same_output, loop_variables
-from ftrain.runtime.experiment.records import Identity, Record, read_trainers
-from ftrain.runtime.experiment.rules import Changes, Origin, OtherWeights, Situation, Verdict, judge
+from ftrain.runtime.extensions.experiment import weights
+from ftrain.runtime.extensions.experiment.changes import changes_of
+from ftrain.runtime.extensions.experiment.place import is_same_output, loop_variables
+from ftrain.runtime.extensions.experiment.records import Identity, Record, read_trainers
+from ftrain.runtime.extensions.experiment.rules import (
+    Changes,
+    Origin,
+    OtherWeights,
+    Situation,
+    Verdict,
+    judge,
+)
 from ftrain.runtime.integrations.attach import connect, forget_attached
 from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
 from ftrain.runtime.session import forget_session
+from ftrain.runtime.state.data.dataset_summary import describe_sources
 from ftrain.runtime.state.overrides import module_overrides
 
 OWN, OTHER, REFUSED = Verdict

@@ -10,11 +10,11 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from ftrain.comms.errors import PeerLostError
-from ftrain.runtime.data.position import LoaderPosition
-from ftrain.runtime.replicas.batch import Batch
-from ftrain.runtime.replicas.buckets import Bucket, make_buckets
-from ftrain.runtime.replicas.member import FleetMember, FleetPlace
-from ftrain.runtime.replicas.place import terms_of
+from ftrain.runtime.extensions.replicas.buckets import Bucket, make_buckets
+from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
+from ftrain.runtime.extensions.replicas.place import terms_of
+from ftrain.runtime.state.data.position import LoaderPosition
+from ftrain.runtime.step.batch import Batch
 
 SAMPLES, BATCH = 97, 3
 

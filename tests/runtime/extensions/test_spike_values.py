@@ -6,8 +6,8 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.checkpoint import checkpoint
 
 import ftrain
-from ftrain.runtime.numerics import clipping
-from ftrain.runtime.numerics.spikes import unscaled
+from ftrain.runtime.extensions.numerics import clipping
+from ftrain.runtime.extensions.numerics.spikes import unscaled
 
 
 def test_a_scale_is_removed_from_the_loss():

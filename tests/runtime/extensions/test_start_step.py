@@ -9,8 +9,8 @@ from forked_script import imported, python
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data.position import open_data
-from ftrain.runtime.own_checkpoints.adoption import start_of
+from ftrain.runtime.extensions.own_checkpoints.adoption import start_of
+from ftrain.runtime.state.data.position import open_data
 
 HEAD = """
 import itertools, os, signal, sys, torch, ftrain
@@ -77,7 +77,7 @@ def run(folder, *parts, code=0):
 
 
 def listing(page, word):
-    text = (Path(__file__).parents[2] / "docs/reference" / page).read_text()
+    text = (Path(__file__).parents[3] / "docs/reference" / page).read_text()
     return next(one for one in re.findall(r"```python\n(.*?)```", text, re.S) if word in one)
 
 

@@ -15,11 +15,11 @@ import pytest
 
 import ftrain
 from ftrain.runtime import session as session_module
-from ftrain.runtime.check import generators
-from ftrain.runtime.config import session_config
-from ftrain.runtime.config.resolve import resolve
+from ftrain.runtime.base.config import session_config
+from ftrain.runtime.base.config.resolve import resolve
+from ftrain.runtime.extensions.checks.restart import generators
+from ftrain.runtime.extensions.checks.unsaved import check
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.unsaved import check
 
 HEAD = """
 import collections, copy, dataclasses, itertools, json, logging, math, random, time, types, weakref

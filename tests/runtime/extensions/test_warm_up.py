@@ -20,10 +20,10 @@ import torch._dynamo
 import torch.distributed as dist
 from torch._dynamo.testing import CompileCounter
 
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.warm_up.files import PrivateFiles
-from ftrain.runtime.warm_up.libraries import Libraries
-from ftrain.runtime.warm_up.own_code import OwnCode
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.fast_restart.warm_up.files import PrivateFiles
+from ftrain.runtime.extensions.fast_restart.warm_up.libraries import Libraries
+from ftrain.runtime.extensions.fast_restart.warm_up.own_code import OwnCode
 
 pytestmark = pytest.mark.slow
 

@@ -19,8 +19,8 @@ import torch.distributed as dist
 
 from ftrain.comms.errors import RestoreError, UsageError
 from ftrain.runtime.deepspeed import complete_tags, verify
-from ftrain.runtime.deepspeed.engine import DurableEngine, Options
-from ftrain.runtime.deepspeed.peers import Peers
+from ftrain.runtime.integrations.deepspeed.engine import DurableEngine, Options
+from ftrain.runtime.integrations.deepspeed.peers import Peers
 
 FILE = "zero_pp_rank_0_mp_rank_00_optim_states.pt"
 

@@ -32,11 +32,12 @@ from ftrain.comms.errors import (
     UsageError,
 )
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.deepspeed import complete_tags, export, tags, use, verify
-from ftrain.runtime.deepspeed.reading import read_state, read_torch_file
-from ftrain.runtime.deepspeed.shot import Room, Shot, changes_of
-from ftrain.runtime.deepspeed.tree import Folder, unfold
-from ftrain.runtime.deepspeed.writing import _InTurn
+from ftrain.runtime.deepspeed import complete_tags, export, use, verify
+from ftrain.runtime.integrations.deepspeed import tags
+from ftrain.runtime.integrations.deepspeed.reading import read_state, read_torch_file
+from ftrain.runtime.integrations.deepspeed.shot import Room, Shot, changes_of
+from ftrain.runtime.integrations.deepspeed.tree import Folder, unfold
+from ftrain.runtime.integrations.deepspeed.writing import _InTurn
 
 MODEL, OPTIMIZER = "mp_rank_00_model_states.pt", "zero_pp_rank_0_mp_rank_00_optim_states.pt"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).parents[1] / "integrations"))
+sys.path.append(str(Path(__file__).parents[2] / "integrations"))
 from framework_runs import FRAMEWORKS, start_python
 
 JOB = Path(__file__).with_name("pretrained_job.py")

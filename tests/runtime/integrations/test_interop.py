@@ -26,9 +26,9 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.cli import main
-from ftrain.runtime.interop import dcp_directory, safetensors_files, torch_file
-from ftrain.runtime.interop.outline import Item, model_items
-from ftrain.runtime.interop.whole import whole_version
+from ftrain.runtime.integrations.interop import dcp_directory, safetensors_files, torch_file
+from ftrain.runtime.integrations.interop.outline import Item, model_items
+from ftrain.runtime.integrations.interop.whole import whole_version
 from ftrain.runtime.state.sharding import GroupView
 
 State = dict[str, torch.Tensor]

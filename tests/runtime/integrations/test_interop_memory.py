@@ -61,10 +61,10 @@ IMPORT = (
     MEASURE
     + """
 from ftrain.checkpoint.storage.durable import DurableStore
-from ftrain.runtime.interop.dcp_directory import read_dcp
-from ftrain.runtime.interop.importing import import_model
-from ftrain.runtime.interop.safetensors_files import read_safetensors
-from ftrain.runtime.interop.torch_file import read_torch
+from ftrain.runtime.integrations.interop.dcp_directory import read_dcp
+from ftrain.runtime.integrations.interop.importing import import_model
+from ftrain.runtime.integrations.interop.safetensors_files import read_safetensors
+from ftrain.runtime.integrations.interop.torch_file import read_torch
 
 def load(path, run, progress):
     origin = dict(dcp=read_dcp, safetensors=read_safetensors, torch=read_torch)[kind](Path(path))

@@ -12,7 +12,7 @@ from forked_script import DEEPSPEED
 from launching import run_launch
 from s3_server import free_port
 
-sys.path.append(str(Path(__file__).parents[1] / "integrations"))
+sys.path.append(str(Path(__file__).parents[2] / "integrations"))
 from framework_runs import FRAMEWORKS, start_python
 
 HERE = Path(__file__).parent
@@ -126,7 +126,7 @@ def test_from_pretrained_loads_exports_of_ddp_fsdp2_and_zero_3(tmp_path):
 
 @pytest.mark.end_to_end
 def test_the_example_learns_through_a_kill(tmp_path):
-    example = HERE.parents[1] / "examples" / "deepspeed_zero.py"
+    example = HERE.parents[2] / "examples" / "deepspeed_zero.py"
     faults = ("faults=kill_rank", "faults.at_step=20")
     shown, (incident,) = launch(
         tmp_path, "--nproc-per-node=2", *faults, example, "--steps=60", checks="exact"

@@ -23,7 +23,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import SessionError, StateError, UsageError
 from ftrain.launch.cli import main
-from ftrain.runtime.deepspeed.support import require_supported
+from ftrain.runtime.integrations.deepspeed.support import require_supported
 
 VARIANTS = ("0-bf16", "1-bf16-accum32", "2-fp32-robin", "3-fp32", "3-bf16")
 

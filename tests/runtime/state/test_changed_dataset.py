@@ -10,9 +10,9 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorD
 
 import ftrain
 from ftrain.comms.errors import ConfigError
-from ftrain.runtime.data.dataset_summary import summarize
-from ftrain.runtime.data.dataset_watch import DatasetWatch, difference
-from ftrain.runtime.data.position import open_data
+from ftrain.runtime.state.data.dataset_summary import summarize
+from ftrain.runtime.state.data.dataset_watch import DatasetWatch, difference
+from ftrain.runtime.state.data.position import open_data
 
 
 def train(folder, data, total, stage=0, **objects):

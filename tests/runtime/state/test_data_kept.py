@@ -10,9 +10,9 @@ from torch.utils import data
 
 import ftrain
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.data import kept_attributes
-from ftrain.runtime.data.position import open_data
-from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.state.data import kept_attributes
+from ftrain.runtime.state.data.position import open_data
+from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.kept import KEPT
 
 pytestmark = pytest.mark.filterwarnings("ignore:the DataLoader's dataset is an IterableDataset")

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torch.utils.data.distributed import DistributedSampler
 
-from ftrain.runtime.data.position import DataPosition, open_data
+from ftrain.runtime.state.data.position import DataPosition, open_data
 
 SAMPLES = 23
 

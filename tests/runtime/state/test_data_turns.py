@@ -8,8 +8,8 @@ import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.data.position import open_data
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.state.data.position import open_data
 
 SCHEDULE, SAMPLES = Schedule(6, 1, 0), 157
 SIZES = ((1, 3), (2, 2), (3, 1))  # of each group: its ranks, and their batch size

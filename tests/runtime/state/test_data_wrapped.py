@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.data.wrapped import WrappedPosition
+from ftrain.runtime.state.data.wrapped import WrappedPosition
 
 
 class Noisy:

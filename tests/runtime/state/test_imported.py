@@ -11,11 +11,11 @@ from torch import nn
 from ftrain.checkpoint.formats.manifest import open_files
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import RunDirectoryError, StateError
-from ftrain.runtime.interop.importing import import_model
-from ftrain.runtime.interop.source import Origin
-from ftrain.runtime.restore.imported import IMPORTED
-from ftrain.runtime.restore.restorer import Restoration, restore
+from ftrain.runtime.integrations.interop.importing import import_model
+from ftrain.runtime.integrations.interop.source import Origin
+from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.restorer import Restoration, restore
 
 
 class Model(nn.Module):

@@ -12,8 +12,8 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, plan_image
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore.restorer import Restoration, restore
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.restorer import Restoration, restore
 
 
 def capture(model, optimizer):

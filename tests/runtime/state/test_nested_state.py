@@ -19,9 +19,9 @@ from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.errors import SessionError, StateError
-from ftrain.runtime.restore.restorer import Restoration, restore
 from ftrain.runtime.state import modules, replication
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.restorer import Restoration, restore
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
 LARGE = 1100  # a square matrix of this size does not stay in the small state

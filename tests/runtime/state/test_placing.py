@@ -19,9 +19,9 @@ from ftrain.checkpoint.storage.files import LocalFile, NewFile
 from ftrain.checkpoint.tensors import StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, RestoreCheckError, RestoreError, StateError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore.placement import Target
-from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.state.loading.placement import Target
 from ftrain.runtime.state.sharding import GroupView
+from ftrain.runtime.step.restore.restorer import Restoration
 
 TOPOLOGY = "ab" * 16
 CHUNK = 4096

@@ -139,7 +139,7 @@ def test_a_batch_that_grows_to_many_megabytes_outlives_its_node(tmp_path):
 def test_replica_groups_refuse_sparse_gradients(tmp_path):
     """Group 0 fails while group 1 is still asking for its state, with no operation running."""
     body = """
-from ftrain.runtime.replicas.healing import Healing
+from ftrain.runtime.extensions.replicas.healing import Healing
 look = Healing._look
 def look_late(self, place):
     time.sleep(2 * (place.node == 0))

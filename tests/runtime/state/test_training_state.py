@@ -13,10 +13,10 @@ from ftrain.checkpoint.formats.image import ImageReader, ImageWriter
 from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, RestoreError, SessionError, StateError
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.restore.restorer import Restoration, restore
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.sharding import GroupView, key_of, ranks_of
 from ftrain.runtime.state.training_state import TrainingState, _first_difference, _moved
+from ftrain.runtime.step.restore.restorer import Restoration, restore
 
 
 def make(width: int = 12, optimizer: str = "AdamW") -> tuple[torch.nn.Module, Any, Any]:

@@ -16,14 +16,14 @@ import pytest
 import torch
 
 from ftrain.checkpoint.capture.checksums import checksum
-from ftrain.runtime.data import replay
-from ftrain.runtime.data.parts import DataParts
-from ftrain.runtime.numerics.audit import _OwnValues
+from ftrain.runtime.extensions.checks.unsaved.changes import ChangeWatch
+from ftrain.runtime.extensions.numerics.audit import _OwnValues
+from ftrain.runtime.state.data import replay
+from ftrain.runtime.state.data.parts import DataParts
 from ftrain.runtime.state.loop_variables import LoopVariables
-from ftrain.runtime.unsaved.changes import ChangeWatch
-from ftrain.runtime.values.digests import batch_digest, full_digest, replay_digests
-from ftrain.runtime.values.samples import Sample
-from ftrain.runtime.values.walker import Budget, Change, Walker
+from ftrain.runtime.state.values.digests import batch_digest, full_digest, replay_digests
+from ftrain.runtime.state.values.samples import Sample
+from ftrain.runtime.state.values.walker import Budget, Change, Walker
 
 
 @dataclass
@@ -247,7 +247,7 @@ def test_replay_compares_objects_unless_an_earlier_release_made_the_record():
 
 DIGESTS = """
 import dataclasses, torch
-from ftrain.runtime.values import digests, walker
+from ftrain.runtime.state.values import digests, walker
 Record = dataclasses.make_dataclass("Record", ["x"])
 value = {"tags": set("abcdefgh"), "record": Record([torch.ones(5000), "text", 1, object()])}
 print(walker.Walker(()).of(value).digest, digests.batch_digest(value))

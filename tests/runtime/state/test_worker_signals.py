@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from ftrain.runtime.data.worker_signals import protect_forked_workers
+from ftrain.runtime.state.data.worker_signals import protect_forked_workers
 
 
 class Children:

@@ -9,8 +9,8 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data.position import LoaderPosition
-from ftrain.runtime.replicas.batch import Batch, BatchPolicy, Outcome
+from ftrain.runtime.state.data.position import LoaderPosition
+from ftrain.runtime.step.batch import Batch, BatchPolicy, Outcome
 
 SAMPLES, SIZE = 4000, 3
 

@@ -27,8 +27,8 @@ from ftrain.checkpoint.tensors import Changes, StateTensor, plan_image
 from ftrain.comms.errors import CorruptionError, IncompleteError, StateError
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.dcp import FtrainReader
-from ftrain.runtime.restore.from_files import FileRestoration
 from ftrain.runtime.state.sharding import GroupView, key_of
+from ftrain.runtime.step.restore.from_files import FileRestoration
 
 VERSION = VersionId(1, 5)
 SHAPES = [(96, 33), (48, 7), (96, 33), (24,), (96, 5), (0, 3)]

@@ -1,4 +1,4 @@
-"""The reader in docs/reference/checkpoint_format.md uses nothing of ours, and reads what we write."""
+"""The reader in docs/reference/checkpoint_format.md uses no ftrain code, and reads our files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ftrain.checkpoint.formats.manifest import FileRecord
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import VersionId
 
-DOC = Path(__file__).parents[2] / "docs/reference/checkpoint_format.md"
+DOC = Path(__file__).parents[3] / "docs/reference/checkpoint_format.md"
 VERSION = VersionId(1, 5)
 
 

@@ -3,7 +3,7 @@
 Whatever a file says: typed errors only, never a tensor that was not saved unless digests were
 forged, never a byte outside of the tensors, bounded memory and time, no file outside of the
 directory.
-``pytest -m soak tests/runtime/test_fuzz.py -s`` goes on for ten minutes.
+``pytest -m soak tests/runtime/step/test_fuzz.py -s`` goes on for ten minutes.
 """
 
 from __future__ import annotations

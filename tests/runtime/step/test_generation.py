@@ -106,7 +106,7 @@ def assert_equals_plain_pytorch(job, losses):
 
 
 def test_an_older_snapshot_is_restored_from_memory(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "snapshot")
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "snapshot")
     from manager_process import RUN_ID, SECRET, Manager
 
     def context(number, plan):

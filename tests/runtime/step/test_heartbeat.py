@@ -8,7 +8,7 @@ import pytest
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.monitor.heartbeat import telemetry_page
+from ftrain.runtime.step.monitor.heartbeat import telemetry_page
 
 
 @pytest.mark.parametrize(("given", "told"), [(1e3, 1000), (math.inf, 0)])

@@ -9,8 +9,8 @@ import torch
 import ftrain
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
-from ftrain.runtime.budget.pacer import Pacer
-from ftrain.runtime.diagnosis.digest_schedule import DigestSchedule
+from ftrain.runtime.extensions.diagnosis.digest_schedule import DigestSchedule
+from ftrain.runtime.step.budget.pacer import Pacer
 
 UPDATES = [4, 8, 9, *range(13, 46, 4)]  # the epoch's last update is short
 

@@ -10,8 +10,8 @@ import torch
 import ftrain
 from ftrain.comms.errors import SuspectError
 from ftrain.comms.events import read_events
-from ftrain.runtime.monitor import late_records, records
-from ftrain.runtime.monitor.loss_watch import LossWatch
+from ftrain.runtime.state.loss_watch import LossWatch
+from ftrain.runtime.step.monitor import late_records, records
 
 
 class Device:

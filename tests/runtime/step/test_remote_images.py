@@ -15,7 +15,7 @@ from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError
-from ftrain.runtime.restore.remote_copies import RemoteImages
+from ftrain.runtime.step.restore.remote_copies import RemoteImages
 
 
 @pytest.mark.slow

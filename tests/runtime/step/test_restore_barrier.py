@@ -15,11 +15,11 @@ from torch.distributed import DistNetworkError, HashStore
 from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.comms.protocol.phases import Where
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.monitor.main_thread import locate
-from ftrain.runtime.restore.barrier import Point, RestoreBarrier
-from ftrain.runtime.restore.peers import DonatedImage
-from ftrain.runtime.restore.progress import RestoreProgress
-from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
+from ftrain.runtime.state.loading.progress import RestoreProgress
+from ftrain.runtime.step.monitor.main_thread import locate
+from ftrain.runtime.step.restore.peers import DonatedImage
+from ftrain.runtime.step.restore.restorer import Restoration
 
 
 def test_no_rank_passes_before_the_last_and_each_makes_two_requests():
@@ -39,7 +39,7 @@ def test_no_rank_passes_before_the_last_and_each_makes_two_requests():
 
 def test_the_wait_lasts_while_a_restore_advances_and_then_ends_for_all(monkeypatch):
     store, clock = HashStore(), mock.Mock(return_value=0)
-    monkeypatch.setattr("ftrain.runtime.restore.barrier.time", mock.Mock(monotonic=clock))
+    monkeypatch.setattr("ftrain.runtime.state.loading.barrier.time", mock.Mock(monotonic=clock))
     slow = RestoreProgress(barrier=RestoreBarrier(store, 3, "a", 600))
 
     def time_out(keys, timeout):

@@ -9,8 +9,8 @@ import torch
 
 import ftrain
 from ftrain.comms.errors import NumericsError
-from ftrain.runtime import rank_process
 from ftrain.runtime import session as session_module
+from ftrain.runtime.base import rank_process
 from ftrain.runtime.state.held_values import HeldValue
 
 

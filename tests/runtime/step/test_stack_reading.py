@@ -8,7 +8,7 @@ import pytest
 # Without read_stack's precaution, Python 3.11 ends this with a segmentation fault.
 SCRIPT = """
 import gc, sys, threading, time
-from ftrain.runtime.monitor.frames import read_stack
+from ftrain.runtime.step.monitor.frames import read_stack
 
 class Garbage:
     def __init__(self):
@@ -55,7 +55,7 @@ def test_a_stack_is_read_whole_while_finalizers_release_the_gil():
 
 FORKING = """
 import gc, os, signal, sys, threading
-from ftrain.runtime.monitor.frames import read_stack
+from ftrain.runtime.step.monitor.frames import read_stack
 
 def read(frame):
     reading.set()

@@ -9,9 +9,9 @@ import torch
 
 import ftrain
 from ftrain.comms.events import read_events
-from ftrain.runtime.generation import Generation
-from ftrain.runtime.monitor import late_records
-from ftrain.runtime.monitor.late_records import LateRecords, recover_pending
+from ftrain.runtime.step.generation import Generation
+from ftrain.runtime.step.monitor import late_records
+from ftrain.runtime.step.monitor.late_records import LateRecords, recover_pending
 
 
 def test_a_step_includes_the_wait_for_the_previous_snapshot(tmp_path, monkeypatch):

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from ftrain.comms.telemetry import TelemetryPage, Word
-from ftrain.runtime.monitor import step_counter
-from ftrain.runtime.monitor.step_counter import StepCounter
 from ftrain.runtime.state.optimizer_state import moments_ahead
+from ftrain.runtime.step.monitor import step_counter
+from ftrain.runtime.step.monitor.step_counter import StepCounter
 
 
 class Subclass(torch.optim.SGD):

@@ -22,7 +22,7 @@ from ftrain.checkpoint.storage.files import LocalFile, Seen, unseen
 from ftrain.checkpoint.tensors import StateTensor, plan_image, tensor_view
 from ftrain.comms.errors import CorruptionError, ObjectStoreError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.restore.restorer import Restoration
+from ftrain.runtime.step.restore.restorer import Restoration
 
 TOPOLOGY = "ab" * 16
 CHUNK = 1 << 20

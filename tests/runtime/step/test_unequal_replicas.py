@@ -12,8 +12,8 @@ import torch.distributed as dist
 from launching import run_launch
 
 from ftrain.launch.cli import main
-from ftrain.runtime.state.replica_comparison import compare
 from ftrain.runtime.state.replication import Unequal
+from ftrain.runtime.step.observers.replica_comparison import compare
 
 JOB = Path(__file__).with_name("unequal_job.py")
 KINDS = ("equal", "averaged", "own_rate", "hook", "local_sgd", "declared")

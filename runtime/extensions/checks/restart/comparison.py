@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ftrain.comms.fingerprints import FingerprintLog, StateSample, StepFingerprint
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
-from ftrain.runtime.check.differences import (
+from ftrain.runtime.extensions.checks.restart.differences import (
     BATCH,
     LOSS,
     Difference,
@@ -17,7 +17,7 @@ from ftrain.runtime.check.differences import (
     small_differences,
     tensor_difference,
 )
-from ftrain.runtime.check.digests import WORD_BYTES, SnapshotSampler
+from ftrain.runtime.extensions.checks.restart.digests import WORD_BYTES, SnapshotSampler
 from ftrain.runtime.state.optimizer_state import STAGES_ADVICE
 
 _UPDATES_MAX = 8  # that it waits for a state whose fingerprint is known

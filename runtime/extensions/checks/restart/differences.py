@@ -19,7 +19,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.fingerprints import StateSample
-from ftrain.runtime.check.digests import SnapshotSampler
+from ftrain.runtime.extensions.checks.restart.digests import SnapshotSampler
 from ftrain.runtime.state.fp8 import is_pickle
 
 _ONE_TENSOR_FACTOR = 30.0  # a gradient that is all rounding noise differs by about its own size

@@ -21,17 +21,23 @@ from typing import Any
 import torch
 import xxhash
 
-from ftrain.runtime.check.generators import find_generators, state_holder
-from ftrain.runtime.check.positions import position_of
+from ftrain.runtime.extensions.checks.restart.generators import find_generators, state_holder
+from ftrain.runtime.extensions.checks.restart.positions import position_of
+from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
+from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach, Visits
+from ftrain.runtime.extensions.checks.unsaved.values import (
+    INSTANCES_MAX,
+    Key,
+    Look,
+    is_metric,
+    look_at,
+)
 from ftrain.runtime.state.fp8 import is_fp8_layer
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.unsaved.library_objects import LibraryObjects
-from ftrain.runtime.unsaved.reach import VALUES_MAX, Reach, Visits
-from ftrain.runtime.unsaved.values import INSTANCES_MAX, Key, Look, is_metric, look_at
-from ftrain.runtime.values.objects import class_name, is_scripts, items
-from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, Budget, Reading, Walker, is_atom
-from ftrain.runtime.values.watch import (
+from ftrain.runtime.state.values.objects import class_name, is_scripts, items
+from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, Budget, Reading, Walker, is_atom
+from ftrain.runtime.state.values.watch import (
     Run,
     Runs,
     UnwatchableError,

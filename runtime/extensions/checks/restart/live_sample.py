@@ -20,7 +20,11 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.checkpoint.weak_tensor import WeakTensor
 from ftrain.comms.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
-from ftrain.runtime.check.digests import WORD_BYTES, SampledWords, SnapshotSampler
+from ftrain.runtime.extensions.checks.restart.digests import (
+    WORD_BYTES,
+    SampledWords,
+    SnapshotSampler,
+)
 
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.check.inventory import (
+from ftrain.runtime.extensions.checks.restart.inventory import (
     Entry,
     Role,
     Stored,
@@ -26,19 +26,22 @@ from ftrain.runtime.check.inventory import (
     label_digest,
     short_digest,
 )
-from ftrain.runtime.check.results import UnsavedNote
+from ftrain.runtime.extensions.checks.restart.results import UnsavedNote
+from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, advice_for, name_of
+from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis, is_code
+from ftrain.runtime.extensions.checks.unsaved.findings import Finding
+from ftrain.runtime.extensions.checks.unsaved.influence import names_time
+from ftrain.runtime.extensions.checks.unsaved.library_objects import (
+    modules_to_read,
+    reads_own_writes,
+)
+from ftrain.runtime.extensions.checks.unsaved.program import Name
+from ftrain.runtime.extensions.checks.unsaved.values import Key, is_plain, own_classes
 from ftrain.runtime.state.kept_objects import is_kept_in_parts, kept_parts
 from ftrain.runtime.state.resume_notes import Note, Severity
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.unsaved.advice import Remedy, advice_for, name_of
-from ftrain.runtime.unsaved.analysis import ScriptAnalysis, is_code
-from ftrain.runtime.unsaved.findings import Finding
-from ftrain.runtime.unsaved.influence import names_time
-from ftrain.runtime.unsaved.library_objects import modules_to_read, reads_own_writes
-from ftrain.runtime.unsaved.program import Name
-from ftrain.runtime.unsaved.values import Key, is_plain, own_classes
-from ftrain.runtime.values.objects import attributes, items, module_of, source_of
-from ftrain.runtime.values.walker import Holds, Reading, closure_scope, is_atom
+from ftrain.runtime.state.values.objects import attributes, items, module_of, source_of
+from ftrain.runtime.state.values.walker import Holds, Reading, closure_scope, is_atom
 
 _ADAPTED = {"torchtitan"}  # its adapter saves its state; the other trainers are not looked into
 _CLOCK_DISTANCE_S = 30 * 24 * 3600

@@ -25,25 +25,29 @@ from ftrain.comms.fingerprints import (
 )
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.backends.snapshots import SnapshotBackend
-from ftrain.runtime.budget.stalls import timed
-from ftrain.runtime.check.comparison import DETERMINISTIC, NONDETERMINISTIC, Comparison
-from ftrain.runtime.check.digests import (
+from ftrain.runtime.base.patching.catalog import RESTART_CHECK
+from ftrain.runtime.base.patching.switches import guarded, is_on
+from ftrain.runtime.extensions.checks.restart.comparison import (
+    DETERMINISTIC,
+    NONDETERMINISTIC,
+    Comparison,
+)
+from ftrain.runtime.extensions.checks.restart.digests import (
     SnapshotSampler,
     sample_digest,
     tensors_digest,
 )
-from ftrain.runtime.check.live_sample import LiveSampler, PendingSample
-from ftrain.runtime.check.results import ValuesResult
-from ftrain.runtime.check.resume import ResumeObserver
-from ftrain.runtime.features.catalog import RESTART_CHECK
-from ftrain.runtime.features.switches import guarded, is_on
-from ftrain.runtime.in_place.rank import installed
-from ftrain.runtime.monitor.labels import labelled
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.extensions.checks.restart.live_sample import LiveSampler, PendingSample
+from ftrain.runtime.extensions.checks.restart.results import ValuesResult
+from ftrain.runtime.extensions.checks.restart.resume import ResumeObserver
+from ftrain.runtime.extensions.fast_restart.in_place.rank import installed
 from ftrain.runtime.state.sharding import GroupView
-from ftrain.runtime.values.digests import step_digest
+from ftrain.runtime.state.values.digests import step_digest
+from ftrain.runtime.step.backends.snapshots import SnapshotBackend
+from ftrain.runtime.step.budget.stalls import timed
+from ftrain.runtime.step.monitor.labels import labelled
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 _OPEN_STEPS = 8  # whose loss or snapshot may still arrive
 

@@ -10,7 +10,7 @@ from types import CodeType, GeneratorType
 from typing import Any
 
 from ftrain.runtime.state.loop_variables import local_variables
-from ftrain.runtime.values.walker import COUNTED
+from ftrain.runtime.state.values.walker import COUNTED
 
 _COUNTERS = set(map(id, (*COUNTED, itertools.count)))
 _WRAPPERS = set(map(id, (GeneratorType, enumerate, itertools.islice)))

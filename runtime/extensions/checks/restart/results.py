@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
-from ftrain.runtime.check.comparison import shown
+from ftrain.runtime.extensions.checks.restart.comparison import shown
+from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, remedy_lines
 from ftrain.runtime.state.resume_notes import Note, Severity
-from ftrain.runtime.unsaved.advice import Remedy, remedy_lines
 
 _NAMES_MAX = 5
 _REMEDY_BYTES_MAX = 2500  # a result has 4096

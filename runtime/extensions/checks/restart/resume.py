@@ -14,25 +14,25 @@ from ftrain.checkpoint.capture.late_tree import SmallState, with_entry
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.protocol.messages import CheckOutcome, RestartCheck
 from ftrain.recovery.protocol.restart_check import alarm
-from ftrain.runtime.attempts import is_later_launch, launch_of
-from ftrain.runtime.check.inventory import (
+from ftrain.runtime.base.attempts import is_later_launch, launch_of
+from ftrain.runtime.base.patching.catalog import RESTART_CHECK
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.checks.restart.inventory import (
     VERSION,
     Inventory,
     label_digest,
     stored_entries,
 )
-from ftrain.runtime.check.lost_values import Suspect, Suspects, restored_numbers
-from ftrain.runtime.check.results import ValuesResult
-from ftrain.runtime.features.catalog import RESTART_CHECK
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.generation import note
-from ftrain.runtime.observers.base import StepObserver
-from ftrain.runtime.observers.views import StepView
+from ftrain.runtime.extensions.checks.restart.lost_values import Suspect, Suspects, restored_numbers
+from ftrain.runtime.extensions.checks.restart.results import ValuesResult
 from ftrain.runtime.state.hyperparameters import groups_of
 from ftrain.runtime.state.optimizer_state import first_state
 from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.values.walker import Budget, Reading, Walker
+from ftrain.runtime.state.values.walker import Budget, Reading, Walker
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.observers.base import StepObserver
+from ftrain.runtime.step.observers.views import StepView
 
 _NO_INVENTORY = "the restored state has no inventory of the script's values"
 _TOO_MANY = "the script has more values than an inventory holds"

@@ -9,6 +9,9 @@ from types import FunctionType
 
 import torch
 
+from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
+from ftrain.runtime.extensions.checks.unsaved.findings import Finding
+from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Look, Owner
 from ftrain.runtime.state.kept_objects import (
     can_store,
     has_state,
@@ -16,10 +19,7 @@ from ftrain.runtime.state.kept_objects import (
     is_set_by_class,
     kept_parts,
 )
-from ftrain.runtime.unsaved.analysis import ScriptAnalysis
-from ftrain.runtime.unsaved.findings import Finding
-from ftrain.runtime.unsaved.values import HeldObject, Look, Owner
-from ftrain.runtime.values.objects import attributes, defines, is_scripts, module_of
+from ftrain.runtime.state.values.objects import attributes, defines, is_scripts, module_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,11 +11,25 @@ from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any
 
-from ftrain.runtime.unsaved.influence import Influence
-from ftrain.runtime.unsaved.liveness import Accesses, Liveness
-from ftrain.runtime.unsaved.program import Name, Program, Scope, last_name, paired, words
-from ftrain.runtime.unsaved.values import HeldObject, Key, Look, Owner, is_plain, own_classes
-from ftrain.runtime.values.objects import (
+from ftrain.runtime.extensions.checks.unsaved.influence import Influence
+from ftrain.runtime.extensions.checks.unsaved.liveness import Accesses, Liveness
+from ftrain.runtime.extensions.checks.unsaved.program import (
+    Name,
+    Program,
+    Scope,
+    last_name,
+    paired,
+    words,
+)
+from ftrain.runtime.extensions.checks.unsaved.values import (
+    HeldObject,
+    Key,
+    Look,
+    Owner,
+    is_plain,
+    own_classes,
+)
+from ftrain.runtime.state.values.objects import (
     class_members,
     class_name,
     classes,
@@ -23,7 +37,7 @@ from ftrain.runtime.values.objects import (
     items,
     module_of,
 )
-from ftrain.runtime.values.walker import closure_scope, is_atom, parts_of_code
+from ftrain.runtime.state.values.walker import closure_scope, is_atom, parts_of_code
 
 # The hooks of the trainers that have a built-in adapter, in the order of their calls.
 _STEP_HOOKS = (

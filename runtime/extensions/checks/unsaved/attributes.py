@@ -19,7 +19,16 @@ import torch
 from ftrain.checkpoint.formats.codec import Named
 from ftrain.checkpoint.formats.value_types import set_attributes
 from ftrain.comms.errors import StateError
-from ftrain.runtime.process_group import Agreement
+from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.stop_signals import STOPS
+from ftrain.runtime.extensions.checks.unsaved.changes import ChangeWatch
+from ftrain.runtime.extensions.checks.unsaved.places import Kind, Place, Search
+from ftrain.runtime.extensions.checks.unsaved.storable import (
+    Storable,
+    UnstorableError,
+    holds_arrays,
+    rebuilt,
+)
 from ftrain.runtime.state.held_values import HeldValue
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.nested import Captured
@@ -27,11 +36,7 @@ from ftrain.runtime.state.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.sharding import reshard
 from ftrain.runtime.state.tensor_parts import parts_of, shard_of, storage_of
 from ftrain.runtime.state.user_state import ValueCheck
-from ftrain.runtime.stop_signals import STOPS
-from ftrain.runtime.unsaved.changes import ChangeWatch
-from ftrain.runtime.unsaved.places import Kind, Place, Search
-from ftrain.runtime.unsaved.storable import Storable, UnstorableError, holds_arrays, rebuilt
-from ftrain.runtime.values.samples import sample_digest
+from ftrain.runtime.state.values.samples import sample_digest
 
 # Batches change their shapes, which is cheap only in the small state.
 _SMALL_BYTES_MAX = 128 * 1024 * 1024  # of all values

@@ -12,21 +12,21 @@ from weakref import WeakSet
 
 import torch
 
-from ftrain.runtime.features.catalog import UNSAVED_VALUES
-from ftrain.runtime.generation import note
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.observers.views import StepView
-from ftrain.runtime.replicas.identity import group_of
+from ftrain.runtime.base.patching.catalog import UNSAVED_VALUES
+from ftrain.runtime.extensions.checks.unsaved.advice import advice_for, warning
+from ftrain.runtime.extensions.checks.unsaved.analysis import ScriptAnalysis
+from ftrain.runtime.extensions.checks.unsaved.findings import Findings, Sample, differs
+from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects, modules_to_read
+from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX
+from ftrain.runtime.extensions.checks.unsaved.values import Key, Look, is_metric, look_at
+from ftrain.runtime.extensions.replicas.identity import group_of
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensor_parts import storage_of
-from ftrain.runtime.unsaved.advice import advice_for, warning
-from ftrain.runtime.unsaved.analysis import ScriptAnalysis
-from ftrain.runtime.unsaved.findings import Findings, Sample, differs
-from ftrain.runtime.unsaved.library_objects import LibraryObjects, modules_to_read
-from ftrain.runtime.unsaved.reach import VALUES_MAX
-from ftrain.runtime.unsaved.values import Key, Look, is_metric, look_at
-from ftrain.runtime.values.objects import attributes, items
-from ftrain.runtime.values.walker import Reading, Walker
+from ftrain.runtime.state.values.objects import attributes, items
+from ftrain.runtime.state.values.walker import Reading, Walker
+from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.observers.views import StepView
 
 UPDATES = 4  # that are observed
 

@@ -15,14 +15,26 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftrain.runtime.extensions.checks.unsaved.analysis import STATE_METHODS, ScriptAnalysis
+from ftrain.runtime.extensions.checks.unsaved.influence import names_time
+from ftrain.runtime.extensions.checks.unsaved.library_objects import reads_own_writes
+from ftrain.runtime.extensions.checks.unsaved.program import Name, last_name
+from ftrain.runtime.extensions.checks.unsaved.values import (
+    HeldObject,
+    Key,
+    Owner,
+    is_plain,
+    own_classes,
+)
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.unsaved.analysis import STATE_METHODS, ScriptAnalysis
-from ftrain.runtime.unsaved.influence import names_time
-from ftrain.runtime.unsaved.library_objects import reads_own_writes
-from ftrain.runtime.unsaved.program import Name, last_name
-from ftrain.runtime.unsaved.values import HeldObject, Key, Owner, is_plain, own_classes
-from ftrain.runtime.values.objects import class_members, classes, defines, is_scripts, module_of
-from ftrain.runtime.values.walker import Change, Holds, Reading
+from ftrain.runtime.state.values.objects import (
+    class_members,
+    classes,
+    defines,
+    is_scripts,
+    module_of,
+)
+from ftrain.runtime.state.values.walker import Change, Holds, Reading
 
 
 @dataclass(frozen=True, slots=True)

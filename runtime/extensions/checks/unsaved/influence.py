@@ -14,7 +14,7 @@ import ast
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
-from ftrain.runtime.unsaved.program import (
+from ftrain.runtime.extensions.checks.unsaved.program import (
     Name,
     Program,
     Scope,

@@ -17,12 +17,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.runtime.framework_packages import PACKAGES
+from ftrain.runtime.base.framework_packages import PACKAGES
+from ftrain.runtime.extensions.checks.unsaved.liveness import Liveness
+from ftrain.runtime.extensions.checks.unsaved.program import Program
+from ftrain.runtime.extensions.checks.unsaved.values import HeldObject, Key, Look
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.unsaved.liveness import Liveness
-from ftrain.runtime.unsaved.program import Program
-from ftrain.runtime.unsaved.values import HeldObject, Key, Look
-from ftrain.runtime.values.objects import (
+from ftrain.runtime.state.values.objects import (
     CONTAINERS,
     GENERATORS,
     attributes,
@@ -35,7 +35,7 @@ from ftrain.runtime.values.objects import (
     items,
     module_of,
 )
-from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, is_atom
+from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
 # Their objects run the training, and ftrain or its adapters save what matters of them.
 _MACHINERY = ("ftrain", "accelerate", "deepspeed", "torchtitan", *PACKAGES, "torch.distributed")

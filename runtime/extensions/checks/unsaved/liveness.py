@@ -6,7 +6,7 @@ import ast
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from ftrain.runtime.unsaved.program import (
+from ftrain.runtime.extensions.checks.unsaved.program import (
     Name,
     Program,
     Scope,

@@ -16,15 +16,15 @@ import torch
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from ftrain.runtime.extensions.checks.unsaved.changes import Tensors
+from ftrain.runtime.extensions.checks.unsaved.storable import is_record
+from ftrain.runtime.extensions.checks.unsaved.values import own_classes
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.modules import plain_name
 from ftrain.runtime.state.nested import is_plain_class
 from ftrain.runtime.state.sharding import is_dtensor, reshard
-from ftrain.runtime.unsaved.changes import Tensors
-from ftrain.runtime.unsaved.storable import is_record
-from ftrain.runtime.unsaved.values import own_classes
-from ftrain.runtime.values.objects import attributes, classes, defines, is_scripts, module_of
-from ftrain.runtime.values.walker import ATOMS, MODULE_ATTRIBUTES
+from ftrain.runtime.state.values.objects import attributes, classes, defines, is_scripts, module_of
+from ftrain.runtime.state.values.walker import ATOMS, MODULE_ATTRIBUTES
 
 _DEPTH_MAX = 3
 _ATTRIBUTES_MAX = 512  # of one object

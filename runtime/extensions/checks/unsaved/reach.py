@@ -20,9 +20,9 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from ftrain.runtime.extensions.checks.unsaved.values import Key, Look, Owner, own_classes
 from ftrain.runtime.state.kept import KEPT
-from ftrain.runtime.unsaved.values import Key, Look, Owner, own_classes
-from ftrain.runtime.values.objects import (
+from ftrain.runtime.state.values.objects import (
     CONTAINERS,
     GENERATORS,
     attributes,
@@ -35,7 +35,7 @@ from ftrain.runtime.values.objects import (
     module_of,
     packages_of,
 )
-from ftrain.runtime.values.walker import (
+from ftrain.runtime.state.values.walker import (
     CODE,
     Globals,
     closure_scope,
@@ -45,7 +45,7 @@ from ftrain.runtime.values.walker import (
     parts_of_code,
     view_method,
 )
-from ftrain.runtime.values.watch import (
+from ftrain.runtime.state.values.watch import (
     DICT_VIEWS,
     Run,
     Runs,

@@ -24,7 +24,7 @@ from ftrain.checkpoint.formats.value_types import (
 from ftrain.comms.errors import StateError
 from ftrain.runtime.state.sharding import is_dtensor
 from ftrain.runtime.state.user_state import ValueCheck
-from ftrain.runtime.values.walker import ATOMS
+from ftrain.runtime.state.values.walker import ATOMS
 
 _ITEMS_MAX = 20_000  # each takes a microsecond or two of every step
 _NUMBERS_PER_ITEM = 16

@@ -15,12 +15,12 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from ftrain.runtime.framework_packages import PACKAGES
+from ftrain.runtime.base.framework_packages import PACKAGES
 from ftrain.runtime.state.fsdp1 import is_gathered_weight
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.loop_variables import local_variables, script_frames
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.values.objects import (
+from ftrain.runtime.state.values.objects import (
     attributes,
     class_name,
     classes,
@@ -31,7 +31,7 @@ from ftrain.runtime.values.objects import (
     module_of,
     packages_of,
 )
-from ftrain.runtime.values.walker import MODULE_ATTRIBUTES, is_atom
+from ftrain.runtime.state.values.walker import MODULE_ATTRIBUTES, is_atom
 
 # Their classes' state is saved by ftrain or not needed; only subclasses are looked into.
 _FRAMEWORKS = {"ftrain", "torch", "torchao", "torchdata", "torchmetrics", "numpy", "tqdm", "peft"}

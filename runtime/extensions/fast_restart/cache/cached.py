@@ -16,15 +16,19 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.atomic_file import write_atomically
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import ConfigError, StateError, UsageError
-from ftrain.runtime.cache import dependencies
-from ftrain.runtime.cache.fingerprint import Fingerprint
-from ftrain.runtime.cache.places import announce_result, results_directory
-from ftrain.runtime.cache.results import load_result, save_result, stored_copy
-from ftrain.runtime.features.catalog import CACHED
-from ftrain.runtime.features.switches import contained, is_on
-from ftrain.runtime.integrations.notices import notice
-from ftrain.runtime.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.patching.catalog import CACHED
+from ftrain.runtime.base.patching.switches import contained, is_on
+from ftrain.runtime.extensions.fast_restart.cache import dependencies
+from ftrain.runtime.extensions.fast_restart.cache.fingerprint import Fingerprint
+from ftrain.runtime.extensions.fast_restart.cache.places import announce_result, results_directory
+from ftrain.runtime.extensions.fast_restart.cache.results import (
+    load_result,
+    save_result,
+    stored_copy,
+)
 from ftrain.runtime.state.random_state import random_state, set_random_state
+from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

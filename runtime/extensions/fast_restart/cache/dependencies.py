@@ -22,8 +22,12 @@ import xxhash
 from ftrain.comms.environment import inherited_environment, is_rank_variable
 from ftrain.comms.errors import StateError
 from ftrain.comms.source_files import is_own_file
-from ftrain.runtime.cache.fingerprint import Fingerprint, hidden_readers
-from ftrain.runtime.cache.hooks import ARGUMENTS, VARIABLE_NAMES, report_accesses
+from ftrain.runtime.extensions.fast_restart.cache.fingerprint import Fingerprint, hidden_readers
+from ftrain.runtime.extensions.fast_restart.cache.hooks import (
+    ARGUMENTS,
+    VARIABLE_NAMES,
+    report_accesses,
+)
 
 _DIRECTORY = "os.getcwd()"  # counts as a variable once a path is relative
 _OTHER_THREADS = ("ftrain-", "wandb-", "MLflow")  # their I/O is never the call's

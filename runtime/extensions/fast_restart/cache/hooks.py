@@ -24,8 +24,8 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from ftrain.comms.environment import watch_environment
-from ftrain.runtime.features.catalog import CACHED
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.catalog import CACHED
+from ftrain.runtime.base.patching.patches import Patches
 
 Listener = Callable[[str, tuple[Any, ...], FrameType | None], None]  # with the caller's frame
 ARGUMENTS, VARIABLE_NAMES = "sys.argv", "os.environ"

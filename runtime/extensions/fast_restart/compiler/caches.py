@@ -1,4 +1,4 @@
-"""Connects Inductor's caches in a rank to the copies in :mod:`ftrain.runtime.compiler.files`.
+"""Connects Inductor's caches in a rank to the copies that files.py makes.
 
 Ranks that share a cache directory can store different kernels under one key, since tuning depends
 on timings and on the first sizes seen.  A restarted rank therefore prefers those that it has used.
@@ -20,16 +20,16 @@ from typing import Any
 
 from ftrain.comms.background import FileQueue
 from ftrain.comms.handoff import Handoff
-from ftrain.runtime.compiler.files import (
+from ftrain.runtime.base.notices import notice
+from ftrain.runtime.base.patching.catalog import COMPILE_CACHES, check, missing
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.fast_restart.compiler.files import (
     AUTOTUNED,
     CompiledFiles,
     digest_of,
     install_first_ranks,
 )
-from ftrain.runtime.features.catalog import COMPILE_CACHES, check, missing
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import guarded
-from ftrain.runtime.integrations.notices import notice
 
 _patches = Patches(COMPILE_CACHES)
 

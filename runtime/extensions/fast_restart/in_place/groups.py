@@ -29,8 +29,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from ftrain.checkpoint.device import training_gpu
 from ftrain.comms.environment import rank_environment, temporary_variable
 from ftrain.comms.protocol.messages import Formation
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.process_group import backend_for, backends, current_group, replacements
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.process_group import backend_for, backends, current_group, replacements
 
 _OWN = "ftrain-"  # begins the name of a replacement
 _FOR_EVER = timedelta(days=7)  # the agent ends a wait that is too long

@@ -19,12 +19,12 @@ import torch.distributed.utils
 
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.protocol.messages import Formation
-from ftrain.runtime import rank_process
-from ftrain.runtime.features.catalog import IN_PLACE
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.in_place.groups import Groups, meet, open_store
-from ftrain.runtime.in_place.router import Collective, Router
-from ftrain.runtime.in_place.set_up import Player, Recorder, read_record
+from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.patching.catalog import IN_PLACE
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.fast_restart.in_place.groups import Groups, meet, open_store
+from ftrain.runtime.extensions.fast_restart.in_place.router import Collective, Router
+from ftrain.runtime.extensions.fast_restart.in_place.set_up import Player, Recorder, read_record
 
 _current: InPlaceRank | None = None
 

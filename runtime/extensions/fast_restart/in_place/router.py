@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore
 
-from ftrain.runtime.collective_kernels import (
+from ftrain.runtime.base.collective_kernels import (
     Kernel,
     Operator,
     flat,
@@ -24,8 +24,8 @@ from ftrain.runtime.collective_kernels import (
     never_compiled,
     work_of,
 )
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.process_group import backends, current_group
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.process_group import backends, current_group
 
 _core: Any = torch._C
 

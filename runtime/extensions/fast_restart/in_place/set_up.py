@@ -21,10 +21,10 @@ from torch._C._distributed_c10d import Store
 
 from ftrain.comms.environment import RankContext
 from ftrain.comms.handoff import launch_handoff
-from ftrain.runtime.collective_kernels import work_of
-from ftrain.runtime.in_place.groups import meet, open_store
-from ftrain.runtime.in_place.router import Collective
-from ftrain.runtime.values.samples import Sample
+from ftrain.runtime.base.collective_kernels import work_of
+from ftrain.runtime.extensions.fast_restart.in_place.groups import meet, open_store
+from ftrain.runtime.extensions.fast_restart.in_place.router import Collective
+from ftrain.runtime.state.values.samples import Sample
 
 BYTES_MAX = 64 * 1024 * 1024  # of one rank's results
 _SMALL_BYTES = 64 * 1024  # a result that is stored even if it equals the input

@@ -15,11 +15,11 @@ from ftrain.comms.background import FileQueue
 from ftrain.comms.handoff import launch_handoff
 from ftrain.comms.protocol.messages import Park
 from ftrain.comms.telemetry import Word
-from ftrain.runtime.compiler.shapes import HANDOFF_NAME, SHAPES
-from ftrain.runtime.in_place.rank import InPlaceRank, installed
-from ftrain.runtime.observers.base import Order, StepObserver, observer
-from ftrain.runtime.process_group import peer_failed
-from ftrain.runtime.rollback import RollbackControl
+from ftrain.runtime.base.process_group import peer_failed
+from ftrain.runtime.extensions.fast_restart.in_place.rank import InPlaceRank, installed
+from ftrain.runtime.state.compiled_shapes import HANDOFF_NAME, SHAPES
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
+from ftrain.runtime.step.rollback.parking import RollbackControl
 
 _ORDER_S = 5.0  # on top of the times for noticing a lost node and for completing snapshots
 _FILES = FileQueue("ftrain-dynamic-sizes")

@@ -12,9 +12,9 @@ from contextlib import ExitStack, contextmanager
 
 import torch
 
-from ftrain.runtime.initial_weights.mode import ELEMENTS_MIN
-from ftrain.runtime.initial_weights.record import Record
-from ftrain.runtime.initial_weights.storages import (
+from ftrain.runtime.extensions.fast_restart.initial_weights.mode import ELEMENTS_MIN
+from ftrain.runtime.extensions.fast_restart.initial_weights.record import Record
+from ftrain.runtime.extensions.fast_restart.initial_weights.storages import (
     Contents,
     Storages,
     is_plain,

@@ -15,10 +15,10 @@ import torch
 from torch.autograd import profiler
 from torch.overrides import TorchFunctionMode, handle_torch_function
 
-from ftrain.runtime.features.catalog import SKIP_INIT
-from ftrain.runtime.features.switches import shielded
-from ftrain.runtime.initial_weights.record import Record
-from ftrain.runtime.initial_weights.storages import (
+from ftrain.runtime.base.patching.catalog import SKIP_INIT
+from ftrain.runtime.base.patching.switches import shielded
+from ftrain.runtime.extensions.fast_restart.initial_weights.record import Record
+from ftrain.runtime.extensions.fast_restart.initial_weights.storages import (
     Contents,
     Storages,
     View,

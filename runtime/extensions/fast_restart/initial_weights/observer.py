@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ftrain.runtime.initial_weights import skipping
-from ftrain.runtime.observers.base import Order, StepObserver, observer
+from ftrain.runtime.extensions.fast_restart.initial_weights import skipping
+from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 
 
 @observer(Order.STATE)

@@ -21,19 +21,24 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from ftrain.comms.environment import RankContext
 from ftrain.comms.handoff import launch_handoff
-from ftrain.runtime.features.catalog import SKIP_INIT, missing
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.features.switches import contained, guarded, on_failure
-from ftrain.runtime.initial_weights.broadcast import receiving, sending
-from ftrain.runtime.initial_weights.mode import (
+from ftrain.runtime.base.patching.catalog import SKIP_INIT, missing
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import contained, guarded, on_failure
+from ftrain.runtime.extensions.fast_restart.initial_weights.broadcast import receiving, sending
+from ftrain.runtime.extensions.fast_restart.initial_weights.mode import (
     ELEMENTS_MIN,
     DeferredInit,
     has_wrapped_methods,
     is_default_device,
 )
-from ftrain.runtime.initial_weights.record import Record
-from ftrain.runtime.initial_weights.storages import Storages, is_plain, storage_of, tensors_in
-from ftrain.runtime.restore.restorer import around_overwrite
+from ftrain.runtime.extensions.fast_restart.initial_weights.record import Record
+from ftrain.runtime.extensions.fast_restart.initial_weights.storages import (
+    Storages,
+    is_plain,
+    storage_of,
+    tensors_in,
+)
+from ftrain.runtime.step.restore.restorer import around_overwrite
 
 _MODEL_ELEMENTS_MIN = 2**21  # a smaller model is not watched
 _HARMLESS_THREADS = ("ftrain", "tqdm", "wandb", "tensorboard", "tensorboardX", "mlflow")

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from ftrain.runtime.initial_weights.record import Record
+from ftrain.runtime.extensions.fast_restart.initial_weights.record import Record
 
 Storage = torch.UntypedStorage
 

@@ -22,10 +22,10 @@ from typing import Any, NoReturn
 
 from ftrain.comms.environment import current_environment
 from ftrain.comms.source_files import is_own_file
-from ftrain.runtime.collective_kernels import never_compiled
-from ftrain.runtime.compiler.files import default_cache_directory
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.warm_up import PRIVATE_FILES
+from ftrain.runtime.base.collective_kernels import never_compiled
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.fast_restart.compiler.files import default_cache_directory
+from ftrain.runtime.extensions.fast_restart.warm_up import PRIVATE_FILES
 
 _Call = Callable[..., Any]
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND

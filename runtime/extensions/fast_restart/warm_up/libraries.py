@@ -21,9 +21,9 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from ftrain.comms.environment import watch_environment
 from ftrain.comms.source_files import is_own_file
-from ftrain.runtime.collective_kernels import never_compiled
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.warm_up.settings import Settings
+from ftrain.runtime.base.collective_kernels import never_compiled
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.fast_restart.warm_up.settings import Settings
 
 _Call = Callable[..., Any]
 _NODE_VARIABLES = ("RANK", "GROUP_RANK", "ROLE_RANK", "CROSS_RANK")
@@ -172,7 +172,7 @@ def _passes_on(frame: types.FrameType) -> bool:
     module = _module_of(frame)
     if module.startswith("torch.distributed."):
         return frame.f_code.co_name in _ACCESSORS
-    watchers = (__name__, Patches.__module__, "ftrain.runtime.features.switches")
+    watchers = (__name__, Patches.__module__, "ftrain.runtime.base.patching.switches")
     return module in (*watchers, "ftrain.comms.environment", "os", "collections.abc")
 
 

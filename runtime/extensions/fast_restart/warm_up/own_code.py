@@ -19,7 +19,7 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from typing import Any
 
 from ftrain.comms.source_files import is_own_file
-from ftrain.runtime.features.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches
 
 _OF_EVERY_CLASS = ("__dict__", "__weakref__", "__module__", "__doc__")
 _OF_ABSTRACT_CLASSES = ("_abc_impl", "__abstractmethods__")

@@ -23,18 +23,21 @@ from torch._C._distributed_c10d import TCPStore
 from ftrain.checkpoint.device import release_cached_memory
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.handoff import launch_handoff, run_handoff
-from ftrain.runtime import rank_process
-from ftrain.runtime.compiler.caches import share_compile_caches, stop_sharing
-from ftrain.runtime.compiler.shapes import HANDOFF_NAME, SHAPES
-from ftrain.runtime.features.catalog import IN_PLACE, WARM_SPARES, check
-from ftrain.runtime.features.patches import Patches
-from ftrain.runtime.in_place.rank import install
+from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.patching.catalog import IN_PLACE, WARM_SPARES, check
+from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.fast_restart.compiler.caches import (
+    share_compile_caches,
+    stop_sharing,
+)
+from ftrain.runtime.extensions.fast_restart.in_place.rank import install
+from ftrain.runtime.extensions.fast_restart.warm_up.files import PrivateFiles, wrap_when_imported
+from ftrain.runtime.extensions.fast_restart.warm_up.libraries import Libraries, live_meshes
+from ftrain.runtime.extensions.fast_restart.warm_up.own_code import OwnCode
+from ftrain.runtime.state.compiled_shapes import HANDOFF_NAME, SHAPES
 from ftrain.runtime.state.kept import KEPT
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.sharding import local_part
-from ftrain.runtime.warm_up.files import PrivateFiles, wrap_when_imported
-from ftrain.runtime.warm_up.libraries import Libraries, live_meshes
-from ftrain.runtime.warm_up.own_code import OwnCode
 
 _LEAVE_S = 120.0  # for the script's `finally` blocks
 _THREAD_EXIT_S = 5.0

@@ -20,10 +20,10 @@ from ftrain.comms.fleet.collectives import memory
 from ftrain.comms.fleet.fleet import Make
 from ftrain.comms.fleet.operations import FleetHandle
 from ftrain.comms.protocol.ring import Kind
-from ftrain.runtime.replicas.connection import FleetConnection
-from ftrain.runtime.replicas.diloco.outer import OuterState
-from ftrain.runtime.replicas.diloco.protocol.pacing import planned, rescaled
-from ftrain.runtime.replicas.diloco.protocol.rounds import (
+from ftrain.runtime.extensions.replicas.connection import FleetConnection
+from ftrain.runtime.extensions.replicas.diloco.outer import OuterState
+from ftrain.runtime.extensions.replicas.diloco.protocol.pacing import planned, rescaled
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
     Header,
     Purpose,
     Record,

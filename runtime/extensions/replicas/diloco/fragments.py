@@ -11,10 +11,10 @@ import torch.distributed as dist
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.process_group import Agreement, collective_device
-from ftrain.runtime.replicas.buckets import all_gather
-from ftrain.runtime.replicas.diloco.protocol.schedule import split
-from ftrain.runtime.replicas.staging import copy_all
+from ftrain.runtime.base.process_group import Agreement, collective_device
+from ftrain.runtime.extensions.replicas.buckets import all_gather
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import split
+from ftrain.runtime.extensions.replicas.staging import copy_all
 from ftrain.runtime.state.sharding import is_dtensor, key_of, local_part
 
 

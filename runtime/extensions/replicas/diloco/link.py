@@ -14,20 +14,20 @@ from ftrain.comms.collectives.meeting import RingSettings
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.replicas.connection import FleetConnection, FleetPlace
-from ftrain.runtime.replicas.diloco.exchange import Exchanger, in_background
-from ftrain.runtime.replicas.diloco.outer import OuterState
-from ftrain.runtime.replicas.diloco.polling import Poller
-from ftrain.runtime.replicas.diloco.protocol.pacing import Attendance
-from ftrain.runtime.replicas.diloco.protocol.rounds import (
+from ftrain.runtime.extensions.replicas.connection import FleetConnection, FleetPlace
+from ftrain.runtime.extensions.replicas.diloco.exchange import Exchanger, in_background
+from ftrain.runtime.extensions.replicas.diloco.outer import OuterState
+from ftrain.runtime.extensions.replicas.diloco.polling import Poller
+from ftrain.runtime.extensions.replicas.diloco.protocol.pacing import Attendance
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
     Header,
     Progress,
     Purpose,
     Record,
     Trainer,
 )
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule
-from ftrain.runtime.replicas.diloco.transfer import Donor, Joiner, Tensors
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.extensions.replicas.diloco.transfer import Donor, Joiner, Tensors
 
 _QUANTISED_RING = RingSettings(starts=8)  # a long link needs many of its small chunks in flight
 _LEAVE_S = 1.0

@@ -15,9 +15,9 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.collectives.quantise import Quantisation, Quantiser, Scheme, Scratch
 from ftrain.comms.fleet.collectives import memory
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.replicas.diloco.fragments import Fragment
-from ftrain.runtime.replicas.diloco.protocol.rounds import Purpose, Record
-from ftrain.runtime.replicas.staging import host_buffer
+from ftrain.runtime.extensions.replicas.diloco.fragments import Fragment
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Purpose, Record
+from ftrain.runtime.extensions.replicas.staging import host_buffer
 
 _BLOCK = 1 << 18  # elements per temporary
 _PACKED_BLOCK = 1 << 14  # elements that share a quantisation range

@@ -15,9 +15,9 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.data.turns import Turn
-from ftrain.runtime.replicas.diloco.protocol.rounds import Header, Progress, Trainer
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Header, Progress, Trainer
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.state.data.turns import Turn
 from ftrain.runtime.state.run_state import RunState
 
 _MEASUREMENTS = 3  # one evaluation or compilation does not change their median

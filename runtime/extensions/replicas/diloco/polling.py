@@ -9,9 +9,14 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 
 from ftrain.comms.errors import FleetLeftError
-from ftrain.runtime.replicas.diloco.exchange import LOOK_S, Exchanger, in_background
-from ftrain.runtime.replicas.diloco.protocol.pacing import Attendance
-from ftrain.runtime.replicas.diloco.protocol.rounds import Header, Purpose, Record, is_decided
+from ftrain.runtime.extensions.replicas.diloco.exchange import LOOK_S, Exchanger, in_background
+from ftrain.runtime.extensions.replicas.diloco.protocol.pacing import Attendance
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
+    Header,
+    Purpose,
+    Record,
+    is_decided,
+)
 
 
 class Poller:

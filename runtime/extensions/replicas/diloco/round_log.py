@@ -6,7 +6,7 @@ from pathlib import Path
 
 from ftrain.comms.background import BRIEF_S, FileQueue
 from ftrain.comms.events import EventLog
-from ftrain.runtime.replicas.diloco.protocol.rounds import Purpose, Record
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Purpose, Record
 
 
 class RoundLog:

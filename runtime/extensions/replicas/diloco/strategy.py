@@ -22,30 +22,35 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import FleetLeftError, PeerLostError, RunEndedError, SessionError
 from ftrain.comms.fleet.protocol.messages import Terms
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.process_group import Agreement
-from ftrain.runtime.replicas.batch import BatchPolicy
-from ftrain.runtime.replicas.connection import FleetPlace
-from ftrain.runtime.replicas.diloco.exchange import unequal_steps
-from ftrain.runtime.replicas.diloco.fragments import Shard, Untrained, make_fragments, whole_shard
-from ftrain.runtime.replicas.diloco.link import DilocoLink, Entry
-from ftrain.runtime.replicas.diloco.outer import OuterState
-from ftrain.runtime.replicas.diloco.pace import OwnPace, Stopwatch
-from ftrain.runtime.replicas.diloco.protocol.rounds import (
+from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.extensions.replicas.connection import FleetPlace
+from ftrain.runtime.extensions.replicas.diloco.exchange import unequal_steps
+from ftrain.runtime.extensions.replicas.diloco.fragments import (
+    Shard,
+    Untrained,
+    make_fragments,
+    whole_shard,
+)
+from ftrain.runtime.extensions.replicas.diloco.link import DilocoLink, Entry
+from ftrain.runtime.extensions.replicas.diloco.outer import OuterState
+from ftrain.runtime.extensions.replicas.diloco.pace import OwnPace, Stopwatch
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
     Header,
     Progress,
     Purpose,
     Record,
     Trainer,
 )
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule
-from ftrain.runtime.replicas.diloco.round_log import RoundLog
-from ftrain.runtime.replicas.leader import Leader
-from ftrain.runtime.replicas.member import parameters_of
-from ftrain.runtime.replicas.place import terms_of
-from ftrain.runtime.replicas.reduced import groups_of
-from ftrain.runtime.replicas.strategy import ReplicaStrategy, StopRequested, StrategyContext
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.extensions.replicas.diloco.round_log import RoundLog
+from ftrain.runtime.extensions.replicas.leader import Leader
+from ftrain.runtime.extensions.replicas.member import parameters_of
+from ftrain.runtime.extensions.replicas.place import terms_of
+from ftrain.runtime.extensions.replicas.reduced import groups_of
 from ftrain.runtime.state.optimizer_state import kept_by
 from ftrain.runtime.state.sharding import key_of, reshard
+from ftrain.runtime.step.batch import BatchPolicy
+from ftrain.runtime.step.strategy import ReplicaStrategy, StopRequested, StrategyContext
 
 _OUTER, _OUTGOING = "diloco", "diloco.outgoing"  # prefixes of tensors in a snapshot
 _PER_GROUP = ("samples_per_step", "deadline_s")  # keys that need not match

@@ -21,9 +21,9 @@ import torch
 from ftrain.comms.errors import FleetLeftError, PeerLostError
 from ftrain.comms.fleet.state_fetch import Fetcher, Found
 from ftrain.comms.fleet.state_snapshot import Snapshot
-from ftrain.runtime.replicas.diloco.exchange import Exchanger, in_background
-from ftrain.runtime.replicas.diloco.protocol.rounds import Header, Purpose, Record
-from ftrain.runtime.replicas.healing import Healing
+from ftrain.runtime.extensions.replicas.diloco.exchange import Exchanger, in_background
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Header, Purpose, Record
+from ftrain.runtime.extensions.replicas.healing import Healing
 
 _PIECE = 1 << 22  # elements
 _SILENCE_S = 10.0  # of a donor, before the next one is asked

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftrain.runtime.data.libraries import huggingface, litdata, mosaic, webdataset
-from ftrain.runtime.data.libraries.base import LibraryState
+from ftrain.runtime.state.data.libraries import huggingface, litdata, mosaic, webdataset
+from ftrain.runtime.state.data.libraries.base import LibraryState
 
 
 def library_state(part: Any) -> LibraryState | None:

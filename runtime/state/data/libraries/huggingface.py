@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftrain.runtime.data.libraries.base import LibraryState, defined_in
+from ftrain.runtime.state.data.libraries.base import LibraryState, defined_in
 
 
 def recognize(part: Any) -> LibraryState | None:

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from ftrain.runtime.data.libraries.base import LibraryState, defined_in
+from ftrain.runtime.state.data.libraries.base import LibraryState, defined_in
 
 _UNREAD = ("subsampled_files", "region_of_interest")  # an entry per chunk, which no load reads
 

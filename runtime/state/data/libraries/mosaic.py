@@ -12,7 +12,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from ftrain.runtime.data.libraries.base import LibraryState, defined_in
+from ftrain.runtime.state.data.libraries.base import LibraryState, defined_in
 
 
 def recognize(part: Any) -> LibraryState | None:

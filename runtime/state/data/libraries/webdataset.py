@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.utils.data import get_worker_info
 
-from ftrain.runtime.data.libraries.base import LibraryState, defined_in
+from ftrain.runtime.state.data.libraries.base import LibraryState, defined_in
 from ftrain.runtime.state.random_state import mix
 
 _UNREPEATABLE = {

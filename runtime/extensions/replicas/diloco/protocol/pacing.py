@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from ftrain.runtime.replicas.diloco.protocol.rounds import Header, Purpose, Record
-from ftrain.runtime.replicas.diloco.protocol.schedule import Schedule
+from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import Header, Purpose, Record
+from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import Schedule
 
 _ROUND_UP = 0.25  # steps: one too many delays all groups, and one too few only this one
 _KEEP_BELOW, _KEEP_ABOVE = 0.3, 0.9  # steps by which a plan may be off and stay as it is

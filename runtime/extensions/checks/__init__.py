@@ -1,0 +1,1 @@
+"""Finds values that a restart would lose, and checks that a restart was exact."""

@@ -1,0 +1,1 @@
+"""Shortens restarts: ranks that stay alive, warm spares, caches and skipped initialization."""

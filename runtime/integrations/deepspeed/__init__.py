@@ -1,0 +1,1 @@
+"""DeepSpeed's ZeRO state under a Session, and ftrain's checkpoint engine for DeepSpeed."""

@@ -1,0 +1,1 @@
+"""Copies saved bytes into live tensors, verifies them, and keeps restoring ranks in step."""

@@ -1,0 +1,1 @@
+"""Returns a rank to an earlier step without restarting its process."""
