@@ -177,7 +177,7 @@ def extras():
 def test_the_extras_and_the_manual_state_the_supported_ranges():
     for package in ("transformers", "accelerate", "lightning"):
         assert requirement(package) in extras()[package]
-        assert requirement(package) in (ROOT / "docs/reference/frameworks.md").read_text()
+        assert requirement(package) in (ROOT / "docs/reference/support.md").read_text()
 
 
 def test_a_counter_that_is_not_saved_is_reported_once():
