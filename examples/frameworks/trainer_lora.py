@@ -3,8 +3,8 @@
     pip install 'ftrain[transformers]' peft
     ftrain launch --nproc-per-node 2 examples/frameworks/trainer_lora.py [--text FILE]
 
-The default text is the language reference that ships with Python.  docs/reference/diloco.md runs this
-script on two sites.
+The default text is the language reference that ships with Python.  docs/guide/across_sites.md
+runs this script on two sites.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The example of docs/reference/diloco.md, with each site in a network namespace of its own."""
+"""The example of docs/guide/across_sites.md, with each site in a network namespace of its own."""
 
 import os
 import re

@@ -194,7 +194,7 @@ def main() -> None:
     Path(f"{options.out}-{group}-left").touch()
     time.sleep(options.after)
     deaths.at(0, "end")
-    saves = group == min(session.replica_groups)  # as docs/reference/replica_groups.md has it
+    saves = group == min(session.replica_groups)  # as docs/guide/across_sites.md has it
     Path(f"{options.out}-{group}-{'saves' if saves else 'end'}").touch()
 
 
