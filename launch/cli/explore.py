@@ -42,7 +42,7 @@ def explore_command(tokens: Sequence[str]) -> int:
         allow_abbrev=False,
     )
     option = parser.add_argument
-    option("--budget", default="10m", metavar="TIME", help="such as 90s, 10m or 2h (10m)")
+    option("--budget", default="10m", metavar="TIME", help="time limit, such as 2h (default: 10m)")
     option("--out", metavar="DIR", help="a new directory for the result (./ftrain-explore/...)")
     option("--faults", metavar="A,B", help=f"inject only these of {', '.join(INJECTABLE)}")
     option("--settle", metavar="TIME", help="a job has recovered after so long without a fault")

@@ -24,7 +24,7 @@ _FORMATS = {  # flag: module in reporting/export, metavar, help
         "write steps, logged values, incidents, verdicts and events as tables",
     ),
     "trace": ("trace", "FILE", "write a JSON trace for Perfetto"),
-    "tensorboard": ("tensorboard", "DIR", "write TensorBoard scalars"),
+    "tensorboard": ("tensorboard", "DIR", "write TensorBoard scalars; needs ftrain[tensorboard]"),
 }
 _RUN_FILES = (
     "run.json",

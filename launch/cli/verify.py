@@ -118,7 +118,8 @@ def verify_command(tokens: Sequence[str]) -> int:
         "compare every step.",
         epilog="Exit codes: 0 exact, 1 anything else, 2 wrong command line.",
     )
-    parser.add_argument("--steps", type=int, default=STEPS, metavar="N", help=f"per run ({STEPS})")
+    steps_help = f"steps to compare in each run (default: {STEPS})"
+    parser.add_argument("--steps", type=int, default=STEPS, metavar="N", help=steps_help)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--keep", action="store_true", help="keep the scratch run directories")
     own, rest = _split(tokens)

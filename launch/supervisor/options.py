@@ -179,20 +179,15 @@ class _LaunchParser:
         option(
             "--nproc-per-node",
             metavar="N",
-            help="ranks per node: a number, auto, cpu, gpu or xpu (default: 1)",
+            help="ranks per node: a number, gpu (one per GPU), xpu, cpu (one per allowed core), or"
+            " auto (gpu if there is one, else cpu) (default: 1)",
         )
         option("--local-nodes", metavar="N", help="run N or MIN:MAX nodes on this machine")
-        option(
-            "--spares",
-            metavar="N",
-            help="keep N spare nodes ready to replace a failed node; the failed node becomes a"
-            " spare when it returns (default: 0)",
-        )
+        option("--spares", metavar="N", help="extra idle nodes that replace lost ones (default: 0)")
         option(
             "--replica-groups",
             metavar="N",
-            help="run N replica groups on this machine, as separate jobs that average gradients;"
-            " if one fails, the others keep training while it restarts and rejoins",
+            help="run N replica groups on this machine; if one fails, the others keep training",
         )
         option(
             "--join",
@@ -219,16 +214,20 @@ class _LaunchParser:
         option(
             "--rdzv-endpoint",
             metavar="HOST:PORT",
-            help="the coordinator's address in a multi-node job",
+            help="the coordinator's address, on node 0's host (default port: 29400)",
         )
-        option("--rdzv-backend", metavar="NAME", help="ftrain; c10d and static are aliases")
-        option("--master-addr", metavar="HOST", help="with --master-port: like --rdzv-endpoint")
-        option("--master-port", metavar="PORT", help="with --master-addr: like --rdzv-endpoint")
+        option(
+            "--rdzv-backend",
+            metavar="NAME",
+            help="use ftrain (also c10d, static), or etcd (also etcd-v2) at --rdzv-endpoint",
+        )
+        option("--master-addr", metavar="HOST", help="the endpoint's host (default: 127.0.0.1)")
+        option("--master-port", metavar="PORT", help="the endpoint's port (default: 29500)")
         option("--local-addr", metavar="HOST", help="address at which other nodes reach this one")
         option(
             "--standalone",
             action="store_true",
-            help="run on one node, without an endpoint (default)",
+            help="run on one node, and ignore any endpoint",
         )
         option(
             "--max-restarts",
@@ -271,7 +270,7 @@ class _LaunchParser:
 
     def _add_torchrun_options(self) -> None:
         option = self._option
-        option("--rdzv-conf", metavar="K=V,...", help="join_timeout=SECONDS, is_host=1")
+        option("--rdzv-conf", metavar="K=V,...", help="join_timeout, last_call_timeout, is_host")
         option("--role", metavar="NAME", help="the ranks' ROLE_NAME")
         option("--no-python", action="store_true", help="the script is an executable program")
         option("--local-ranks-filter", metavar="0,1", help="show only these local ranks' output")
