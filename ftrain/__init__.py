@@ -6,6 +6,7 @@ cheap: torch is imported when :class:`Session` is first used.
 
 from __future__ import annotations
 
+import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -71,37 +72,20 @@ __version__ = "0.4.0"
 sys.meta_path.append(MovedModules())
 
 
+# The exports that are imported at their first use, and their modules in ftrain.runtime.
+_LAZY = {
+    "Session": "session",
+    "allow_idle": "step.monitor.allow_idle",
+    "attach": "integrations.attach",
+    "attempt": "base.attempts",
+    "cached": "extensions.fast_restart.cache.cached",
+    "keep": "state.kept",
+    "Pipeline": "extensions.pipeline.module",
+    "replica_group": "extensions.replicas.identity",
+}
+
+
 def __getattr__(name: str) -> Any:
-    if name == "Session":
-        from ftrain.runtime.session import Session
-
-        return Session
-    if name == "allow_idle":
-        from ftrain.runtime.step.monitor.allow_idle import allow_idle
-
-        return allow_idle
-    if name == "attach":
-        from ftrain.runtime.integrations.attach import attach
-
-        return attach
-    if name == "attempt":
-        from ftrain.runtime.base.attempts import attempt
-
-        return attempt
-    if name == "cached":
-        from ftrain.runtime.extensions.fast_restart.cache.cached import cached
-
-        return cached
-    if name == "keep":
-        from ftrain.runtime.state.kept import keep
-
-        return keep
-    if name == "Pipeline":
-        from ftrain.runtime.extensions.pipeline.module import Pipeline
-
-        return Pipeline
-    if name == "replica_group":
-        from ftrain.runtime.extensions.replicas.identity import replica_group
-
-        return replica_group
+    if name in _LAZY:
+        return getattr(importlib.import_module(f"ftrain.runtime.{_LAZY[name]}"), name)
     raise AttributeError(f"module 'ftrain' has no attribute {name!r}")

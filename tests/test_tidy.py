@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import itertools
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -17,7 +18,8 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from ftrain._compat import MOVED
+import ftrain
+from ftrain._compat import MOVED, current_name
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -68,12 +70,14 @@ NUMBERED_EPOCH = re.compile(r"\bepoch \{")  # only a rank knows of passes over t
 
 PROCESS_SETTINGS = {"sys.argv", "sys.stdin", "threading.excepthook"}  # meant to be assigned
 
-CORE = {f"runtime/{name}.py" for name in ("lifecycle", "generation", "rollback", "observers/base")}
-FEATURE_MODULES = (
-    *("budget.observer", "cache", "check", "compiler", "deepspeed", "diagnosis", "in_place"),
-    *("initial_weights", "integrations", "numerics", "observers.standard", "observers.faults"),
-    *("pipeline", "replicas.diloco", "replicas.sync", "trackers", "unsaved"),
+# From the bottom up. An integration creates a Session for its trainer, as a script does for itself.
+RUNTIME_LAYERS = (
+    *({"base", "__init__"}, {"state"}, {"step"}, {"extensions"}),
+    {"session", "session_features", "adapters"},
+    {"integrations"},
+    {"entry", "dcp", "deepspeed"},
 )
+LAYER = {name: number for number, names in enumerate(RUNTIME_LAYERS) for name in names}
 
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
@@ -258,10 +262,12 @@ def released_paths(source: Source) -> Complaints:
         return
     for line, name in source.imports():
         rest = name.removeprefix("ftrain.")
-        for module in MOVED.keys() & {rest, rest.rpartition(".")[0]}:
+        for module in (rest, rest.rpartition(".")[0]) if rest != name else ():
+            if not (new := current_name(module) or ", ".join(MOVED.get(module, ()))):
+                continue
             path = ROOT / module.replace(".", "/")
-            if not path.is_dir() and not path.with_suffix(".py").exists():
-                yield line, f"{module} has moved to {', '.join(MOVED[module])}"
+            if not (path / "__init__.py").exists() and not path.with_suffix(".py").exists():
+                yield line, f"{module} has moved to {new}"
 
 
 def exception_handlers(source: Source) -> Complaints:
@@ -389,12 +395,30 @@ def patching(source: Source) -> Complaints:
             yield call.lineno, f"calls {name}: use Patches"
 
 
-def core_imports(source: Source) -> Complaints:
-    """The core of the runtime names no feature: features register themselves."""
-    if source.path in CORE:
-        for line, name in source.imports():
-            if name.removeprefix("ftrain.runtime.").startswith(FEATURE_MODULES):
-                yield line, f"the core must not import {name}"
+def runtime_layers(source: Source) -> Complaints:
+    """A layer of runtime/ imports no higher one, and those below the extensions name none."""
+    if source.folder != "runtime":
+        return
+    own = source.path.removesuffix(".py").split("/")[1]
+    if own not in LAYER:
+        yield 1, f"runtime/{own} is in no layer"
+        return
+    for line, name in source.imports():
+        if lazy := ftrain._LAZY.get(name.removeprefix("ftrain.")):
+            name = f"ftrain.runtime.{lazy}"
+        if name.startswith("ftrain.runtime.") and LAYER[name.split(".")[2]] > LAYER[own]:
+            yield line, f"{own} must not import {name}"
+    for line, text in enumerate(source.text.splitlines(), 1):
+        if LAYER[own] < LAYER["extensions"] and re.search(r"runtime[./]extensions", text):
+            yield line, f"{own} must not name an extension"
+
+
+def lifecycle_fields(source: Source) -> Complaints:
+    """Only StepLifecycle assigns its fields."""
+    for node in source.nodes if source.is_package_code else ():
+        stored = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if stored and ast.unparse(node.value).endswith("lifecycle"):
+            yield node.lineno, f"assigns {ast.unparse(node)}: call a method of the lifecycle"
 
 
 RULES: tuple[Callable[[Source], Complaints], ...] = (
@@ -414,7 +438,8 @@ RULES: tuple[Callable[[Source], Complaints], ...] = (
     sleeping,
     message_terms,
     patching,
-    core_imports,
+    runtime_layers,
+    lifecycle_fields,
 )
 
 
@@ -486,11 +511,14 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (patching, "runtime/x.py", "import torch.distributed as dist\nsetattr(dist.Work, 'wait', f)"),
     (patching, "launch/worker/x.py", "import functools\n@functools.wraps(f)\ndef g(): ..."),
     (patching, "runtime/x.py", "import sys\nsys.meta_path.insert(0, finder)"),
-    (
-        core_imports,
-        "runtime/step/rollback/parking.py",
-        "from ftrain.runtime.extensions.pipeline.stage import StageState",
-    ),
+    (runtime_layers, "runtime/step/x.py", "from ftrain.runtime.extensions.pipeline import stage"),
+    (runtime_layers, "runtime/base/x.py", "def f():\n    from ..state import sharding"),
+    (runtime_layers, "runtime/state/x.py", "load('ftrain.runtime.extensions.trackers.hooks')"),
+    (runtime_layers, "runtime/extensions/x.py", "from ftrain import Session"),
+    (runtime_layers, "runtime/session.py", "import ftrain.runtime.integrations.driver"),
+    (runtime_layers, "runtime/sixth/x.py", ""),
+    (lifecycle_fields, "runtime/session.py", "a, self._lifecycle.on_stop = 1, None"),
+    (released_paths, "tests/x.py", "from ftrain.runtime.check import resume"),
     (message_terms, "recovery/x.py", "text = f'step {step} of epoch {number}'"),
     (message_terms, "runtime/x.py", "raise StateError('the image is torn')"),
 ]
@@ -544,8 +572,12 @@ def test_every_rule_has_a_violation() -> None:
     assert {rule for rule, _, _ in VIOLATIONS} == set(RULES)
 
 
+def prefixes(module):
+    return itertools.accumulate(module.split("."), "{}.{}".format)
+
+
 def import_cycle(modules: list[Source]) -> list[str]:
-    """The modules of one cycle, if there is any.  Imports in functions and for types count."""
+    """A cycle among the files and subfolders of any folder.  Imports in functions count too."""
     named = {
         "ftrain." + one.path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): one
         for one in modules
@@ -553,7 +585,10 @@ def import_cycle(modules: list[Source]) -> list[str]:
     graph = {}
     for module, source in named.items():
         names = (name if name in named else name.rpartition(".")[0] for _, name in source.imports())
-        graph[module] = {name for name in names if name in named} - {module}
+        for name in set(names) & named.keys():
+            pairs = zip(prefixes(module), prefixes(name), strict=False)
+            if siblings := next(((a, b) for a, b in pairs if a != b), None):
+                graph.setdefault(siblings[0], set()).add(siblings[1])
     try:
         graphlib.TopologicalSorter(graph).prepare()
     except graphlib.CycleError as error:
@@ -562,13 +597,11 @@ def import_cycle(modules: list[Source]) -> list[str]:
 
 
 def test_imports_in_the_runtime_go_one_way() -> None:
-    """Also with a planted cycle, which an import inside a function closes."""
+    """Also with a planted cycle that exists only between a folder and a file."""
     runtime = [one for one in sources() if one.folder == "runtime"]
     assert import_cycle(runtime) == []
-    planted = Source(
-        "runtime/base/rank_process.py", "def f():\n    from ftrain.runtime import session"
-    )
-    assert "ftrain.runtime.base.rank_process" in import_cycle([*runtime, planted])
+    planted = Source("runtime/step/monitor/new.py", "def f():\n    from .. import generation")
+    assert "ftrain.runtime.step.monitor" in import_cycle([*runtime, planted])
 
 
 def test_only_its_own_package_names_megatron() -> None:
