@@ -62,7 +62,7 @@ def test_an_entry_names_its_cases_but_no_longer_name():
 
 @pytest.mark.parametrize(
     ("file", "extras"),
-    [("constraints.txt", ["test", "dev"]), ("constraints-gpu.txt", ["gpu-tests"])],
+    [("constraints.txt", ["test", "docs", "dev"]), ("constraints-gpu.txt", ["gpu-tests"])],
 )
 def test_each_dependency_is_pinned_without_an_address(file, extras):
     lines = [one for one in (ROOT / ".ci" / file).read_text().splitlines() if one[0] != "#"]
