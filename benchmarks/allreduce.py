@@ -61,8 +61,8 @@ def serve(rank: int, ranks: int, pipe: Connection, folder: str) -> None:
     import torch.distributed as dist
 
     from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
     from ftrain.comms.collectives.quantise import Quantisation
+    from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
     from ftrain.comms.collectives.work import Work
     from ftrain.comms.fleet.operations import BufferPool
     from ftrain.comms.protocol.handshake import Identity

@@ -14,7 +14,7 @@ import torch
 import xxhash
 from fleets import RUN, SECRET
 
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FleetChangedError, FleetLeftError
 from ftrain.comms.fleet.collectives import all_reduce, memory

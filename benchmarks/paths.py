@@ -36,7 +36,7 @@ def serve(rank: int, pipe: Connection, namespace: str, hosts: list[str], connect
     import torch
 
     from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
+    from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
     from ftrain.comms.collectives.work import Work
     from ftrain.comms.protocol.handshake import Identity
     from ftrain.comms.protocol.ring import Kind

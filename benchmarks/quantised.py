@@ -26,8 +26,8 @@ import torch
 from common import Columns, Record, print_records, write_results
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
 from ftrain.comms.collectives.quantise import Quantisation, Scheme, error_bound
+from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
 from ftrain.comms.collectives.ring import Work
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.ring import ChunkId, Kind, Layout

@@ -12,7 +12,7 @@ import torch.distributed as dist
 import xxhash
 from fleets import RUN, SECRET
 
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FleetChangedError
 from ftrain.comms.fleet.collectives import all_reduce, memory
 from ftrain.comms.fleet.fleet import Fleet

@@ -36,7 +36,7 @@ def member(address: str, number: int, paced_mb: int, pipe: Connection) -> None:
     """One member: synchronises as the pipe asks for."""
     import torch
 
-    from ftrain.comms.fleet import guests
+    from ftrain.comms.fleet import peer_listener
     from ftrain.comms.fleet.fleet import Fleet
     from ftrain.comms.fleet.shared_state import Role, synchronise
 
@@ -44,7 +44,7 @@ def member(address: str, number: int, paced_mb: int, pipe: Connection) -> None:
         sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, paced_mb * 1_000_000)
 
     if paced_mb:
-        guests.limit_window = paced
+        peer_listener.limit_window = paced
     torch.set_num_threads(1)
     fleet = Fleet(address, "bench", SECRET, number, 1)
     fleet.wait_for_view(60)

@@ -45,8 +45,8 @@ def serve(rank: int, ranks: int, pipe: Connection, where: tuple[str, str, str]) 
     import torch.distributed as dist
 
     from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-    from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
     from ftrain.comms.collectives.quantise import Quantisation, Scheme
+    from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
     from ftrain.comms.collectives.work import Work
     from ftrain.comms.protocol.handshake import Identity
     from ftrain.comms.protocol.ring import Kind

@@ -74,6 +74,7 @@ PREFIXES = {
     for (old, new), names in _NEW_PARENTS.items()
     for name in names.split()
 } | {
+    "comms.fleet.whereabouts": "comms.fleet.leader_file",
     "runtime.budget.observer": "runtime.step.observers.budget",
     "runtime.check": "runtime.extensions.checks.restart",
     "runtime.compiler.shapes": "runtime.state.compiled_shapes",
@@ -109,12 +110,12 @@ MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.pinned": ("checkpoint.device",),
     "checkpoint.remote.trouble": ("checkpoint.remote.trouble",),
     "checkpoint.spot_checks": ("checkpoint.capture.spot_checks",),
-    "comms.collectives.meeting": ("comms.collectives.meeting",),
+    "comms.collectives.meeting": ("comms.collectives.rendezvous",),
     "comms.fleet.absence": ("comms.fleet.link",),
     "comms.fleet.backups": ("comms.fleet.operations",),
     "comms.fleet.farewells": ("comms.fleet.fleet",),
-    "comms.fleet.guests": ("comms.fleet.guests",),
-    "comms.fleet.mates": ("comms.fleet.mates",),
+    "comms.fleet.guests": ("comms.fleet.peer_listener",),
+    "comms.fleet.mates": ("comms.fleet.group_peers",),
     "comms.fleet.progress": ("comms.fleet.operations",),
     "comms.fleet.protocol.orders": ("comms.fleet.protocol.notices",),
     "comms.fleet.protocol.suspicion": ("comms.fleet.protocol.link_faults",),
@@ -289,7 +290,7 @@ def moved_names(released: str) -> Callable[[str], Any]:
         if not name.startswith("__"):
             if current_name(f"{released}.{name}"):
                 return importlib.import_module(f"{released}.{name}")
-            for module in _modules_of(current_name(released) or released):
+            for module in _modules_of(released):
                 for candidate in (RENAMED.get(name, name), name):
                     if candidate in vars(module):
                         return vars(module)[candidate]
@@ -298,9 +299,10 @@ def moved_names(released: str) -> Callable[[str], Any]:
     return find
 
 
-def _modules_of(module: str) -> list[ModuleType]:
-    names = MOVED.get(module.removeprefix("ftrain."), ())
-    return [importlib.import_module(f"ftrain.{name}") for name in names]
+def _modules_of(released: str) -> list[ModuleType]:
+    current = current_name(released).removeprefix("ftrain.")
+    names = current, *MOVED.get(current or released.removeprefix("ftrain."), ())
+    return [importlib.import_module(f"ftrain.{name}") for name in names if name]
 
 
 class MovedModules:
@@ -324,7 +326,7 @@ class MovedModules:
         if current and not hasattr(module, "__path__"):
             sys.modules[released] = importlib.import_module(current)
             return
-        names = {n for new in _modules_of(current or released) for n in vars(new) if n[0] != "_"}
+        names = {n for new in _modules_of(released) for n in vars(new) if n[0] != "_"}
         names |= {old for old, new in RENAMED.items() if new in names}
         vars(module).update(__getattr__=moved_names(released), __all__=sorted(names))
 

@@ -177,9 +177,8 @@ class Session:
         batch = Batch.of(batch_policy, accumulate)
         strategy = partial(open_strategy, replicas=replicas)
         self._lifecycle = StepLifecycle(environment, run, batch, strategy, scaler, installed())
-        self._accumulate = accumulate
         self._batches = StepBatches(self._lifecycle, passes) if passes else None
-        self._iterating = False  # steps() is running
+        self._accumulate, self._iterating = accumulate, False  # True while steps() is running
         self._epochs: EpochLoop | None = None  # while epochs() is running
         self._at_end_step: object = None  # _fingerprint() then
         _current = weakref.ref(self._lifecycle)

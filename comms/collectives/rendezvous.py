@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
 
-from ftrain._compat import moved_names
 from ftrain.comms.addresses import format_address, listen_tcp, parse_address, set_congestion, tune
 from ftrain.comms.bulk import round_trip_s, send_unpaced
 from ftrain.comms.channel_blocking import shake_hands
@@ -538,6 +537,3 @@ def _host() -> str:
     """Equal for processes that see each other's abstract sockets."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot}-{os.stat('/proc/thread-self/ns/net').st_ino}"
-
-
-__getattr__ = moved_names(__name__)

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from ftrain.comms.collectives.counters import LinkTraffic, TrafficTotals
-from ftrain.comms.collectives.meeting import RingRendezvous
+from ftrain.comms.collectives.rendezvous import RingRendezvous
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import (
@@ -29,9 +29,10 @@ from ftrain.comms.errors import (
     UsageError,
 )
 from ftrain.comms.fleet.access import Access
+from ftrain.comms.fleet.group_peers import GroupPeers
+from ftrain.comms.fleet.leader_file import finder
 from ftrain.comms.fleet.link import FleetLink, OutageReporter
 from ftrain.comms.fleet.link_reporter import LinkReporter
-from ftrain.comms.fleet.mates import GroupPeers
 from ftrain.comms.fleet.operations import (
     BufferPool,
     FleetHandle,
@@ -62,7 +63,6 @@ from ftrain.comms.fleet.protocol.peer import (
     Switch,
 )
 from ftrain.comms.fleet.settings import FleetSettings
-from ftrain.comms.fleet.whereabouts import finder
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.place import Place
 from ftrain.comms.protocol.ring import OpId

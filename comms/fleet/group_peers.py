@@ -11,12 +11,11 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from ftrain._compat import moved_names
 from ftrain.comms import wire
 from ftrain.comms.channel_blocking import BlockingChannel, connect_blocking
 from ftrain.comms.errors import FtrainError, PeerLostError, RemoteProtocolError
 from ftrain.comms.fleet.access import Access
-from ftrain.comms.fleet.guests import PeerListener
+from ftrain.comms.fleet.peer_listener import PeerListener
 from ftrain.comms.fleet.protocol.group_barrier import GroupBarrier, told_by
 from ftrain.comms.protocol.ring import OpId
 
@@ -161,6 +160,3 @@ class GroupPeers:
         if error is not None:  # by another thread, because whoever is told may wait for this one
             why = PeerLostError(f"a rank of this replica group is gone: {error}")
             threading.Thread(target=self._lost, args=(why,), daemon=True).start()
-
-
-__getattr__ = moved_names(__name__)

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from ftrain._compat import moved_names
 from ftrain.comms.addresses import format_address, listen_tcp, tune
 from ftrain.comms.bulk import limit_window
 from ftrain.comms.channel_blocking import BlockingChannel, shake_hands
@@ -108,6 +107,3 @@ class PeerListener:
 def _hang_up(sock: socket.socket) -> None:
     with suppress(OSError):  # it was closed, or the peer has gone
         sock.shutdown(socket.SHUT_RDWR)
-
-
-__getattr__ = moved_names(__name__)

@@ -13,7 +13,7 @@ from types import TracebackType
 from ftrain.comms.channel_blocking import BlockingChannel
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.fleet.access import Access
-from ftrain.comms.fleet.guests import PeerListener
+from ftrain.comms.fleet.peer_listener import PeerListener
 from ftrain.comms.fleet.protocol.state_messages import StateAnswer, StateAsk
 from ftrain.comms.fleet.state_snapshot import Snapshot
 

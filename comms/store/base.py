@@ -95,12 +95,14 @@ class CoordinatorStore(Protocol):
             UsageError: the address is empty or longer than ``ADDRESS_BYTES_MAX``.
         """
 
-    def bury(self, number: int, timeout_s: float) -> None:
+    def revoke_lease(self, number: int, timeout_s: float) -> None:
         """The process that had the term ``number`` is known to have ended: nobody has to wait for
         it any more.  Nothing happens if that term is over.
 
         Raises StoreUnreachableError after ``timeout_s``, and StoreRefusedError.
         """
+
+    bury: Callable[..., None] = revoke_lease  # its released name
 
     def leader(self, timeout_s: float) -> Leader | None:
         """Who leads now; None: nobody.

@@ -77,8 +77,10 @@ class FileStore:
             self._closing.wait(min(left_s, _TRY_AGAIN_S))
         raise _closed(self._directory)
 
-    def bury(self, number: int, timeout_s: float) -> None:
+    def revoke_lease(self, number: int, timeout_s: float) -> None:
         """As the protocol says; the kernel has done it."""
+
+    bury = revoke_lease  # its released name
 
     def leader(self, timeout_s: float) -> Leader | None:
         """As the protocol says; it takes no time."""

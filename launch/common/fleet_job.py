@@ -40,7 +40,7 @@ class FleetJob:
 
     @property
     def leader_file(self) -> Path:
-        """Says where the coordinator is, once one has led: ftrain.comms.fleet.whereabouts."""
+        """Says where the coordinator is, once one has led: ftrain.comms.fleet.leader_file."""
         return Path(self.directory, "coordinator.json")
 
     def write(self) -> Path:

@@ -22,7 +22,7 @@ from ftrain.comms import wire
 from ftrain.comms.addresses import format_address, parse_address
 from ftrain.comms.channel import Channel, Identity, connect, serve
 from ftrain.comms.errors import PeerLostError
-from ftrain.comms.fleet.whereabouts import read_leader
+from ftrain.comms.fleet.leader_file import read_leader
 from ftrain.comms.job import JobSpec
 from ftrain.comms.store.base import Leader
 from ftrain.comms.syscalls import memfd_create

@@ -106,7 +106,7 @@ class ElectionCandidate(ABC):
                 before = await off_loop(self._read_leader)
                 if before is not None and before.address == self._address:
                     # It had this process's socket, so it no longer serves.
-                    await asyncio.to_thread(store.bury, before.term, _CAMPAIGN_TIMEOUT_S)
+                    await asyncio.to_thread(store.revoke_lease, before.term, _CAMPAIGN_TIMEOUT_S)
                 term = await asyncio.to_thread(store.campaign, self._address, _CAMPAIGN_TIMEOUT_S)
                 if term is not None:
                     return term

@@ -22,11 +22,11 @@ from ftrain.comms.background import BRIEF_S, FileQueue
 from ftrain.comms.errors import FtrainError, RunDirectoryError
 from ftrain.comms.events import EventLog
 from ftrain.comms.fleet.access import run_of
+from ftrain.comms.fleet.leader_file import read_leader, write_leader
 from ftrain.comms.fleet.protocol.coordinator import FleetCoordinator
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.protocol.topology import Topology
 from ftrain.comms.fleet.server import TICK_S, FleetServer, decode_hard
-from ftrain.comms.fleet.whereabouts import read_leader, write_leader
 from ftrain.comms.process import die_with_parent, ignore_stop_signals
 from ftrain.comms.protocol.messages import Notice
 from ftrain.comms.protocol.waits import Wait

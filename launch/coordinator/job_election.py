@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ftrain.comms.errors import LeadershipLostError, ObjectStoreError, UsageError
-from ftrain.comms.fleet.whereabouts import read_leader
+from ftrain.comms.fleet.leader_file import read_leader
 from ftrain.comms.job import JobSpec
 from ftrain.comms.membership.protocol.leadership import HostProbe
 from ftrain.comms.membership.protocol.membership import Membership

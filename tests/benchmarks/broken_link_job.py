@@ -15,7 +15,7 @@ from statistics import median
 import torch
 from fleets import RUN, SECRET, Worker, coordinated, networked, networks_work
 
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FleetLeftError
 from ftrain.comms.fleet.collectives import all_reduce
 from ftrain.comms.fleet.fleet import Fleet

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.collectives import all_reduce
 from ftrain.comms.fleet.fleet import Fleet

@@ -13,7 +13,7 @@ import msgspec
 import torch
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
+from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
 from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.protocol.handshake import Identity

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from fleet_samples import SECRET, Coordinator, Peer, until
 
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.fleet import Fleet
 from ftrain.comms.fleet.settings import FleetSettings

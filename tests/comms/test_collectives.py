@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
+from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.work import Handle, Work
 from ftrain.comms.errors import PeerLostError, UsageError

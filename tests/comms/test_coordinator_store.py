@@ -168,11 +168,11 @@ class TestCoordinatorStore:
         try:
             number = int(candidate.line().removeprefix("leads "))
             store = backend.open()
-            store.bury(number - 1, 10)  # is over
+            store.revoke_lease(number - 1, 10)  # is over
             assert store.campaign("b:1", backend.moment_s) is None
         finally:
             candidate.kill()
-        store.bury(number, 10)
+        store.revoke_lease(number, 10)
         assert won(store, "b:1").number > number
 
     def test_a_stopped_leader(self, backend: Backend) -> None:

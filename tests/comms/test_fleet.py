@@ -17,10 +17,10 @@ from fleet_samples import SECRET, Coordinator, Peer, fleet_of, until
 from ftrain.comms.errors import FtrainError, StoreUnreachableError
 from ftrain.comms.fleet.collectives import all_reduce
 from ftrain.comms.fleet.fleet import Fleet
+from ftrain.comms.fleet.leader_file import write_leader
 from ftrain.comms.fleet.protocol.coordinator import Phase
 from ftrain.comms.fleet.protocol.peers import Limits
 from ftrain.comms.fleet.server import TICK_S
-from ftrain.comms.fleet.whereabouts import write_leader
 from ftrain.comms.store.base import Leader
 
 LINKS = ("memory", "tcp")

@@ -13,7 +13,7 @@ import torch
 from fleet_samples import until
 from shared_state_samples import fleets
 
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FleetChangedError, UsageError
 from ftrain.comms.fleet.collectives import all_gather, all_reduce, broadcast, reduce_scatter
 from ftrain.comms.fleet.fleet import Fleet

@@ -12,7 +12,7 @@ import torch
 from fleet_samples import SECRET, Coordinator, until
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.collectives.work import Work
 from ftrain.comms.errors import FleetLeftError, FtrainError, UsageError
 from ftrain.comms.fleet.collectives import all_reduce, memory

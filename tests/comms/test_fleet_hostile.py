@@ -35,12 +35,12 @@ from test_mates import group
 
 from ftrain.comms.channel_blocking import connect_blocking
 from ftrain.comms.collectives import shared_lane
-from ftrain.comms.collectives.meeting import RingSettings
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.access import Access
 from ftrain.comms.fleet.collectives import all_reduce
 from ftrain.comms.fleet.fleet import Fleet
-from ftrain.comms.fleet.mates import Reached
+from ftrain.comms.fleet.group_peers import Reached
 from ftrain.comms.fleet.protocol.messages import (
     LOST_MAX,
     OPS_MAX,

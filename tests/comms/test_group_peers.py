@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from ftrain.comms.channel_blocking import connect_blocking
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.fleet.access import Access
-from ftrain.comms.fleet.mates import GroupPeers
+from ftrain.comms.fleet.group_peers import GroupPeers
 from ftrain.comms.fleet.protocol.group_barrier import GroupBarrier, told_by
 from ftrain.comms.protocol.handshake import Identity
 from ftrain.comms.protocol.ring import OpId

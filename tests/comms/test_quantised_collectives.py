@@ -19,8 +19,8 @@ from ftrain.comms.collectives import ring as ring_module
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
 from ftrain.comms.collectives.codec import Codec, Quantised
 from ftrain.comms.collectives.lanes import InLane, OutLane
-from ftrain.comms.collectives.meeting import RingSettings
 from ftrain.comms.collectives.quantise import QUANTISED, Quantisation, Scheme, Scratch, error_bound
+from ftrain.comms.collectives.rendezvous import RingSettings
 from ftrain.comms.collectives.ring import Ring, Work
 from ftrain.comms.errors import PeerLostError, UsageError
 from ftrain.comms.protocol.chunk_frames import Head, HeadReceiver

@@ -16,8 +16,8 @@ from networks import benchmark
 from test_collectives import memory
 
 from ftrain.comms.collectives.arithmetic import Arithmetic, Reduction
-from ftrain.comms.collectives.meeting import RingRendezvous, RingSettings
 from ftrain.comms.collectives.quantise import Quantisation
+from ftrain.comms.collectives.rendezvous import RingRendezvous, RingSettings
 from ftrain.comms.collectives.ring import Ring
 from ftrain.comms.collectives.striped_lane import StripedOut
 from ftrain.comms.collectives.work import Work

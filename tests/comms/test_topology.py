@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 from networks import benchmark
 
-from ftrain.comms.collectives.meeting import RingRendezvous
+from ftrain.comms.collectives.rendezvous import RingRendezvous
 from ftrain.comms.errors import RemoteProtocolError
 from ftrain.comms.fleet.protocol.messages import LinkMeasured, Member, View
 from ftrain.comms.fleet.protocol.topology import Better, Topology, better_order

@@ -29,7 +29,7 @@ pytestmark = [
 PRETRAIN, SESSION = (
     Path(__file__).with_name(f"megatron_{n}_job.py") for n in ("pretrain", "session")
 )
-# The stand-ins of docs/reference/support.md. Under these variables Megatron's fused functions run eagerly.
+# The stand-ins of docs/reference/support.md. These make Megatron's fused functions eager.
 VARIABLES = {"TORCHDYNAMO_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
 SHORT_DELAYS = DELAYS | {"EMULATED_GPU_DELAY_S": "0.003"}  # a step has thousands of kernels
 KERNELS = """--transformer-impl local --no-persist-layer-norm --no-gradient-accumulation-fusion

@@ -18,7 +18,7 @@ from s3_server import free_port
 from secured_etcd import PASSWORD, USER, secured_etcd
 from test_replica_groups import COORDINATOR, Fleet, joined
 
-from ftrain.comms.fleet.whereabouts import read_leader
+from ftrain.comms.fleet.leader_file import read_leader
 from ftrain.launch.reporting.status import read_status
 from ftrain.recovery.injection.coordinator_hold import hold_coordinator, let_go
 

@@ -45,11 +45,13 @@ class EtcdStore:
         finally:
             watch.close()
 
-    def bury(self, number: int, timeout_s: float) -> None:
+    def revoke_lease(self, number: int, timeout_s: float) -> None:
         """As the protocol says; if etcd fails in the middle of it, the lease is waited for."""
         found, _ = self._client.get(self._options.leader_key, timeout_s)
         if found is not None and found.create_revision == number:
             revoke(self._client, found.lease)
+
+    bury = revoke_lease  # its released name
 
     def leader(self, timeout_s: float) -> Leader | None:
         """As the protocol says."""

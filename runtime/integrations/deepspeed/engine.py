@@ -114,7 +114,7 @@ class DurableEngine:
 
     @property
     def failures(self) -> list[str]:
-        """One sentence for each save that failed."""
+        """One message for each save that failed."""
         return self._failures + (self._writer.failures if self._writer is not None else [])
 
     def statistics(self) -> Statistics:
@@ -254,8 +254,8 @@ class DurableEngine:
             found = enumerate(self._peers.exchange(problem))
             problems = [f"rank {rank}: {words}" for rank, words in found if words]
             if not problems:
-                for sentence in said if self._peers.rank == 0 else []:
-                    _log.warning("ftrain: %s; %s is loaded instead", sentence, candidate)
+                for message in said if self._peers.rank == 0 else []:
+                    _log.warning("ftrain: %s; %s is loaded instead", message, candidate)
                 return str(candidate)
             said.append(f"tag {candidate} is not loaded: {'; '.join(problems)}")
         if said:
@@ -291,9 +291,9 @@ class DurableEngine:
         if self._writer is not None:
             self._say(self._writer.unsaid())
 
-    def _say(self, sentences: list[str]) -> None:
-        for sentence in sentences:
-            _log.error("ftrain: %s", sentence)
+    def _say(self, messages: list[str]) -> None:
+        for message in messages:
+            _log.error("ftrain: %s", message)
 
     def _started(self) -> Writer:
         if self._writer is None:

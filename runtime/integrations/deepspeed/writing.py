@@ -158,11 +158,11 @@ class Writer:
         if not problem:
             self.durable += 1
             return
-        sentence = f"checkpoint {save.folder} was not saved: {problem}"
+        message = f"checkpoint {save.folder} was not saved: {problem}"
         with self._lock:
-            self.failures.append(sentence)
+            self.failures.append(message)
             if peers.rank == 0 or save.problem:  # the others need not say the same
-                self._unsaid.append(sentence)
+                self._unsaid.append(message)
 
     def _publish(self, save: Save) -> str:
         """Make the tag exist; returns why not."""

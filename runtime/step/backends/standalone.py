@@ -299,7 +299,7 @@ class StandaloneBackend:
             fence, step, nonce = self._agreement.share([*own, secrets.randbits(62)])
             progress.barrier.name = str(nonce)  # torchrun's store keeps the keys of earlier starts
             version = next((v for v in survey.versions if v.key == (fence, step)), None)
-            small, problem = self._put_back(state, version, progress)
+            small, problem = self._restore_version(state, version, progress)
             if small is None:
                 progress.barrier.release(Point.OPENED, Point.FILLED)
             progress.barrier.wait(Point.TRIED)
@@ -414,7 +414,7 @@ class StandaloneBackend:
             self._lost, self._stopped_step = True, step
         return bool(may)
 
-    def _put_back(
+    def _restore_version(
         self, state: TrainingState, version: DurableVersion | None, progress: RestoreProgress
     ) -> tuple[dict[str, Any] | None, str]:
         """The small tree of a version that was put back; otherwise why it can't be."""

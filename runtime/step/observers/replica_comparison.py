@@ -2,7 +2,7 @@
 
 A script may make them differ: by editing gradients after the all-reduce, by updates under
 ``no_sync``, or by per-rank hyperparameters.  Each rank then saves its own from that snapshot on.
-A difference that begins later is found by diagnosis (runtime/extensions/diagnosis/replicas.py).
+A difference that begins later is found by diagnosis.
 
 The ranks meet in their process group's store.  A collective would hang, or be matched with one of
 the script's, if a rank takes other steps than the rest.

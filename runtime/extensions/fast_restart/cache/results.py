@@ -89,14 +89,14 @@ def _flattened(result: object) -> list[torch.Tensor]:
 def _rebuilt(flattened: list[torch.Tensor]) -> Any:
     tree, *tensors = flattened
 
-    def put_back(value: Any) -> Any:
+    def restored(value: Any) -> Any:
         if type(value) is dict and _TENSOR in value:
             return tensors[value[_TENSOR]]
         if type(value) is dict and _ARRAY in value:
             return tensors[value[_ARRAY]].numpy()
-        return mapped(value, lambda _, __, one: put_back(one))
+        return mapped(value, lambda _, __, one: restored(one))
 
-    return put_back(decode_tree(tree.numpy().tobytes()))
+    return restored(decode_tree(tree.numpy().tobytes()))
 
 
 def _as_tensor(value: Any) -> torch.Tensor | None:
