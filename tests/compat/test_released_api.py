@@ -83,6 +83,35 @@ def test_every_class_and_function_imports_from_its_released_path(tmp_path, warm_
     assert done.returncode == 0, done.stderr
 
 
+OLD_PATHS = """
+import importlib.util, pkgutil, sys, ftrain.runtime
+from unittest import mock
+for old, new in {
+    "lifecycle": "step.lifecycle",
+    "data.epochs": "step.epochs",
+    "data.libraries.base": "state.data.libraries.base",
+    "deepspeed.tags": "integrations.deepspeed.tags",
+    "restore.progress": "state.loading.progress",
+    "state.resizing": "step.observers.resizing",
+}.items():
+    module = pkgutil.resolve_name(f"ftrain.runtime:{old}")
+    assert module is importlib.import_module(f"ftrain.runtime.{old}"), old
+    assert module is sys.modules[f"ftrain.runtime.{new}"], old
+    assert module.__name__ == module.__spec__.name == f"ftrain.runtime.{new}", old
+with mock.patch("ftrain.runtime.pipeline.partition.STAGES_MIN", 99):
+    assert ftrain.runtime.extensions.pipeline.partition.STAGES_MIN == 99
+assert importlib.util.find_spec("ftrain.runtime.check.never_existed") is None
+assert not hasattr(ftrain.runtime, "never_existed")
+"""
+
+
+def test_a_moved_module_is_one_object_under_both_paths(tmp_path):
+    (tmp_path / "job.py").write_text(OLD_PATHS)
+    with imported():
+        done = python(tmp_path, "job.py")
+    assert done.returncode == 0, done.stderr
+
+
 @each_release("exports")
 def test_packages_export_the_released_names(released):
     for module, names in released.items():

@@ -1,0 +1,112 @@
+"""Which boundary can still be saved, over seeded loops, against what each loop really did."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from ftrain.runtime.step.protocol.boundaries import Boundaries
+
+
+class Loop:
+    """Calls the machine as the lifecycle does.  A description is a copy of state()."""
+
+    def __init__(self, machine):
+        self.machine = machine
+        self.step = self.weights = self.script = 0
+        self.true_states, self.kinds, self.snapshots = {}, {}, set()
+
+    def state(self):
+        return self.step, self.weights, self.script
+
+    def describe(self):
+        self.machine.end_deferral()
+        self.machine.describe(self.step, self.state())
+
+    def run_script(self, *, writes=False):
+        self.script += 1
+        self.machine.script_ran()
+        if writes:
+            self.machine.drop()
+            self.weights += 1
+
+    def take_step(self, kind):
+        machine, updated = self.machine, kind in UPDATES
+        self.run_script(writes=updated)
+        self.step += 1
+        self.true_states[self.step], self.kinds[self.step] = self.state(), kind
+        machine.reached(
+            self.step, accumulated=kind == "accumulated", updated=updated, skipped=kind == "skipped"
+        )
+        if kind == "deferred":
+            machine.defer(self.step, collectives=7 * self.step)
+        elif kind != "accumulated":
+            self.describe()
+        elif machine.needs_substitute:
+            machine.describe(self.step, self.state())
+        if kind == "captured":
+            machine.captured()
+            self.snapshots.add(self.step)
+
+    def newest(self, *kinds):
+        return max((step for step, kind in self.kinds.items() if kind in kinds), default=-1)
+
+
+UPDATES = ("deferred", "described", "captured")
+
+
+def check(machine, seed):
+    rng, loop = random.Random(seed), Loop(machine)
+    for kind in [
+        "captured",
+        *rng.choices([*UPDATES, "accumulated", "skipped"], k=rng.randrange(8)),
+    ]:
+        loop.take_step(kind)
+    update, savable = loop.newest(*UPDATES), loop.newest(*UPDATES, "skipped")
+    assert machine.updated_after(update - 1)
+    assert not machine.updated_after(update)
+    assert machine.holds_update == (update == savable)
+    assert machine.expects_accumulation(loop.step) == ("accumulated" in loop.kinds.values())
+    assert not machine.expects_accumulation(loop.step + 101)
+
+    ending, resumes = rng.choice(["at the boundary", "runs on", "writes"]), rng.random() < 0.5
+    if ending != "at the boundary":
+        loop.run_script(writes=ending == "writes")
+    if resumes:
+        machine.drop_substitute()
+    if deferred := machine.describable:
+        assert deferred == (loop.step, 7 * loop.step)
+        loop.describe()
+    saved, captured, missed = machine.take()
+    assert machine.take()[::2] == (None, None), "a boundary is saved once"
+
+    if saved is not None:
+        assert saved == loop.true_states[saved[0]], "it was described too late"
+        assert saved[1] == loop.weights, "its tensors have changed"
+        assert captured == (saved[0] in loop.snapshots)
+        assert not (resumes and loop.kinds[saved[0]] == "accumulated"), "it lacks gradients"
+    if ending == "writes":
+        return "overwritten"
+    if loop.kinds[savable] != "deferred" or loop.state() == loop.true_states[savable]:
+        assert (saved, missed) == (loop.true_states[savable], None)
+        return "saved"
+    assert missed == (savable, 7 * savable), "the user is not told of a lost update"
+    assert saved == (None if resumes else loop.true_states.get(savable + 1))
+    return "substituted" if saved else "missed"
+
+
+def outcomes(kind):
+    return Counter(check(kind(), seed) for seed in range(3000))
+
+
+def test_what_is_saved_is_a_true_state_and_the_newest_that_can_be():
+    assert outcomes(Boundaries).keys() == {"saved", "substituted", "missed", "overwritten"}
+
+
+@pytest.mark.parametrize(
+    "event",
+    ["reached", "defer", "script_ran", "end_deferral", "captured", "drop", "drop_substitute"],
+)
+def test_a_machine_that_ignores_an_event_is_caught(event):
+    with pytest.raises(AssertionError):
+        outcomes(type("Mutant", (Boundaries,), {event: lambda *_, **__: None}))
