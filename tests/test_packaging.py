@@ -137,6 +137,8 @@ def test_the_readmes_demo_trains_through_its_sigkill(zip_python: Path, tmp_path:
     count_launch()
     print(output := run(ftrain, *launch.split(), cwd=tmp_path))
     check_launch(tmp_path / "ftrain-runs/train", output, Expected())
+    sample = re.search(r"^step 50: .*? in ", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
+    assert sample.partition(": ")[2] in output
     events = rows(tmp_path / "ftrain-runs/train/events.jsonl")
     assert [event["version"]["step"] for event in events if event["kind"] == "published"] == [200]
     (incident,) = (event for event in events if event["kind"] == "incident")
