@@ -312,6 +312,10 @@ def docstrings(source: Source) -> Complaints:
     if not ast.get_docstring(source.tree):
         yield 1, "module without docstring"
     yield from _undocumented(source.tree)
+    for node in source.nodes:
+        has_one = isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+        if has_one and re.match(r"(Of|That|Those|Likewise)\b", ast.get_docstring(node) or ""):
+            yield node.lineno, f"the docstring of {node.name} does not name its subject"
 
 
 def _undocumented(scope: ast.Module | ast.ClassDef) -> Complaints:
@@ -502,6 +506,7 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (unpickling, "examples/x.py", "import torch\ntorch.load('x', weights_only=False)"),
     (unpickling, "comms/x.py", "import numpy\nnumpy.load('x', allow_pickle=True)"),
     (docstrings, "comms/x.py", "def f(): ..."),
+    (docstrings, "comms/x.py", "def _f():\n    '''That no restore undoes.'''"),
     (docstrings, "comms/x.py", "class A:\n    '''Doc.'''\n    def f(self): ..."),
     (annotations_future, "comms/x.py", "def f(x: int) -> int: ..."),
     (unfinished_marks, "tests/x.py", "# TODO: later"),
