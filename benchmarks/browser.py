@@ -1,4 +1,4 @@
-"""Headless Chromium, for the report's benchmark and tests."""
+"""Headless Chromium, for the report's benchmark, and for the tests of reports and the manual."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FLAGS = (
     "--disable-component-update",
     "--disable-sync",
     "--disable-dev-shm-usage",
-    "--host-resolver-rules=MAP * ~NOTFOUND",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--no-proxy-server",
     "--remote-debugging-pipe",
     "--window-size=1280,1000",

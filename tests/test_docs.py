@@ -90,10 +90,22 @@ def test_source_paths_exist(page):
     ]
 
 
-@pytest.mark.parametrize("script", ["docs/generate_api.py", "docs/generate_patches.py"])
+@pytest.mark.parametrize(
+    "script", sorted(f"docs/{one.name}" for one in ROOT.glob("docs/generate_*"))
+)
 def test_the_generated_pages_are_current(script):
     generator = runpy.run_path(str(ROOT / script))
     assert generator["PAGE"].read_text() == generator["render"](), f"run python {script}"
+
+
+def test_messages_and_examples_point_to_existing_sections():
+    files = [path for name in (*PACKAGES, "examples") for path in (ROOT / name).rglob("*.*")]
+    source = "".join(one.read_text() for one in files if one.suffix in (".py", ".yaml", ".sbatch"))
+    source = re.sub(r"""['"]\n\s*f?['"]""", "", source)  # joins string literals that span lines
+    links = re.findall(r'(?:"([\w -]+)" in )?(docs/[\w/]+\.md)(?:#([\w-]+))?', source)
+    assert ("Generators", "docs/reference/data.md", "") in links
+    for heading, page, anchor in links:
+        assert (anchor or heading.lower().replace(" ", "-")) in {"", *anchors(ROOT / page)}, page
 
 
 def test_every_page_is_listed():
@@ -103,6 +115,8 @@ def test_every_page_is_listed():
         for path in re.findall(r"\]\(([^):#]+)\)", prose(index))
     }
     assert not set(ROOT.glob("docs/**/*.md")) - listed
+    navigation = re.findall(r": (?!repository/)(\S+\.md)", (ROOT / "docs/site.yml").read_text())
+    assert {ROOT / "docs" / page for page in navigation} == set(ROOT.glob("docs/**/*.md"))
 
 
 def test_every_message_in_troubleshooting_is_in_the_source():
