@@ -100,7 +100,7 @@ class Placement:
 
     @staticmethod
     def whole(shape: tuple[int, ...], owner: str = "") -> Placement:
-        """Of a tensor that the rank has all of."""
+        """The placement of an unsharded tensor."""
         return Placement(shape, (0,) * len(shape), owner)
 
 
@@ -181,7 +181,7 @@ def _merged(
     target: int,
     target_strides: tuple[int, ...],
 ) -> Copy:
-    """The same copy in as few dimensions as possible."""
+    """Build a :class:`Copy` with as few dimensions as possible."""
     dims: list[tuple[int, int, int]] = []  # size, source stride, target stride; innermost first
     for size, a, b in zip(
         reversed(shape), reversed(source_strides), reversed(target_strides), strict=True

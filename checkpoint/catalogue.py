@@ -56,11 +56,7 @@ class SavedTensor:
 
 
 def catalogue(readers: Iterable[SegmentReader]) -> tuple[SavedTensor, ...]:
-    """The tensors of all ranks' files, in the order in which they lie in them.
-
-    Raises:
-        CorruptionError: the files contradict each other.
-    """
+    """The tensors of all ranks' files, in file order; CorruptionError if the files disagree."""
     found: dict[tuple[str, str], list[Segment]] = {}
     for reader in readers:
         for segment in reader.segments:

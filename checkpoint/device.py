@@ -390,7 +390,7 @@ def gpu_rng_states() -> list[torch.Tensor]:
 
 
 def default_gpu_generators() -> tuple[torch.Generator, ...]:
-    """None before CUDA is initialized."""
+    """Each GPU's default generator; empty before CUDA is initialized."""
     return tuple(torch.cuda.default_generators)
 
 

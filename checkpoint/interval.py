@@ -67,17 +67,11 @@ def stored_interval(config: FtrainConfig) -> Interval | None:
 
 
 def best_interval_s(cost_s: float, mtbf_s: float) -> float:
-    """The time between two versions that loses least training time in the long run.
+    """The checkpoint interval that loses the least training time in the long run.
 
-    After J. T. Daly, "A higher order estimate of the optimum checkpoint interval for restart
-    dumps" (FGCS 2006), which refines Young's sqrt(2 x cost x MTBF).
-
-    Args:
-        cost_s: training time that one version costs.
-        mtbf_s: mean time between failures of the whole job.
-
-    Raises:
-        UsageError: one of them is not above 0.
+    ``cost_s`` is the training time lost per checkpoint, and ``mtbf_s`` the whole job's MTBF;
+    UsageError unless both are positive.  After J. T. Daly, "A higher order estimate of the optimum
+    checkpoint interval for restart dumps" (FGCS 2006), which refines Young's sqrt(2 x cost x MTBF).
     """
     if not (cost_s > 0 and mtbf_s > 0):  # also of what is no number
         raise UsageError(f"a cost of {cost_s} s and an MTBF of {mtbf_s} s: both have to be above 0")

@@ -38,7 +38,7 @@ def is_float(dtype: str) -> bool:
 
 
 def worst_in(data: memoryview, dtype: str) -> Worst:
-    """Of floating-point numbers in host memory, without the GIL and without torch's threads."""
+    """The worst value among floats in host memory, found without the GIL or torch's threads."""
     if dtype in _ONLY_NAN:
         return Worst.NAN if (np.frombuffer(data, "u1") == _ONLY_NAN[dtype]).any() else Worst.FINITE
     size, infinite, nan = _FORMATS[dtype]

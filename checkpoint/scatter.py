@@ -55,7 +55,7 @@ def copy_bytes(target: memoryview, source: memoryview) -> None:
 
 
 def memory_at(address: int, nbytes: int) -> memoryview:
-    """Writable bytes of somebody's, who has to keep them."""
+    """A writable view of the memory at ``address``, which its owner must keep allocated."""
     return memoryview((ctypes.c_char * nbytes).from_address(address)).cast("B")
 
 

@@ -55,7 +55,7 @@ class StateTensor:
     def whole(
         name: str, tensor: torch.Tensor, share: str, changes: Changes = Changes.IN_STEP
     ) -> StateTensor:
-        """One that the rank has all of."""
+        """Create a state tensor that is not sharded."""
         return StateTensor(name, tensor, share, Placement.whole(tuple(tensor.shape)), changes)
 
     @property
@@ -65,12 +65,12 @@ class StateTensor:
 
     @property
     def device(self) -> torch.device:
-        """Where it is."""
+        """The tensor's device."""
         return self.counter.device
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the local shard."""
+        """The shape of the local shard."""
         return tuple(self.tensor.shape)
 
     @property
@@ -125,7 +125,7 @@ class _WeakStateTensor(StateTensor):
 
 
 def weakened(tensors: Iterable[StateTensor]) -> list[StateTensor]:
-    """The same tensors, but those on a GPU don't keep their memory allocated."""
+    """Replace the GPU tensors with references that don't keep their memory allocated."""
     return [
         _WeakStateTensor(one.name, one.tensor, one.share, one.place, one.changes)
         if one.counter.is_cuda and one.counter.numel()

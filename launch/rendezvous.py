@@ -54,7 +54,7 @@ class FtrainRendezvous(RendezvousHandler):
         self._group_store: TCPStore | None = None
 
     def get_backend(self) -> str:
-        """The name to choose it by."""
+        """The backend's name for ``--rdzv-backend``."""
         return "ftrain"
 
     @property
@@ -112,7 +112,7 @@ class FtrainRendezvous(RendezvousHandler):
         return int(self._rendezvous_store.add(following, 0))
 
     def get_run_id(self) -> str:
-        """As given by ``--rdzv-id``."""
+        """The run id given by ``--rdzv-id``."""
         return self._run_id
 
     def shutdown(self) -> bool:

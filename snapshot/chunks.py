@@ -66,7 +66,7 @@ def own_images(store: SlotStore, version: VersionId) -> list[Image]:
 
 
 def _own(store: SlotStore, version: VersionId) -> list[tuple[Image, str]]:
-    """The same, each with the digest of its header."""
+    """The images of :func:`own_images`, each with the digest of its header."""
     ranks = [rank for rank, _ in _sealed_places(store, version)]
     try:
         return [(image, _digest(image)) for image in store.images(version, ranks)]
@@ -95,7 +95,7 @@ def _sealed_places(store: SlotStore, version: VersionId) -> list[Place]:
 
 
 def _digest(image: Image) -> str:
-    """That of its header; StateError, CorruptionError unless that says that it is whole."""
+    """The digest of an image's header; StateError or CorruptionError unless sealed and whole."""
     return sealed_header(image.view, f"rank {image.rank}'s snapshot").digest
 
 
@@ -119,7 +119,7 @@ class ChunkServer:
         self._sizes: tuple[object, dict[int, int]] = None, {}  # of the images that were served last
 
     def close(self) -> None:
-        """What is under way is left to its end."""
+        """Shut down the threads without interrupting running work."""
         self._pool.shutdown(wait=False, cancel_futures=True)
         self.lanes.close()
 
@@ -253,7 +253,7 @@ class ChunkServer:
             store.custody.unpin(places)
 
     def _protected_sizes(self, version: VersionId) -> dict[int, int]:
-        """By rank; from the parity's record if there is one, since a header may be damaged."""
+        """Image sizes by rank, from the parity record if there is one: a header may be damaged."""
         rounds = [held.round for held in self._slots.held() if held.version == version]
         if rounds:
             own = self._slots.reader(rounds[-1]).record.of(self._node)

@@ -88,11 +88,7 @@ class _Donor:
 
 
 class Fetcher:
-    """Serves the :class:`FetchChunk` requests of one node's ranks.
-
-    Args:
-        notify: receives a summary when the cache is released.
-    """
+    """Serves a node's :class:`FetchChunk` requests; ``notify`` gets a summary at cache release."""
 
     def __init__(
         self,

@@ -103,7 +103,7 @@ class FileWriters:
             return lanes.map(write, images.items())
 
     def cancel(self) -> None:
-        """From another thread: the files that are being written are left without a name."""
+        """Cancel the writes from another thread; unfinished files never get their names."""
         for pool in self._pools:
             pool.shutdown(wait=False, cancel_futures=True)
 

@@ -71,7 +71,7 @@ class Lanes:
         work: Callable[[_Task], _Result],
         ended: Callable[[_Task, _Result], None],
     ) -> None:
-        """Until ``take`` has no task and none is running. Only ``work`` is called in the lanes.
+        """Run tasks until ``take`` has no more and all have ended; only ``work`` runs in lanes.
 
         Raises the first error, once no task is running.
         """

@@ -383,7 +383,7 @@ class Manager:
         return self._store.inventory(), self._protector.held()
 
     def _last_inventory(self) -> tuple[tuple[Held, ...], tuple[HeldParity, ...]]:
-        """What the next plan is made of: no round changes it any more."""
+        """Freeze the parity rounds, and return the inventory for the next restore plan."""
         self._protector.freeze()
         return self._inventory()
 
@@ -418,7 +418,7 @@ class Manager:
         self._link.post(Notice("memory", text, {**figures}))
 
     def _repaired(self, repair: Repaired) -> None:
-        """Told once, although every rank that reads an image finds its damage."""
+        """Report a repair once, although every rank that reads the image finds its damage."""
         found = [text for text in repair.damage if text not in self._repairs]
         if not found:
             return
@@ -468,7 +468,7 @@ class Manager:
         self._link.post(Notice("warning", text, self._about_node))
 
     def _warn(self, text: str) -> None:
-        """The same from any thread."""
+        """Send the user a warning, from any thread."""
         self._loop.call_soon_threadsafe(self._trouble, text)
 
     @property
@@ -514,7 +514,7 @@ class Manager:
         self._unreported = version
 
     def _offer_for_parity(self) -> None:
-        """Also after a new schedule: in lean mode nothing more commits until this has parity."""
+        """Offer the newest commit, also on a new schedule: lean mode stalls until it has parity."""
         committed = self._store.custody.committed
         if committed is not None and self._ranks.parity.needed and self._protector.leads:
             self._protector.held_by_all(committed, self._scheduling.parity_every)

@@ -217,7 +217,7 @@ class Connections:
                     self._lent.difference_update(sources.values())
 
     def cancel(self) -> None:
-        """From any thread: whatever waits for another node raises soon."""
+        """Make every wait for another node raise soon; any thread may call it."""
         with self._lock:
             self.cancelled.set()
             for source in self._lent:

@@ -174,8 +174,8 @@ class RankServer:
         return len(self.store.allocated(rank)) == LEAN_SLOTS
 
     def watch_for_skips(self) -> None:
-        """Until all that is sealed here is committed, tell the ranks of each snapshot that never
-        will be: in lean mode they wait for the parity of every snapshot that they take."""
+        """Tell the ranks of each snapshot that will never commit, until no sealed one is pending:
+        in lean mode they wait for the parity of every snapshot that they take."""
         if self._watching is not None:
             self._watching.cancel()
         custody, anchor = self.store.custody, self.store.custody.anchor
@@ -250,7 +250,7 @@ class RankServer:
                 self.on_grown()
 
     def short(self, rank: int, error: MemoryShortError) -> None:
-        """Slots can't grow: told once. (One that never had any ends its rank, which tells it.)"""
+        """Warn once that slots can't grow.  A rank that never had any fails and says so itself."""
         if self.store.has_slots(rank) and not self._told_short:
             self._told_short = True
             self.on_trouble(f"training continues without new snapshots: {error}")
@@ -387,7 +387,7 @@ class _RankSession:
         self._server.on_change()
 
     def _announce_all(self) -> None:
-        """Images that were sealed while nobody listened."""
+        """Announce the images that were sealed while no manager listened."""
         for version in reversed(self._store.custody.sealed_versions()):
             if version.epoch == self._store.custody.epoch:
                 self._server.on_sealed(version)
@@ -457,7 +457,7 @@ class _RankSession:
         self._server.on_change()
 
     async def _begin_required(self, message: Begin) -> None:
-        """With two slots, both are in use during every parity round and may be during a flush."""
+        """Await a free slot: of two, both are busy in a parity round, and may be in a flush."""
         custody, loop = self._store.custody, asyncio.get_running_loop()
         deadline_s, slots = loop.time() + _REQUIRED_S_MAX, self._store.allocated(self.rank)
         with heartbeats(lambda: self.link.post(Working(message.request))):
@@ -528,7 +528,7 @@ class _RankSession:
         self._opening = asyncio.get_running_loop().create_task(self._open_settled(message))
 
     async def _open_settled(self, message: Open) -> None:
-        """Once nothing of the version is being rebuilt any more."""
+        """Answer :class:`Open` once the version is no longer being rebuilt."""
         with self._reporting(message.request):
             await self._server.settled(message.version)
         if self._server.hears(self):

@@ -45,7 +45,7 @@ class RescueServer:
         self._result: tuple[int, RescueResult] | None = None  # with its epoch
 
     async def serve(self, channel: Channel, request: RescueRequest) -> None:
-        """Until the agent sends the result; raises :class:`PeerLostError` if it goes first."""
+        """Serve an agent until it sends the result; :class:`PeerLostError` if it leaves first."""
         self._agents.add(channel)
         try:
             await self._serve(channel, request)

@@ -47,7 +47,7 @@ class Scheduling:
         return self._status.schedule.parity_every if self._status.schedule else 0
 
     def set_group(self, group: SetGroup) -> None:
-        """Another membership, or the same told again."""
+        """Apply a new or repeated membership."""
         nodes = [self._node, *(peer.node for peer in group.peers)]
         self._machine.new_group(group.epoch, nodes, group.fan_out)
         if group.epoch > self._epoch:

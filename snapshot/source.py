@@ -97,13 +97,13 @@ class Source:
             self._channel = self._chunk = None
 
     def interrupt(self) -> None:
-        """From another thread: what waits for this source raises soon."""
+        """Make a wait for this source raise soon; call it from another thread."""
         channel = self._channel
         if channel is not None:
             channel.interrupt()
 
     def interfaces(self) -> tuple[str, ...]:
-        """Its addresses on ``snapshot.interfaces``."""
+        """The other manager's addresses on ``snapshot.interfaces``."""
         return self._ask(InterfacesRequest(), InterfacesAnswer).addresses
 
     def bundle(self, version: VersionId) -> NodeRow:
@@ -138,7 +138,7 @@ class Source:
     def row(
         self, round_: RoundId, stripe: int, row: int, nbytes: int, start: int = 0
     ) -> RemoteChunk:
-        """The same of a chunk of parity."""
+        """Request the bytes from ``start`` to ``nbytes`` of a chunk of parity."""
         request = RowRequest(round_, stripe, row, nbytes, start)
         return self._open(request, nbytes, start)
 

@@ -97,7 +97,7 @@ class ChangeDetector:
         """Whether the training thread can afford :meth:`changed` in every step."""
 
     def follow(self, parts: Sequence[TensorPart]) -> bool:
-        """The same parts, which may be elsewhere on their GPUs now; returns whether any is."""
+        """Track the same parts at their present GPU addresses; returns whether any has moved."""
         before, self._on_devices = self._storages(), {}
         for part in parts:
             if not part.tensor.is_cpu:

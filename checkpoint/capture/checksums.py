@@ -76,7 +76,7 @@ def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
 
 
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
-    """Enqueue that of a whole dense tensor, at most 16 KB.  It is equal for equal values."""
+    """Enqueue the checksum (at most 16 KB) of a whole dense tensor, equal for equal values."""
     if tensor.storage_offset() * tensor.element_size() % 8:  # its rows would begin elsewhere
         tensor = tensor.clone()
     return checksums([SummedPiece(tensor, 0, tensor.nbytes)])
@@ -112,7 +112,7 @@ class PendingChecksums:
     copies: Sequence[tuple[list[SummedPiece], torch.Tensor]]
 
     def store(self, writer: ImageWriter) -> None:
-        """Put them into the chunk table, where each chunk's digest will replace them."""
+        """Put the checksums into the chunk table, where each chunk's digest will replace them."""
         expected = self._by_piece()
         for chunk, pieces in self.chunks.items():
             writer.expect(chunk, _digest(expected[piece] for piece in pieces))

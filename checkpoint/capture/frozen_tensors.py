@@ -41,7 +41,7 @@ class _Contents:
     chunk_bytes: int
 
     def parts(self) -> list[TensorPart]:
-        """Of the segments.  They keep the tensors' memory allocated."""
+        """The segments as tensor parts, which keep the tensors' memory allocated."""
         return [TensorPart(s.name, one.tensor, s.start, s.nbytes) for _, s, one in self.segments]
 
     def signature(self) -> object:

@@ -74,12 +74,12 @@ class GpuStreams:
             stream.synchronize()
 
     def close(self) -> None:
-        """The same, at the end of this object's use."""
+        """Wait for running copies before the streams are dropped."""
         self.synchronize()
 
 
 def streams_on(gpus: Sequence[torch.device], before: GpuStreams | None) -> GpuStreams:
-    """Those of ``before`` if they are on these GPUs, else new ones in their place."""
+    """Reuse ``before`` if its streams are on these GPUs; else close it and create new ones."""
     if before is not None and before.gpus == tuple(gpus):
         return before
     if before is not None:

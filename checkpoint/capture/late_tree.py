@@ -39,7 +39,7 @@ class LateTree:
 
     @classmethod
     def take(cls, tree: object) -> LateTree:
-        """Only copy the values.  Packing them copies them twice more, and may never be needed."""
+        """Copy the values without packing, which takes two more copies and may not be needed."""
         late = cls._of(tree)
         if late._gpus:
             late._tree = _without_gpus(tree)
@@ -64,7 +64,7 @@ class LateTree:
 
     @property
     def gpus(self) -> tuple[torch.device, ...]:
-        """Those that ``bytes()`` waits for."""
+        """The GPUs that ``bytes()`` waits for."""
         return self._arrived.gpus
 
     def fetch(self, tensor: torch.Tensor) -> torch.Tensor:

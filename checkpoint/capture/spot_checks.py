@@ -41,7 +41,7 @@ class Stretch:
 
     @property
     def name(self) -> str:
-        """The tensor's."""
+        """The tensor's name."""
         return self.tensor.name
 
     def equals(self, image: memoryview) -> bool:
@@ -62,7 +62,7 @@ class Fetched:
         self._arrived = StreamEvents([part.device])
 
     def equals(self, image: memoryview) -> bool:
-        """Whether the image has them; waits until they are here."""
+        """Whether the image has the fetched bytes; waits until they have arrived."""
         self._arrived.synchronize()
         return _equal(image, self._stretch.at, self._home.data_ptr(), self._stretch.nbytes)
 
@@ -79,7 +79,7 @@ class SpotChecks:
         self._home = torch.empty(0, dtype=torch.uint8)
 
     def next(self) -> Stretch | None:
-        """The next one; None: it can't be compared."""
+        """The next stretch; None if it can't be compared."""
         if not self._segments:
             return None
         last = self._segments[-1]
@@ -99,7 +99,7 @@ class SpotChecks:
         )
 
     def fetch(self, stretch: Stretch) -> Fetched:
-        """Have the GPU send it before anything that is launched later."""
+        """Enqueue the stretch's copy to the host, ahead of anything that is launched later."""
         if not len(self._home):
             self._home = pinned_bytes(_COMPARED_BYTES)
         return Fetched(stretch, self._home)

@@ -135,14 +135,9 @@ class _RefusedError(Exception):
 
 
 def encode_tree(tree: object, name: str = "state") -> bytes:
-    """``tree`` as bytes.
+    """Encode ``tree``, which errors call ``name``, as in "optimizer.param_groups[0].lr".
 
-    Args:
-        tree: what the module's first lines list.
-        name: what errors call it, as in "optimizer.param_groups[0].lr".
-
-    Raises:
-        StateError: something else is in it, or it is deeper or larger than allowed.
+    Raises StateError if it is too deep, too large, or has a type not in the module's docstring.
     """
     encoded = pack(structure_of(tree, name))
     check_size(tree, name, len(encoded))

@@ -57,11 +57,7 @@ class PlaneCodec:
         return struct.pack(f"<{self.width}I", *map(len, stored)) + b"".join(stored)
 
     def decode(self, stored: memoryview, raw: memoryview) -> None:
-        """Fill ``raw`` from its stored form; some hundred KiB are taken meanwhile.
-
-        Raises:
-            CorruptionError: ``stored`` is not the stored form of so many bytes.
-        """
+        """Decode into ``raw``, using some hundred KiB; CorruptionError for bad data or size."""
         import numpy as np
 
         head = 4 * self.width
@@ -78,11 +74,7 @@ class PlaneCodec:
 
 
 def codec_of(name: str) -> PlaneCodec | None:
-    """The codec that a file names; None: the bytes as they are.
-
-    Raises:
-        StateError: this version of ftrain does not know it.
-    """
+    """The codec that a file names, or None for raw bytes; StateError for an unknown name."""
     if name == RAW:
         return None
     for width in _WIDTHS:

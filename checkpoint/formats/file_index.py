@@ -73,7 +73,7 @@ class FileIndex:
 
     @property
     def topologies(self) -> frozenset[str]:
-        """Of the ranks' models; pipeline stages have several."""
+        """The topology digests of the ranks' models; with pipeline stages there are several."""
         return frozenset(self._stored.topologies)
 
     def holders(self, owner: str, shape: tuple[int, ...]) -> list[Holder]:

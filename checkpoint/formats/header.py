@@ -211,11 +211,7 @@ class Header:
 
 
 def read_record(record: bytes, where: str) -> Header | None:
-    """Header in ``record`` (2048 bytes); None when there is none or it is torn.
-
-    Raises:
-        StateError: written in another format than this version of ftrain reads.
-    """
+    """Parse a 2048-byte header record; None if absent or torn, StateError for another format."""
     magic, format_ = struct.unpack_from("<8sI", record)
     if magic != MAGIC:
         return None
@@ -236,11 +232,9 @@ def read_record(record: bytes, where: str) -> Header | None:
 
 
 def sealed_header(image: memoryview, where: str) -> Header:
-    """The header of a whole image, by itself: its index and what follows are not looked at.
+    """Read a whole image's header, without checking its index or what follows.
 
-    Raises:
-        CorruptionError: there is none, or the image is cut off.
-        StateError: the image is not sealed, or in another format.
+    Raises CorruptionError if it is missing or cut off, StateError if unsealed or in another format.
     """
     cut = len(image) < PAGE_BYTES
     header = None if cut else read_record(bytes(image[RECORD_BYTES:PAGE_BYTES]), where)

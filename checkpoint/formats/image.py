@@ -140,10 +140,9 @@ class ImageWriter:
         return small_view
 
     def declare(self) -> None:
-        """Say whose image this is: from now on another process can finish it.
+        """Write the header: from now on another process can finish the image.
 
-        Raises:
-            StateError: it was not prepared, or given up.
+        Raises StateError if the image was not prepared, or was abandoned.
         """
         if self._prepared is None:
             raise StateError(f"the snapshot of rank {self.identity.rank} is not prepared")
@@ -181,7 +180,7 @@ class ImageWriter:
 
     @property
     def digests(self) -> bytes:
-        """Of all chunks, joined."""
+        """The digests of all chunks, joined."""
         start = self._layout.table_offset
         return bytes(self._view[start : start + self._layout.chunks * DIGEST_BYTES])
 
@@ -212,10 +211,9 @@ class ImageWriter:
         return _missing_chunks(self._view, self._layout)
 
     def seal(self) -> str:
-        """Declare the image complete; returns the digest of its header.
+        """Mark the image complete, and return the digest of its header.
 
-        Raises:
-            StateError: not begun, or chunks are missing.
+        Raises StateError if it was not begun, or chunks are missing.
         """
         missing = self.missing_chunks()
         if self._header is None or missing:
@@ -348,11 +346,7 @@ class ImageReader:
         world_size: int | None = None,
         state: ImageState | None = None,
     ) -> None:
-        """Refuse an image that is not the expected one; None accepts anything.
-
-        Raises:
-            StateError: another run's, model's or rank's, or not in that state.
-        """
+        """Raise StateError unless the image has these properties; None accepts anything."""
         identity = self.identity
         for what, expected, found in (
             ("run", run_id, identity.run_id),
@@ -400,7 +394,7 @@ class ImageReader:
     def read_into(
         self, chunk: int, homes: Sequence[Home], scratch: object = None, *, verify: bool = True
     ) -> memoryview:
-        """Copy what has a home there, once it is verified; returns the chunk as :meth:`read`."""
+        """Copy a chunk's runs to ``homes`` after :meth:`read`, and return the chunk."""
         data = self.read(chunk, verify=verify)
         bring_home(data, homes)
         return data
@@ -452,11 +446,8 @@ class ImageReader:
 def resume_writer(buffer: Buffer, *, where: str = "the snapshot") -> ImageWriter:
     """A writer for the image that a killed process left unfinished in ``buffer``.
 
-    Fill :meth:`ImageWriter.missing_chunks`, then seal.
-
-    Raises:
-        CorruptionError: no image was begun, or it is torn.
-        StateError: it is sealed already.
+    Fill :meth:`ImageWriter.missing_chunks`, then seal.  Raises CorruptionError if the image is not
+    begun or torn, StateError if it is sealed.
     """
     reader = ImageReader(buffer, where=where)
     reader.require(state=ImageState.WRITING)

@@ -58,8 +58,7 @@ class Piece:
 
 
 def lay_out(segments: Iterable[Segment], first: int = 0) -> tuple[Segment, ...]:
-    """The same segments, one behind the other from ``first`` on: ``offset`` set, in multiples of
-    64 bytes."""
+    """Give the segments consecutive offsets from ``first`` on, aligned to 64 bytes."""
     placed = []
     end = first
     for segment in segments:
@@ -126,7 +125,7 @@ class ImagePlan:
 
     @cached_property
     def padding(self) -> dict[int, list[tuple[int, int]]]:
-        """By chunk: start and end of each range of the data that no segment covers."""
+        """Map chunk numbers to the (start, end) ranges of the data that no segment covers."""
         found: dict[int, list[tuple[int, int]]] = {}
         ends = [0, *(segment.offset + segment.nbytes for segment in self.segments)]
         for start, stop in zip(ends, [*self._offsets, self.layout.data_bytes], strict=True):
@@ -158,11 +157,7 @@ class ImagePlan:
 
 
 def decode_index(index: bytes | memoryview, small_bytes_max: int, chunk_bytes: int) -> ImagePlan:
-    """The plan whose :attr:`ImagePlan.index` this is.
-
-    Raises:
-        msgspec.DecodeError, StateError: it is none.
-    """
+    """Decode an :attr:`ImagePlan.index`; raises msgspec.DecodeError or StateError if invalid."""
     segments, shares = _index_decoder.decode(index)
     return ImagePlan(
         tuple(_segment(row) for row in segments),

@@ -69,7 +69,7 @@ class Manifest:
     xxh3: str = ""  # of the encoding in which this is empty
 
     def encode(self) -> bytes:
-        """As JSON for people and programs."""
+        """Encode the manifest as readable JSON."""
         return encode_record(self)
 
     def same_files(self, other: Manifest) -> bool:
@@ -234,7 +234,7 @@ class FenceFile:
         return Fence(self.fence, self.ancestors, self.rests_on)
 
     def encode(self) -> bytes:
-        """As JSON for people and programs."""
+        """Encode the record as readable JSON."""
         return encode_record(self)
 
 
@@ -366,7 +366,7 @@ def read_manifest(path: str | os.PathLike[str]) -> DurableVersion:
 
 
 def stated_version(path: Path) -> DurableVersion:
-    """The same, without a look at the files; raises as :func:`read_manifest`."""
+    """Read a manifest without checking its files; raises as :func:`read_manifest`."""
     try:
         manifest = decode_manifest(path)
     except FileNotFoundError as error:

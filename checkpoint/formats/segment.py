@@ -214,11 +214,9 @@ def tail_of(footer: Footer, at: int) -> Tail:
 
 
 def place_of_footer(trailer: bytes, file_bytes: int, where: str) -> tuple[int, int, bytes]:
-    """Where the footer begins, its size and its digest, by the file's last 64 bytes.
+    """The footer's offset, size and digest, from the file's last 64 bytes.
 
-    Raises:
-        CorruptionError: these are not the last bytes of a segment file.
-        StateError: of one in another format.
+    Raises CorruptionError if they are no segment file's trailer, StateError for another format.
     """
     at, size, digest, head_bytes, _, magic = _TRAILER.unpack(trailer)
     if magic[:-1] == MAGIC[:-1] and magic[-1] > FORMAT:
@@ -260,11 +258,7 @@ def decode_head(head: bytes, where: str) -> Head:
 
 
 def decode_footer(body: bytes, at: int, where: str) -> Footer:
-    """The footer in ``body``, which begins at byte ``at`` of the file, checked against itself.
-
-    Raises:
-        CorruptionError: not a footer, or one that describes an impossible file.
-    """
+    """Decode the footer found at byte ``at``; CorruptionError if it is invalid or inconsistent."""
     try:
         footer = msgspec.json.decode(body, type=Footer)
         _check_chunks(footer, at)

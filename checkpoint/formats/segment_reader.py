@@ -47,22 +47,17 @@ class Scratch:
         return self._stored[:nbytes]
 
     def raw(self, nbytes: int) -> memoryview:
-        """More room, apart from that."""
+        """A buffer for the decoded chunk, separate from that of :meth:`stored`."""
         if len(self._raw) < nbytes:
             self._raw = page_buffer(nbytes)
         return self._raw[:nbytes]
 
 
 class SegmentReader:
-    """One rank's share of one version in a file; thread-safe as long as each has its own scratch.
+    """Reads one rank's checkpoint file; thread-safe if each thread has its own scratch.
 
-    Args:
-        file: closed by :meth:`close`.
-        digest: what the footer's digest has to be; None: whatever it is.
-
-    Raises:
-        CorruptionError: no segment file, cut off, or not the one that ``digest`` names.
-        StateError: one in another format.
+    :meth:`close` closes ``file``.  Raises CorruptionError if it is no segment file, is cut off, or
+    its footer does not match ``digest`` (None: any); StateError for another format.
     """
 
     whole = True
@@ -149,14 +144,10 @@ class SegmentReader:
     def read_into(
         self, chunk: int, homes: Sequence[Home], scratch: Scratch, *, verify: bool = True
     ) -> memoryview:
-        """Have the bytes of a chunk that have a home there; what it returns is the chunk, of which
-        only what has none counts.
+        """Read a chunk's runs into ``homes``; only the other bytes of the returned chunk count.
 
-        Long runs are read straight to their homes, and compared with the digest there: once this
-        raises, nobody knows what the homes hold.  Nothing but the homes is written to.
-
-        Raises:
-            CorruptionError: as :meth:`read` raises.
+        Long runs are read straight to their homes and verified there, so after an error the homes'
+        contents are undefined.  Nothing but the homes is written to.  Raises as :meth:`read`.
         """
         row = self.footer.chunks[chunk]
         if self._codecs[chunk] is not None:

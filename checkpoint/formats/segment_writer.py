@@ -62,10 +62,9 @@ class RawFile:
 
 
 def plan_file(reader: ImageReader) -> RawFile:
-    """The file of a sealed image, its chunks as they are in memory.
+    """Plan the file of a sealed image, with its chunks as they are in memory.
 
-    Raises:
-        CorruptionError: the image's small state, index or table does not match its digest.
+    Raises CorruptionError if the image's small state, index or table does not match its digest.
     """
     reader.verify_sections()
     digests = [reader.chunk_digest(chunk).hex() for chunk in range(reader.chunks)]
@@ -114,14 +113,10 @@ def plan_copy(source: SegmentReader) -> RawCopy:
 
 
 def write_file(planned: RawFile, file: NewFile, workers: Executor, pace: Pace) -> None:
-    """Write all of it, from the image's memory; the file is not synced.
+    """Write the whole file from the image's memory, without syncing; may raise OSError.
 
-    Each chunk is compared with its digest before it is written, so that what went bad in memory
-    does not become durable; one thread compares while another one writes.
-
-    Raises:
-        CorruptionError: a chunk of the image does not match its digest.
-        OSError: as the file raises.
+    Each chunk is verified first (CorruptionError), so that damage in memory does not become
+    durable; one thread verifies while another one writes.
     """
     reader, chunks = planned.reader, planned.reader.chunks
 
@@ -272,12 +267,10 @@ def write_parts(
     small: bytes,
     pace: Pace | None = None,
 ) -> tuple[str, int]:
-    """Write a file from the bytes of each of the plan's segments, in order; returns its digest and
-    size. No more than a chunk is kept; the file is not synced.
+    """Write a file from the bytes of the plan's segments, in order; returns its digest and size.
 
-    Raises:
-        StateError: a part has another size than its segment.
-        OSError: as the file raises.
+    Buffers at most one chunk, and does not sync.  Raises OSError, or StateError if a part's size
+    differs from its segment's.
     """
     end = 0
 

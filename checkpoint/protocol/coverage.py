@@ -23,7 +23,7 @@ class Coverage:
 
     @staticmethod
     def of(sealed: Sealed) -> Coverage:
-        """Of the node that made this announcement."""
+        """The coverage of the node that made this announcement."""
         counts = sorted({held.collectives for held in sealed.held if held.collectives >= 0})
         keys = sorted({share.key for held in sealed.held for share in held.shares})
         whole = whole_keys(sealed.held)
@@ -32,7 +32,7 @@ class Coverage:
 
     @staticmethod
     def merged(parts: Iterable[Coverage]) -> Coverage:
-        """Of all nodes of ``parts``, which must have no node in common."""
+        """Combine the coverages in ``parts``, which must have no node in common."""
         counts: set[int] = set()
         copies: Counter[str] | None = Counter()
         for part in parts:

@@ -57,14 +57,14 @@ def filed(fence: int, version: VersionId) -> set[VersionId]:
 
 
 def newest(fences: Iterable[Fence]) -> Fence | None:
-    """The record that settles what the history is in a place where not every version comes, so
-    that one that is missing says nothing."""
+    """The newest record.  It defines the history in a store that gets only some checkpoints, where
+    a missing one means nothing."""
     return max(fences, key=lambda fence: fence.fence, default=None)
 
 
 def settling(fences: Iterable[Fence], durable: Collection[VersionId]) -> Fence | None:
-    """The record that settles what the history is, if there are manifests of these versions: the
-    newest one that stands.  None shows nothing: there is nothing."""
+    """The record that defines the history: the newest that stands, given manifests of the
+    ``durable`` versions.  None: the history is empty."""
     return newest(fence for fence in fences if fence.stands(durable))
 
 

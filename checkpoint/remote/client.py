@@ -275,4 +275,4 @@ def _start(fd: int) -> subprocess.Popen[bytes]:
 
 
 def _unseen(progress: StoreProgress) -> None:
-    """Nobody wants to see it."""
+    """Ignore a progress report."""

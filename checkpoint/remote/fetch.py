@@ -98,11 +98,7 @@ def _refuse_another(
 
 
 def fetch_fences(store: RemoteStore, target: DurableStore) -> None:
-    """Put the records of the fences, and the marks, into ``target``.
-
-    Raises:
-        RunDirectoryError, ObjectStoreError: as :func:`fetch`.
-    """
+    """Copy the fence records and the marks into ``target``; raises as :func:`fetch`."""
     target.add_marks(store.marks())
     for record in store.fence_files():
         folder = target.directory / str(record.fence)

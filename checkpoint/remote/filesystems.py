@@ -33,11 +33,7 @@ class Filesystem:
 
 
 def place_name(uri: str) -> str:
-    """The URI for messages and records: no user, password or option in it.
-
-    Raises:
-        ConfigError: no URI of a kind that is known.
-    """
+    """The URI for messages and records: no user, password or options.  ConfigError if invalid."""
     try:
         parts = urlsplit(uri)
         _ = parts.port  # ValueError if it is none

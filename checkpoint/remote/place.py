@@ -32,7 +32,7 @@ _B = TypeVar("_B")
 
 
 def _silent(text: str) -> None:
-    """Nobody wants to know."""
+    """Ignore a message."""
 
 
 class Place:
@@ -175,7 +175,7 @@ class Place:
         self.again(f"removing {self.where(name)}", lambda: self._remove(name))
 
     def names_in(self, name: str) -> frozenset[str]:
-        """What the names of all objects that begin with ``name`` and a slash go on with."""
+        """The names of the objects under ``name/``, without that prefix."""
         found = self.again(f"listing {self.where(name)}", lambda: self._files(self._path(name)))
         return frozenset(found)
 
@@ -292,7 +292,7 @@ class Place:
 
     @property
     def _is_local(self) -> bool:
-        """Whether it is for us to see that a power cut takes nothing."""
+        """Whether this is a local file system, where we must sync to survive a power cut."""
         return bool(self._fs.type_name == "local")
 
     def _make_folder(self, path: str) -> None:

@@ -74,12 +74,9 @@ class RemoteStore:
     # ---- writing
 
     def begin_fences(self, records: Iterable[FenceFile]) -> None:
-        """Say here too what each epoch goes on from, by the records that are on disk.
+        """Copy the generations' records from disk, keeping intact ones and replacing damaged ones.
 
-        One that is here already stays as it is; a damaged one is put anew.
-
-        Raises:
-            StateError: the place belongs to another run.
+        Raises StateError if the store belongs to another run.
         """
         there = {file.fence: file for file in self.fence_files()}
         for record in records:
@@ -163,11 +160,7 @@ class RemoteStore:
     # ---- reading
 
     def survey(self) -> Survey[RemoteVersion]:
-        """Every version whose manifest can be read, and what is wrong with the rest.
-
-        Raises:
-            StateError: it holds versions in another format.
-        """
+        """List checkpoints with readable manifests, and problems; StateError for another format."""
         return self._survey(self.place.sizes())
 
     def versions(self) -> tuple[RemoteVersion, ...]:
@@ -175,13 +168,7 @@ class RemoteStore:
         return self.survey().versions
 
     def find(self, step: int | None = None) -> RemoteVersion:
-        """The newest version, or that of ``step``.
-
-        Raises:
-            RunDirectoryError: there is none.
-            UsageError: there are others only.
-            StateError: as :meth:`survey`.
-        """
+        """The newest checkpoint, or ``step``'s; raises as :func:`find_version`, :meth:`survey`."""
         return find_version(self.survey(), self.name, step)
 
     def stated(self, fence: int, step: int) -> RemoteVersion:
@@ -192,10 +179,9 @@ class RemoteStore:
         return found
 
     def open(self, version: PublishedVersion, rank: int) -> SegmentReader:
-        """A rank's object, read over the network as it is asked for; its footer verified.
+        """Open a rank's object for reads on demand, and verify its footer.
 
-        Raises:
-            CorruptionError: it is missing, cut off or another one.
+        Raises CorruptionError if it is missing, cut off or not the expected one.
         """
         expected = version.manifest.files[rank]
         file = RemoteFile(
@@ -247,7 +233,7 @@ class RemoteStore:
             self._remove_segments(folder, names, OBJECT_NAMES)
 
     def pin(self, key: VersionKey, *, pinned: bool = True) -> None:
-        """Never delete this version, or do again as the policy says."""
+        """Exempt a checkpoint from retention, or with ``pinned=False`` undo that."""
         fence, step = key
         name = f"{fence}/{step}.pin"
         if pinned:
@@ -278,13 +264,10 @@ class RemoteStore:
     def sweep(
         self, policy: Retention, run_id: str, *, active: Collection[VersionKey] = ()
     ) -> tuple[str, ...]:
-        """Remove this run's versions that are not kept, and what uploads that were cut off left.
+        """Remove this run's retired checkpoints and interrupted uploads; returns the object names.
 
-        As DurableStore.sweep.  Parts of uploads that never became objects can't be seen from here:
-        the bucket needs a lifecycle rule for incomplete multipart uploads.
-
-        Returns:
-            The names of the objects that were removed.
+        Works like DurableStore.sweep.  Parts that never became objects can't be seen from here: the
+        bucket needs a lifecycle rule for incomplete multipart uploads.
         """
         sizes = self.place.sizes()
         survey = self._survey(sizes)
@@ -341,7 +324,7 @@ class RemoteStore:
     def _remove_segments(
         self, folder: str, names: Collection[str], pattern: re.Pattern[str]
     ) -> list[str]:
-        """Remove what is called so of the ``names`` that a version's folder holds."""
+        """Remove the ``names`` in a checkpoint's folder that match ``pattern``."""
         ours = [name for name in sorted(names) if pattern.fullmatch(name)]
         if self.place.names_in(folder) <= set(ours):  # looked at again: others write there too
             self.place.remove_folder(folder)

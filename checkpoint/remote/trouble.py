@@ -165,11 +165,7 @@ class Retrying:
         self._never = threading.Event()
 
     def run(self, what: str, action: Callable[[], _T]) -> _T:
-        """What ``action`` returns; ``what`` it does, as in "reading x".
-
-        Raises:
-            ObjectStoreError: of the last attempt.
-        """
+        """Retry ``action``, named by ``what`` ("reading x"); raises the last ObjectStoreError."""
         attempts = self._limits.attempts
         for attempt in range(1, attempts + 1):
             try:

@@ -68,11 +68,9 @@ def upload(
 
 
 def require_object(place: Place, name: str, record: FileRecord) -> None:
-    """Look whether an object has the size and the footer that ``record`` says, without reading it.
+    """Raise CorruptionError unless the object has ``record``'s size and footer.
 
-    Raises:
-        CorruptionError: it has not.
-        ObjectStoreError: it can't be looked at.
+    Its data are not read.  Raises ObjectStoreError if it can't be checked.
     """
     file = RemoteFile(place, name, record.nbytes)
     try:

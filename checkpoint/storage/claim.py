@@ -42,7 +42,7 @@ class Claim:
         make_folders(self.folder)
 
     def exists(self) -> bool:
-        """Raises OSError if the file system can't tell."""
+        """Whether the claim exists; raises OSError if the file system can't tell."""
         return self.folder.exists()
 
     def others(self) -> list[str]:

@@ -111,11 +111,7 @@ def _name_once(fresh: Path, path: Path) -> None:
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Give a small file, which one process writes, other content; whenever that one is killed, the
-    old content or the new one is there.
-
-    Raises OSError.
-    """
+    """Replace a small single-writer file, atomically even across a kill; raises OSError."""
     fresh = path.with_name(f"{path.name}.new")  # the same each time: no killed process leaves many
     fresh.unlink(missing_ok=True)
     try:

@@ -270,16 +270,10 @@ class DurableStore:
         files: Iterable[FileRecord],
         extra: Mapping[str, str | int | float | bool | None] | None = None,
     ) -> Path:
-        """Make a version exist; returns the manifest's path. Again with the same files is fine.
+        """Publish a checkpoint and return its manifest's path; idempotent for the same files.
 
-        Args:
-            fence: epoch under which it is published; :meth:`begin_fence` was called for it.
-            version: what the files are of.
-            run_id: whose files they are.
-            topology: digest of the model's shape.
-            world_size: number of ranks, each of which has one file.
-            files: records of all of them.
-            extra: what else is worth knowing about it.
+        :meth:`begin_fence` must have been called for ``fence``.  ``files`` has one record per rank,
+        ``topology`` is the digest of the model's shape, and ``extra`` is further metadata.
 
         Raises:
             StateError: something else is published under this fence and step.
@@ -361,13 +355,7 @@ class DurableStore:
         return self.survey().versions
 
     def find(self, step: int | None = None) -> DurableVersion:
-        """The newest version, or that of ``step``.
-
-        Raises:
-            RunDirectoryError: there is none, or the directory can't be read.
-            UsageError: there are others only.
-            StateError: as :meth:`survey`.
-        """
+        """The newest checkpoint, or ``step``'s; raises as :func:`find_version`, :meth:`survey`."""
         survey = self.survey()
         if survey.fence == 0 and not survey.problems and (why := self._why_nothing()):
             raise RunDirectoryError(f"there is no complete checkpoint in {self.name}: {why}")
@@ -385,11 +373,7 @@ class DurableStore:
         return record is not None and record.shows(version)
 
     def fence_files(self) -> tuple[FenceFile, ...]:
-        """The records of the fences that were granted, but for damaged ones; oldest first.
-
-        Raises:
-            RunDirectoryError: the directory can't be read.
-        """
+        """The intact records of granted fences, oldest first; RunDirectoryError if unreadable."""
         found = []
         for _, folder in reversed(numbered(self.directory, "")):
             with suppress(CorruptionError, FileNotFoundError):
@@ -437,11 +421,7 @@ class DurableStore:
         return sweep_directory(self.follow_claim(), self.survey, policy, run_id, active, withdrawn)
 
     def remove(self, versions: Iterable[PublishedVersion]) -> None:
-        """Delete published versions: the manifest first, so that nobody can find them.
-
-        Raises:
-            RunDirectoryError: something can't be removed.
-        """
+        """Delete checkpoints, manifest first so nobody finds them; raises RunDirectoryError."""
         root = self.follow_claim()
         folders = (root / str(version.fence) / str(version.step) for version in versions)
         remove_checkpoints(root, map(manifest_path, folders))
@@ -451,7 +431,7 @@ class DurableStore:
         remove_unpublished(self.follow_claim(), through)
 
     def pin(self, key: VersionKey, *, pinned: bool = True) -> None:
-        """Never delete this version, or do again as the policy says; ``RunDirectoryError``."""
+        """Exempt a checkpoint from retention, or undo that; raises ``RunDirectoryError``."""
         path = manifest_path(self._folder(*key)).with_suffix(PIN_SUFFIX)
         with explained(path, 0):
             if pinned:

@@ -35,7 +35,7 @@ Seen = Callable[[memoryview], object]
 
 
 def unseen(part: memoryview) -> None:
-    """Nobody wants to see it."""
+    """Ignore the bytes that were read."""
 
 
 class ReadableFile(Protocol):
@@ -55,7 +55,7 @@ class ReadableFile(Protocol):
         """
 
     def close(self) -> None:
-        """Give it back."""
+        """Close the file."""
 
 
 def page_buffer(nbytes: int) -> memoryview:
@@ -113,15 +113,10 @@ class LocalFile:
 
 
 class NewFile:
-    """A file that is made under a name of its own; written to by offset, from several threads.
+    """Creates ``path``, which must not exist, for writes by offset from several threads.
 
-    Args:
-        path: must not exist.
-        nbytes: space that is reserved for it at once, so that a full disk is found out before
-            anything is written; 0: nothing is.
-        direct: whether to go around the page cache where that is possible.
-
-    Raises OSError as the system calls do.
+    ``nbytes`` are reserved at once (0: none), to detect a full disk before writing.  ``direct``
+    bypasses the page cache where possible.  Raises OSError.
     """
 
     def __init__(self, path: Path, nbytes: int = 0, *, direct: bool = True) -> None:
@@ -233,7 +228,7 @@ def _open_plain(path: Path) -> tuple[int, int]:
 
 
 def _open_directly(fd: int, mode: int) -> int:
-    """The same file once more, whatever its name stands for by now."""
+    """Reopen ``fd``'s file for direct I/O, even if it was renamed or replaced."""
     return os.open(f"/proc/self/fd/{fd}", mode | os.O_CLOEXEC | os.O_DIRECT)
 
 

@@ -30,7 +30,7 @@ class LazyFiles:
 
     @cached_property
     def index(self) -> FileIndex | None:
-        """None if the manifest has none, as in format 2; raises ``CorruptionError``."""
+        """The manifest's index; None without one, as in format 2.  Raises ``CorruptionError``."""
         version, text = self.version, self.version.manifest.index
         if not isinstance(text, str):
             return None

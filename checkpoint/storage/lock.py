@@ -98,7 +98,7 @@ def hold_versions(folder: Path, instead: str) -> int:
 
 @contextmanager
 def held_versions(folder: Path, instead: str) -> Iterator[None]:
-    """The same for a while; raises as :func:`hold_versions`."""
+    """Lock a checkpoint directory during the block; raises as :func:`hold_versions`."""
     fd = hold_versions(folder, instead)
     try:
         yield

@@ -53,7 +53,7 @@ class _Watch:
         return ""
 
     def may_recreate(self) -> bool:
-        """Only inside the job's run directory: anywhere else, a new run would resume from it."""
+        """Allow recreation only in the run directory: elsewhere a new run would resume from it."""
         return self.is_inside and self.claim.find() is None and not self.claim.others()
 
     def is_on_device(self, path: Path) -> bool:
@@ -162,7 +162,7 @@ class Ownership:
 
 
 def _move_to_rescue(watch: _Watch) -> Path:
-    """Outside of the lost directories, if that is on their file system, which the hosts share."""
+    """Claim a rescue directory: outside the lost ones, if that is on their shared file system."""
     with suppress(FileNotFoundError):
         watch.claim.folder.rmdir()
     if found := watch.claim.find():  # by an earlier process

@@ -30,7 +30,7 @@ class Retention:
             raise UsageError(f"checkpoint.keep_every={self.every} steps: use 0 or more")
 
     def kept(self, versions: Iterable[VersionKey]) -> frozenset[VersionKey]:
-        """Those of the complete ``versions`` of the history that stay."""
+        """The checkpoints to keep, among the history's complete ``versions``."""
         ordered = sorted(set(versions))
         kept = set(ordered[-self.last :])
         if self.every:
@@ -50,7 +50,7 @@ class Retention:
         return unsound.intersection(sorted(unsound.union(sound))[-self.last :])
 
     def retired(self, versions: Iterable[VersionKey]) -> frozenset[VersionKey]:
-        """Those of ``versions`` that may be deleted."""
+        """The checkpoints among ``versions`` that may be deleted."""
         versions = frozenset(versions)
         return versions - self.kept(versions)
 
@@ -61,8 +61,7 @@ class Retention:
     def remaining(
         self, history: Iterable[VersionKey], hidden: Iterable[VersionKey]
     ) -> frozenset[VersionKey]:
-        """What stays of all that is there: what is not of the history (``hidden``) goes once there
-        are enough of those that are."""
+        """All checkpoints to keep: the ``hidden`` ones stay until ``history`` has enough."""
         history = frozenset(history)
         kept = self.kept(history)
         return kept if self.satisfied(history) else kept | frozenset(hidden)

@@ -110,7 +110,7 @@ class Survey(Generic[_V_co]):
 
     @property
     def unrecorded(self) -> tuple[_V_co, ...]:
-        """The hidden ones that came after the newest record: they are not over, theirs was lost."""
+        """The hidden checkpoints after the newest record: not superseded, their record was lost."""
         return tuple(version for version in self.hidden if version.fence > self.granted)
 
 
@@ -149,7 +149,7 @@ class VersionStore(Protocol):
         ...
 
     def pin(self, key: VersionKey, *, pinned: bool = True) -> None:
-        """Never delete this version, or do again as the policy says."""
+        """Exempt a checkpoint from retention, or with ``pinned=False`` undo that."""
 
     def marks(self) -> Marks:
         """The marks on its versions."""
@@ -175,16 +175,11 @@ def survey_of(
     highest: int,
     marks: Marks | None = None,
 ) -> Survey[_V]:
-    """What a store holds, put in order.
+    """Build the :class:`Survey` of the store ``name``.
 
-    Args:
-        name: of the store.
-        found: each version with what is wrong with its files; "": nothing.
-        fences: those that were granted.
-        latest: the one that settles what the history is.
-        problems: what else is wrong.
-        highest: fence that anything is filed under.
-        marks: of the store.
+    ``found`` pairs each checkpoint with the damage to its files (or ""); ``problems`` are any
+    others.  ``fences`` are the granted ones, ``latest`` defines the history, and ``highest`` is the
+    highest that anything is filed under.
     """
     marks = marks or Marks()
     marked: list[Marked[_V]] = []
@@ -235,11 +230,9 @@ def _incomplete_text(version: PublishedVersion) -> str:
 
 
 def find_version(survey: Survey[_V], name: str, step: int | None) -> _V:
-    """The newest version of the history, or that of ``step``, which may be a marked one.
+    """The newest checkpoint of the history, or that of ``step``, which may be a marked one.
 
-    Raises:
-        RunDirectoryError: there is none.
-        UsageError: there are others only.
+    Raises RunDirectoryError if there is no checkpoint, UsageError if there are only others.
     """
     for version in (*survey.versions, *(one.version for one in survey.marked)):
         if version.step == step and not version.lost_stages:

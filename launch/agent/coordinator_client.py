@@ -31,12 +31,9 @@ _NOTICES_MAX = 100  # kept while there is no coordinator
 
 
 class CoordinatorClient:
-    """Reconnects indefinitely, and sends the node's report again on each connection.
+    """Reconnects indefinitely, and begins each connection with the node's current ``report``.
 
-    Args:
-        report: the node's report as of now, the first thing that a coordinator hears.
-        on_directive: called with each directive.
-        on_store: called with each order of a store.
+    ``on_directive`` gets each directive, and ``on_store`` each order to open a store.
     """
 
     def __init__(

@@ -18,7 +18,7 @@ class CopyTimes:
         self._rebuilt_in = 0  # the newest generation that began with a rebuild
 
     def follow(self, formation: Formation) -> None:
-        """After a rebuild, older parity is incomplete: the lost node held a part of it."""
+        """Forget older parity after a rebuild: the lost node held a part of it."""
         if formation.restore.rebuilds and formation.epoch > self._rebuilt_in:
             self._rebuilt_in = formation.epoch
             self._newest.pop((Word.PARITY_STEP, Word.PARITY_NS), None)

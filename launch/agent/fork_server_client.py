@@ -168,10 +168,9 @@ class ForkServerClient:
             self._process.post(InterruptLateImports())
 
     def call_off(self) -> None:
-        """Ranks are not wanted any more.
+        """Cancel the fork request.
 
-        A request that waits is dropped; a server that has it gets a moment, then it is killed, so
-        that no rank comes after that.
+        A server that already has it gets a moment and is then killed, so that no rank comes later.
         """
         if self._asked:
             self._wait(_UNWANTED_S)
@@ -329,7 +328,7 @@ class ForkServerClient:
             self._ready_timeout.server_ended(how)
 
     def _replace(self, waited_s: float) -> None:
-        """It is stopped, or caught in something; ranks may come until it is gone."""
+        """Kill a stopped or hung server; it may still fork ranks until it is gone."""
         self._late = f"the fork server did not answer for {waited_s:g} s"
         self._notify("warning", f"{self._late}: it is being replaced")
         self._process.kill()
@@ -339,7 +338,7 @@ class ForkServerClient:
         self._on_failed(cause)
 
     def _over(self) -> None:
-        """Nobody waits for an answer."""
+        """Drop the request, with its timeouts and descriptors."""
         self._ready_timeout.end()
         if self._timer is not None:
             self._timer.cancel()

@@ -38,7 +38,7 @@ class Footprint:
     candidates: frozenset[int] = frozenset()  # the ranks' host pids are among these
 
     def sampled(self, usage: Usage, ranks: Collection[int]) -> Footprint:
-        """With a sample that was taken while all ``ranks`` were alive and had done a step."""
+        """A copy with a sample taken while all ``ranks`` were alive and had done a step."""
         if self.sample:
             return replace(self, sample=usage)
         new = _listed(usage) - self.foreign
@@ -56,7 +56,7 @@ class Footprint:
         return _bytes_of(usage, set(ranks) - self.foreign)
 
     def likely(self, usage: Usage, ranks: Collection[int]) -> dict[int, int]:
-        """Bytes by GPU that the weaker signs attribute to them."""
+        """Bytes by GPU that the weaker signs attribute to the dead ``ranks``."""
         gone = self.candidates - _listed(usage)
         held = _bytes_of(usage, self.candidates) if len(gone) < len(ranks) else {}
         for gpu, had in _bytes_of(self.sample, self.candidates or set(ranks)).items():
@@ -176,7 +176,7 @@ class GpuMemory:
 
 
 def open_gpu_memory(timeout_s: float, notify: Callable[[str, str], None]) -> GpuMemory | None:
-    """None on a host without NVML."""
+    """Create a :class:`GpuMemory`; None on a host without NVML."""
     try:
         return GpuMemory(Nvml(), timeout_s, notify)
     except (OSError, ImportError):

@@ -69,7 +69,7 @@ class GroupStores:
         self._go_on()
 
     def served(self, message: StoreServed) -> None:
-        """The server's answer."""
+        """Take the fork server's answer to a store request."""
         self._hear()
         if message.problem:
             self._give_up(message.problem)
@@ -86,11 +86,11 @@ class GroupStores:
         self._go_on()
 
     def server_down(self, how: str) -> None:
-        """It ended; another one follows."""
+        """Note that the fork server has ended; another one follows."""
         self._ready_timeout.server_ended(how)
 
     def close(self) -> None:
-        """Nobody wants a store any more."""
+        """Stop waiting for a store."""
         self._ready_timeout.end()
         self._hear()
 

@@ -87,6 +87,6 @@ class HealthCheck:
 
 
 def _one_line(output: bytes) -> str:
-    """Without line breaks, and without the control characters that a terminal would obey."""
+    """Decode ``output``, dropping line breaks and control characters that a terminal would obey."""
     text = "".join(c if c.isprintable() else " " for c in output.decode(errors="replace"))
     return " ".join(text.split())

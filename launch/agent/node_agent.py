@@ -238,7 +238,7 @@ class Agent:
         return HardwareMonitor(gpus, ports, self._job.local_world, self._ranks.gpus_used, report)
 
     def _follow_hardware(self) -> None:
-        """Later, because the driver may be in the middle of a pump."""
+        """Update the hardware monitor in a later callback: the driver may be in mid-pump."""
         if not self._machine.leaving:
             state = self._machine.phase, self._ranks.monitor.stalled
             self._loop.call_soon(self._hardware.follow, *state)

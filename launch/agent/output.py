@@ -98,7 +98,7 @@ class _Log:
             self._on_error(self.path.parent, str(error.strerror))
 
     def write(self, data: bytes) -> bool:
-        """Whether it was written; each call tries again, because somebody may make room."""
+        """Write ``data``; False on failure.  Each call tries anew, as space may have been freed."""
         if self._fd >= 0 and (error := _write_all(self._fd, data)):
             self._on_error(self.path.parent, str(error.strerror))
             return False
@@ -320,7 +320,7 @@ def _pass_on(selector: selectors.BaseSelector, stream: _Stream) -> None:
 
 
 def _write_all(fd: int, data: bytes) -> OSError | None:
-    """What kept it from being written; a full disk or a closed terminal loses output only."""
+    """Write ``data`` and return any error: a full disk or closed terminal only loses output."""
     view = memoryview(data)
     try:
         while view:

@@ -84,7 +84,7 @@ class RankMonitor:
                 self._probe = LinkProbe(self._job, self._node)
 
     def end(self) -> None:
-        """Watch nobody."""
+        """Stop monitoring the ranks."""
         if self._observer is not None:
             self._report(final=True)
             self._observer.close()
@@ -206,6 +206,6 @@ class RankMonitor:
 
 
 def _of_script(stack: str) -> str:
-    """Without the frames of the fork server, below the script."""
+    """Cut the fork server's frames, below the script, from ``stack``."""
     lines = stack.splitlines(keepends=True)
     return "".join(takewhile(lambda line: "/launch/worker/rank_main.py" not in line, lines))

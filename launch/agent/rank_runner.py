@@ -295,7 +295,7 @@ class RankRunner:
         self._settle(group)
 
     def _store_lost(self, how: str) -> None:
-        """The ranks that met there need it no more; those on their way would seek it for long."""
+        """Fail a start in progress, whose ranks would wait long; running ranks need no store."""
         if self.group is not None and self._machine.report.state is NodeState.STARTING:
             self._forks_failed(f"the process with the group's store ended: {how}")
 

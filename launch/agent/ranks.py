@@ -71,7 +71,7 @@ class LocalRank:
 
     @property
     def rank(self) -> int:
-        """Its number in the group."""
+        """The rank's number in the group."""
         return self.placement.rank
 
     @property
@@ -91,7 +91,7 @@ class LocalRank:
         return self.page[Word.PHASE] == Phase.FINISHED
 
     def refusal(self, why: str) -> str:
-        """Its reason against a recovery in place, as the incident gives it."""
+        """Word the rank's reason against a recovery in place for the incident."""
         return f"rank {self.rank} reports that {why}"
 
     def read_error(self) -> RankError:
@@ -178,7 +178,7 @@ class RankGroup:
 
     @property
     def epoch(self) -> int:
-        """The formation's."""
+        """The generation's number."""
         return self.formation.epoch
 
     @property
@@ -213,7 +213,7 @@ class RankGroup:
 
     @property
     def pids(self) -> tuple[int, ...]:
-        """Of the ranks that were forked, dead or alive."""
+        """The pids of the ranks that were forked, dead or alive."""
         return tuple(rank.pid for rank in self.ranks if rank.pid)
 
     def of(self, rank: int) -> LocalRank:

@@ -108,7 +108,7 @@ class Reaper:
         return [pid for pid in found if pid not in self._helpers]
 
     def _stop_helper(self, pid: int) -> None:
-        """It has had a moment to read what the rank has sent it."""
+        """SIGTERM a helper that has had a moment to read the rank's data; SIGKILL it later."""
         self.terminate(pid)
         self._helpers[pid] = self._loop.call_later(self._flush_s, self.kill, pid)
 

@@ -166,8 +166,8 @@ class SnapshotManagerClient:
             self._on_message(message)
 
     def _refused(self, message: SetupRefused) -> None:
-        """A manager before may have served as well: then what is in the way may go again, and the
-        memory that is kept here is worth trying until it does."""
+        """Give up on a usage error, unless an earlier manager has served: then the obstacle may
+        pass, and the snapshots kept here are worth retrying for."""
         if message.exit_code == UsageError.exit_code and not self._served:
             self.close()
             self._on_usage_error(message.why)
@@ -183,7 +183,7 @@ class SnapshotManagerClient:
         self._timeouts.end("ping")
 
     def _replace(self) -> None:
-        """It is stopped, or caught in something: its memory is here, the next one takes it over."""
+        """Kill a stopped or hung manager; the next one takes over the memory held here."""
         self._notify("the snapshot manager does not answer: it is being replaced")
         self._process.kill()
 

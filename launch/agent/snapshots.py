@@ -136,7 +136,7 @@ class NodeSnapshots:
         self._timeouts.follow(what, lambda: manager.pid if manager else 0, idle_s_max, otherwise)
 
     def _ask_again(self) -> None:
-        """A manager that was started after the ranks had ended."""
+        """Request the inventory from a manager that started after the ranks had ended."""
         if self.manager is not None and not self._ranks_running():
             self.manager.post(smp.AskInventory())
 

@@ -31,7 +31,7 @@ _KILLS_MAX = 3
 
 
 class StandbyRanks:
-    """Follows one group of them at a time.  While ``group`` is set, it owns the fork server."""
+    """Follows one group of standby ranks, and owns the fork server while ``group`` is set."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class StandbyRanks:
         return group
 
     def follow(self, group: RankGroup) -> None:
-        """These are the standby ranks now.  Some may have the process of a warm-up already."""
+        """Make ``group`` the standby ranks.  Some may already have a process from a warm-up."""
         self.group, self._warm = group, {}
         for rank in group.ranks:
             if rank.pid:
@@ -80,7 +80,7 @@ class StandbyRanks:
         self._check_ended()
 
     def forked(self, message: Forked) -> None:
-        """One of them has a process."""
+        """Record and watch a standby rank's new process."""
         assert self.group is not None
         rank = self.group.of(message.rank)
         rank.pid = message.pid
@@ -89,7 +89,7 @@ class StandbyRanks:
             self._reaper.kill(rank.pid)
 
     def forks_failed(self, cause: str) -> None:
-        """No further one will have a process."""
+        """Report that the remaining standby ranks will not be forked."""
         assert self.group is not None
         self._report(self.group, f"the spare's ranks were not started: {cause}")
         self._check_ended()

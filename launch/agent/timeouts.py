@@ -30,7 +30,7 @@ class Timeouts:
     def follow(
         self, what: str, pid: Callable[[], int], idle_s_max: float, otherwise: Callable[[], None]
     ) -> None:
-        """As :meth:`begin`, for a process's answer: time counts only while the process is idle."""
+        """Call ``otherwise`` if a process fails to answer; time counts only while it is idle."""
         liveness = Liveness(pid, idle_s_max)
 
         def poll() -> None:
@@ -42,7 +42,7 @@ class Timeouts:
         self.begin(what, POLL_S, poll)
 
     def end(self, what: str) -> None:
-        """It came, or is waited for no more."""
+        """Cancel the timeout for ``what``, if there is one."""
         timer = self._timers.pop(what, None)
         if timer is not None:
             timer.cancel()
@@ -74,19 +74,19 @@ class ForkServerTimeout:
         self._loop = asyncio.get_running_loop()
 
     def begin(self) -> None:
-        """Something waits from now on."""
+        """Start or reset the timeout."""
         self.end()
         self._ends = 0
         self._timer = self._loop.call_later(_SLOW_S, self._slow)
 
     def end(self) -> None:
-        """Nothing waits any more."""
+        """Cancel the timeout."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def server_ended(self, how: str) -> None:
-        """A server ended, perhaps while something waits."""
+        """Count a server's exit, and give up after too many during one wait."""
         self._ends += 1
         if self._timer is not None and self._ends >= _ENDS_MAX:
             self.end()

@@ -81,11 +81,7 @@ Newer checkpoints are set aside, not deleted. To undo a rollback, roll back to o
 
 
 def checkpoints(tokens: Sequence[str]) -> int:
-    """Run one of the subcommands; returns its exit code.
-
-    Raises:
-        FtrainError: one message for the user.
-    """
+    """Run a subcommand and return its exit code; raises FtrainError with a message for the user."""
     found = _parser().parse_args(tokens)
     run: Callable[[argparse.Namespace], int] = found.run
     if not (is_address(found.place) or found.remote):

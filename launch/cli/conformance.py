@@ -152,7 +152,7 @@ class _Run:
         return self._execute([*python_command(), "-m", "ftrain.launch.cli", "launch", *arguments])
 
     def updates(self) -> list[list[str]]:
-        """By rank, the digests of the weights.  An update that was repeated exactly counts once."""
+        """Each rank's digests of the weights.  An update that was repeated exactly counts once."""
         paths = (self.folder / f"updates{n}" for n in range(self.config.launch.nproc_per_node))
         return [list(dict.fromkeys(_lines(path))) for path in paths]
 

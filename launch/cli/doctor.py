@@ -170,7 +170,7 @@ def _direct_io(path: Path) -> Finding:
 
 
 def _shared_memory(path: Path) -> Finding:
-    """Snapshots don't need it, but DataLoader workers do."""
+    """Check the shared memory at ``path``: DataLoader workers need it, snapshots don't."""
     if not path.is_dir():
         return Finding("note", str(path), "is missing: DataLoader workers need it")
     size = shutil.disk_usage(path).total

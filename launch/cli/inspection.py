@@ -50,7 +50,7 @@ class _Row:
     non_finite: tuple[str, ...] = ()  # tensors with such values, without masks
 
     def told(self, now_s: float) -> dict[str, Any]:
-        """For programs."""
+        """The row as a JSON object."""
         manifest = self.version.manifest
         return {
             "step": manifest.step,
@@ -75,7 +75,7 @@ class _Row:
         }
 
     def cells(self, now_s: float) -> tuple[str, ...]:
-        """For people."""
+        """The row as table cells."""
         remarks = [self.trainer.at(self.version.step)] if self.trainer else []
         remarks += ["pinned"] * self.pinned
         if self.version.lost_stages:
@@ -98,14 +98,10 @@ class _Row:
 
 
 def list_versions(place: str, *, remote: bool, verify: bool, as_json: bool) -> int:
-    """Print which versions there are; returns 1 if something is damaged, else 0.
+    """Print the checkpoints; returns 1 if something is damaged, else 0.
 
-    ``remote``: also those that the run copied to its ``checkpoint.remote``; 1 as well if that can't
-    be looked at.
-
-    Raises:
-        RunDirectoryError, StateError, UsageError, ObjectStoreError: as :func:`open_place` and
-            :class:`VersionStore`, or the run has no copies.
+    ``remote`` adds the copies in ``checkpoint.remote``, and gives 1 if they can't be listed. Raises
+    as :func:`open_place` and :class:`VersionStore`, and if the run has no copies.
     """
     copies = copies_of(place)
     if remote and not copies:
@@ -152,12 +148,9 @@ def _print_list(
 
 
 def verify_versions(place: str, step: int | None, *, as_json: bool) -> int:
-    """Read every byte of one version, or of all; prints one line for each damage and returns 1 if
-    there is any, else 0.
+    """Read every byte of one checkpoint, or all; prints each damage and returns 1 if any, else 0.
 
-    Raises:
-        RunDirectoryError, StateError, UsageError, ObjectStoreError: as :func:`open_place` and
-            :class:`VersionStore`, or there is none.
+    Raises as :func:`open_place` and :class:`VersionStore`, and if there is no checkpoint.
     """
     with open_place(place) as store:
         rows, problems = _rows(store)
@@ -191,8 +184,8 @@ def verify_versions(place: str, step: int | None, *, as_json: bool) -> int:
 
 
 def _verify(rows: list[_Row]) -> list[str]:
-    """Read all of those whose files are there; what is wrong with them.  What was deleted meanwhile
-    is taken out of ``rows``."""
+    """Verify the checkpoints that have their files, and return the error messages.  A checkpoint
+    that was deleted meanwhile is removed from ``rows``."""
     whole = [row for row in rows if not row.damage]
     problems: list[str] = []
     gone: list[_Row] = []
@@ -255,12 +248,10 @@ def damage_of(
 
 
 def show_version(place: str, step: int | None, *, as_json: bool) -> int:
-    """Print what is in a version; returns 0.
+    """Print what is in a checkpoint; returns 0.
 
-    Raises:
-        RunDirectoryError, StateError, UsageError, ObjectStoreError: as :func:`open_place` and
-            :class:`VersionStore`, or there is none.
-        CorruptionError: the end of a file, which says what is in it, is damaged.
+    Raises as :func:`open_place` and :class:`VersionStore`, and if there is no checkpoint;
+    CorruptionError if a file's footer is damaged.
     """
     with ExitStack() as stack:
         store = stack.enter_context(open_place(place))
@@ -331,13 +322,13 @@ def _rows(store: VersionStore) -> tuple[list[_Row], list[str]]:
 
 
 def _trainers(store: VersionStore, versions: list[PublishedVersion]) -> list[Record | None]:
-    """Whose state each of them holds, if the program has several trainers."""
+    """The trainer whose state each checkpoint holds, if the program has several."""
     records = several_trainers(store.directory) if isinstance(store, DurableStore) else []
     return [next((one for one in records if one.covers(v.step)), None) for v in versions]
 
 
 def _folder(store: VersionStore, version: PublishedVersion) -> str:
-    """Where its files lie; the manifest lies beside it."""
+    """The folder with a checkpoint's files; the manifest lies beside it."""
     return f"{store.name}/{version.fence}/{version.step}"
 
 

@@ -117,7 +117,7 @@ def _plan(
 
 
 def _refuse_address(name: str, text: str) -> None:
-    """What other formats are read from and written to is on a file system."""
+    """Refuse a URI: other formats are read and written on a file system only."""
     if is_address(text):
         raise UsageError(f"{name} is an address: name a file or directory of this machine")
     require_local_path(name, text)

@@ -46,8 +46,8 @@ def command_text(argv: Sequence[str], *, module: bool = False) -> str:
 
 
 def difference_text(before: Sequence[str], after: Sequence[str]) -> str:
-    """Such as ``--seed 1 -> --seed 2, --steps 30 (new)``, without secrets; empty if only the
-    order or the spelling of options differs."""
+    """Describe the changes without secrets, as in ``--seed 1 -> --seed 2, --steps 30 (new)``; empty
+    if only the order or the spelling of options differs."""
     old, new = _by_name(before), _by_name(after)
     changes = []
     for name in old | new:

@@ -89,10 +89,7 @@ def versions_folder(run: Path) -> Path:
 
 
 def copies_of(text: str) -> str:
-    """URI of the copies of that run (``checkpoint.remote``); "": it has none.
-
-    It may have something secret in it.
-    """
+    """The run's ``checkpoint.remote`` URI, which may contain a secret; "" if it has none."""
     path = Path(text) / "job.json"
     if is_address(text) or not path.is_file():
         return ""
@@ -137,6 +134,6 @@ def _folders(path: Path) -> list[Path]:
 
 
 def _tell(text: str) -> None:
-    """Say that an attempt failed, to somebody who sees nothing happen."""
+    """Report a failed attempt on a terminal, where the user would see nothing happen."""
     if sys.stderr.isatty():
         print(f"ftrain: {text}", file=sys.stderr)

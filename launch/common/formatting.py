@@ -55,7 +55,7 @@ def table_text(rows: Sequence[Sequence[str]]) -> str:
 
 
 def print_table(rows: Sequence[Sequence[str]]) -> None:
-    """To standard output."""
+    """Print the rows as plain columns on standard output."""
     print(table_text(rows))
 
 

@@ -93,7 +93,7 @@ class GpuReader:
         return None if values[0].nvmlReturn else int(values[0].value.uiVal)
 
     def _ask(self, function: str, *arguments: object) -> Any:
-        """None after any error."""
+        """Call an NVML function; returns None after an error."""
         try:
             return getattr(self._nvml, f"nvml{function}")(*arguments)
         except self._nvml.NVMLError as error:

@@ -39,7 +39,7 @@ class HeartbeatMonitor:
         return self._child_end.fileno()
 
     def started(self) -> None:
-        """The child has its end."""
+        """Close our copy of the child's socket, once the child has inherited it."""
         self._child_end.close()
 
     def look(self, pid: int) -> str:
@@ -60,7 +60,7 @@ class HeartbeatMonitor:
         return ""
 
     def close(self) -> None:
-        """The child is gone."""
+        """Close both sockets, once the child is gone."""
         self._socket.close()
         self._child_end.close()
 

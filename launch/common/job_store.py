@@ -78,7 +78,7 @@ def open_job_store(config: StoreConfig, name: str) -> CoordinatorStore:
 
 
 def settings_digest(job: JobSpec) -> str:
-    """Equal on hosts that have the same secret, script and shared settings."""
+    """A digest that is equal on hosts with the same secret, script and shared settings."""
     facts, secret = msgspec.json.encode(join_request(job).facts), bytes.fromhex(job.secret)
     if is_short(secret):  # whoever reads etcd can test guesses, so each is made expensive
         secret = hashlib.scrypt(secret, salt=facts, n=1 << 15, r=8, p=1, maxmem=64 << 20)

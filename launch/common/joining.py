@@ -114,14 +114,14 @@ class HostDetails:
 
     @classmethod
     def of(cls, request: JoinRequest) -> HostDetails:
-        """Those that the request carries."""
+        """Read the details from ``request``; empty if it has no valid ones."""
         try:
             return msgspec.json.decode(dict(request.facts).get(_DETAILS, ""), type=cls)
         except wire.BAD_INPUT:
             return cls({})
 
     def added_to(self, request: JoinRequest) -> JoinRequest:
-        """The request with them."""
+        """A copy of ``request`` that carries these details."""
         fact = _DETAILS, msgspec.json.encode(self).decode()
         return replace(request, facts=(*request.facts, fact))
 

@@ -33,7 +33,7 @@ _POLL_S = 0.1
 
 @dataclass(frozen=True, slots=True)
 class LeaderAnnouncement:
-    """From a new leader to a supervisor."""
+    """A new leader's message that tells a supervisor who leads."""
 
     leader: Leader
 

@@ -40,7 +40,7 @@ class Run(Struct, frozen=True):
 
     @classmethod
     def of(cls, job: JobSpec) -> Run:
-        """A job, which may be a replica group."""
+        """The run that ``job`` belongs to, possibly as a replica group."""
         fleet = job.config.fleet
         if fleet.coordinator:
             return cls(fleet.run_id, job.run_dir, fleet.group)

@@ -66,7 +66,7 @@ def resume_arguments(launch: LaunchConfig, match: OwnCheckpoint) -> tuple[str, .
 
 
 def content_digest(path: str) -> str:
-    """Of a file's size and end.  "" for a folder, of which each host may have its own shards."""
+    """Hash a file's size and end.  "" for a folder, of which each host may have its own shards."""
     if not os.path.isfile(path):
         os.stat(path)
         return ""
@@ -118,7 +118,7 @@ def _modified_ns(path: str, *, rewritten: bool) -> int:
 
 
 def _newest_first(matches: list[OwnCheckpoint]) -> list[OwnCheckpoint]:
-    """By time, except among paths that differ only in numbers: a copy or download changes times."""
+    """Sort by time, but by number where only numbers differ: a copy or download changes times."""
 
     def numbers(match: OwnCheckpoint) -> list[int]:
         return [int(text) for text in _WHOLE_NUMBER.findall(match.path)]

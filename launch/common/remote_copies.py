@@ -142,8 +142,8 @@ class RemoteCopies:
             self._due.set()
 
     async def begin_fences(self) -> None:
-        """Say in the store what the present epoch goes on from, so that what an earlier one may
-        still publish there is not seen; each copy does so as well."""
+        """Record in the store where this generation resumes from, which hides what an earlier one
+        may still publish there.  Each copy does so too."""
         await self._guarded("recording a new generation", self._begin_fences())
 
     async def copy_newest(self) -> bool:

@@ -44,10 +44,7 @@ class RunDirectory:
         self._note_missing_lock(path, lock_fd)
 
     def hold_versions(self, folder: Path) -> None:
-        """Hold the directory of the checkpoints too: others may name it as theirs.
-
-        Raises RunDirectoryError when somebody else writes to it.
-        """
+        """Lock the checkpoint directory, which other runs may name; RunDirectoryError if in use."""
         fd = hold_versions(folder, "choose another with checkpoint.dir")
         if fd >= 0:
             self._lock_fds.append(fd)
@@ -62,10 +59,7 @@ class RunDirectory:
             )
 
     def adopt(self, run_id: str) -> None:
-        """Belong to the run whose versions were put here.
-
-        Raises RunDirectoryError.
-        """
+        """Take the id of the run whose checkpoints were put here; raises RunDirectoryError."""
         self.record = replace(self.record, run_id=run_id)
         try:
             _write(self.path, self.record)

@@ -54,7 +54,7 @@ class Transfer:
 
     @property
     def batches(self) -> int:
-        """One for each host."""
+        """The number of batches: one per host, but no more than there are ranks."""
         return min(self.hosts, self.world_size)
 
     def ranks(self, batch: int) -> range:
@@ -171,7 +171,7 @@ class _Claims:
         return found
 
     def _remove_folders(self) -> None:
-        """Renamed first, or a helper would take a removed claim for a free batch."""
+        """Rename, then delete the claim folders: a removed claim would look like a free batch."""
         for folder in list(self._directory.glob("transfer-[0-9]*")):
             with suppress(OSError):
                 folder = folder.rename(folder.with_suffix(".old"))

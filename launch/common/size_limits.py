@@ -15,7 +15,7 @@ _OTHER_DESCRIPTORS = 256
 
 
 def require_supported_size(launch: LaunchConfig) -> None:
-    """Raises :class:`UsageError`."""
+    """Raise :class:`UsageError` if the job exceeds ftrain's size limits or this host's ulimits."""
     nodes = launch.local_nodes or launch.nnodes
     hosts, ranks = nodes + launch.spares, nodes * launch.nproc_per_node
     if hosts > NODES_MAX or ranks > RANKS_MAX:

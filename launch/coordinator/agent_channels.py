@@ -87,7 +87,7 @@ class HostConnections:
 
     @contextmanager
     def counted(self, channel: Channel) -> Iterator[None]:
-        """Around the life of an agent's or a supervisor's connection."""
+        """Count an agent's or a supervisor's connection as open during the block."""
         node = channel.peer.node
         self._open[node] += 1
         if channel.peer.role == "front":

@@ -27,7 +27,7 @@ class _Waiting:
 
     @property
     def epoch(self) -> int:
-        """Of the generation that is checked."""
+        """The number of the generation that is checked."""
         record = self.record or self.resume
         return record.new_epoch if record else 0
 
@@ -68,7 +68,7 @@ class CheckedIncidents:
             self._files.submit(partial(self._store, msgspec.json.encode(self._waiting)))
 
     def expect_resume(self, formation: Formation) -> None:
-        """``formation`` follows no failure."""
+        """Await the restart check of a generation that follows no failure."""
         self.flush("the job was resized first")
         if (plan := formation.restore).checks_values and plan.version is not None:
             nodes = frozenset(place.node for place in formation.places)

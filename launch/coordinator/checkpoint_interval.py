@@ -66,12 +66,12 @@ class History:
 
     @classmethod
     def read(cls, events: Iterable[Mapping[str, Any]]) -> History:
-        """From the JSON objects of an event log."""
+        """Compute the figures from the JSON objects of an event log."""
         return cls.of(RunSummary.of(map(parse_event, events)))
 
     @classmethod
     def of(cls, summary: RunSummary) -> History:
-        """From the summary of the run."""
+        """Compute the figures from the summary of a run."""
         launches = summary.launches.values()
         return cls(
             cost_s=summary.written.data.cost_s if summary.written else 0.0,

@@ -183,7 +183,7 @@ class CheckpointAccess:
 
 
 def _new_seed(job: JobSpec, launch: str) -> int:
-    """For a run that has no seed yet.  A coordinator that takes over computes the same one."""
+    """Derive a seed for a run that has none.  A coordinator that takes over gets the same one."""
     # A file's time stamp, which is coarse, identifies a launch that has no election.
     where = "" if job.election else job.run_dir
     digest = hashlib.sha256(ascii((job.run_id, launch, where)).encode()).digest()

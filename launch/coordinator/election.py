@@ -133,7 +133,7 @@ class ElectionCandidate(ABC):
         self._last_warning = ""
 
     def _on_leader(self, leader: Leader | None) -> None:
-        """Also called by the watch's thread.  A term that has ended stays until the next."""
+        """Record a newer leader, also from the watch thread.  An ended term stays recorded."""
         with self._writing:
             if leader is not None and leader.term > self._written_term:
                 self._written_term = leader.term

@@ -31,12 +31,8 @@ _CHANGE_MIN = 1.1  # for which the nodes get a message
 class JobFailureRate:
     """Observes the membership machine and the launch's findings.
 
-    A history that is missing or damaged starts anew, which only makes the intervals shorter.
-
-    Args:
-        directory: that holds the history.
-        files: writes it.
-        broadcast: sends a message to every connected agent.
+    ``files`` writes the history to ``directory``.  A missing or damaged one starts anew, which only
+    makes the intervals shorter.  ``broadcast`` sends to every connected agent.
     """
 
     def __init__(
@@ -59,7 +55,7 @@ class JobFailureRate:
         self._signs = _signs_of_trouble(launch)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Update the failure history periodically, until cancelled."""
         while True:
             await asyncio.sleep(_LOOK_S)
             self.look(time.monotonic())

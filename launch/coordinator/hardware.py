@@ -12,7 +12,7 @@ _LINES_MAX = 32  # in one incident or verdict
 
 
 class JobHardware:
-    """``known``: each node's findings as the event log has them."""
+    """Tracks each node's hardware findings, starting with those ``known`` from the event log."""
 
     def __init__(
         self,

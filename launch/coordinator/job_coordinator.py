@@ -695,8 +695,8 @@ class Coordinator:
         self._input(machine.planned, effect.epoch, handover)
 
     async def _begin_fence(self, epoch: int, parent: VersionId | None) -> None:
-        """Before a rank of ``epoch`` runs; what can't be written now, or is deleted later, is tried
-        again when a version of it is published."""
+        """Record generation ``epoch`` before its ranks run.  A record that can't be written now, or
+        is deleted later, is retried when the generation publishes a checkpoint."""
         if not self._job.config.checkpoint.enabled:
             return
         try:

@@ -108,7 +108,7 @@ class JobTerm:
         return await asyncio.shield(work)
 
     async def finish_disk_work(self) -> None:
-        """Before resigning, so that the next leader does not publish beside this one."""
+        """Await disk work before resigning, so that two leaders never publish at once."""
         await asyncio.gather(*self._disk_work, return_exceptions=True)
 
     def joined(self, node: int, supervisor: str) -> None:
@@ -216,6 +216,6 @@ async def stand_for_election(
 
 
 def _print(notice: Notice) -> None:
-    """Only the leader has the event log and the supervisors' connections."""
+    """Print to stderr, since only the leader has the event log and the supervisors' connections."""
     with contextlib.suppress(OSError):
         print(f"ftrain: {notice.text}", file=sys.stderr, flush=True)

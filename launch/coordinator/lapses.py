@@ -35,16 +35,13 @@ _LEAD_UPDATES = 4  # a checkpoint is ordered for a step ahead of the ranks
 _RETRY_UPDATES = 16  # by then, ranks that heard of the order late have taken its snapshot too
 # Slow rates per node, for copies whose duration is not measured, or not yet.
 _MEMORY_BYTES_PER_S, _TRANSFER_BYTES_PER_S = 1e9, 5e7
-_ALLOCATION_S = 20.0  # likewise, until the snapshots' memory is allocated and its size is known
+_ALLOCATION_S = 20.0  # assumed until the snapshots' memory is allocated and its size is known
 
 
 class JobLapses:
     """Watches all tiers.  ``announce`` has to fold each notice into ``summary``.
 
-    Args:
-        directory: of the checkpoints.
-        send: a message to a node's agent.
-        save: requests a checkpoint.
+    ``directory`` holds the checkpoints, ``save`` requests one, and ``send`` reaches a node's agent.
     """
 
     def __init__(
@@ -72,11 +69,11 @@ class JobLapses:
 
     @property
     def tiers(self) -> list[Tier]:
-        """Those that are behind now."""
+        """The tiers that lag behind training now."""
         return [tier for tier, watch in self._watches.items() if watch.lapsed]
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Check the tiers periodically, until cancelled."""
         while True:
             await asyncio.sleep(_LOOK_S)
             self.look(time.monotonic())

@@ -59,7 +59,7 @@ class HostNames:
         return with_hosts(text, self._shown, replaced=self._replaced, quoted=tuple(self._quoted))
 
     def name_notice(self, notice: Notice) -> Notice:
-        """The same for a notice; supervisors word a wait from its data."""
+        """Add host names to a notice's text, and to a wait's data, which supervisors format."""
         data = notice.data
         if notice.kind == "wait" and isinstance(node := data["node"], int):
             data = {**data, "what": self.name(str(data["what"])), "host": self._shown.get(node, "")}

@@ -50,7 +50,7 @@ class Notifier:
         self._end: Notice | None = None  # also for supervisors that connect later
 
     def announce(self, notice: Notice, node: int | None = None) -> None:
-        """Into the event log, and to all hosts; of a large job, only to node 0 and ``node``."""
+        """Log a notice and show it on all hosts; in a large job, only on node 0 and ``node``."""
         write_notice(self._events, self._name(notice), self._launch)
         if notice.kind not in _LOG_ONLY_KINDS and (notice.text or notice.kind != "spares"):
             self.show(notice, node)
@@ -62,7 +62,7 @@ class Notifier:
         self.show(replace(notice, text="", data={**notice.data, "launch": self._launch}))
 
     def show(self, notice: Notice, node: int | None = None) -> None:
-        """Only to those who watch: the event log has it in another form, or not at all."""
+        """Show a notice without logging it: the event log has it in another form, or not at all."""
         notice, watchers = self._name(notice), self._watchers
         if notice.kind == "end":
             self._end = notice
@@ -86,5 +86,5 @@ class Notifier:
                 channel.post(self._backlog.popleft())
 
     def unwatch(self, channel: Channel) -> None:
-        """It is gone."""
+        """Remove a connection that has ended."""
         self._watchers.remove(channel)

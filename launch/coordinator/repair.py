@@ -67,7 +67,7 @@ class ReplicaRepair:
         return self._state.epoch == epoch
 
     def amend(self, report: NodeReport) -> NodeReport:
-        """With the verdict as a failure of its ranks, which may have ended by now.
+        """Add the verdict to ``report`` as a failure of its ranks, which may have ended by now.
 
         Every node's report gets it, so that the last one to finish can't end the job.
         """

@@ -45,7 +45,7 @@ class RewindCheckpoints:
         return self._enabled and self.oldest is None
 
     def pin(self, checkpoints: CheckpointAccess) -> None:
-        """At the start and before each sweep; blocks on the disk."""
+        """Pin the checkpoints for a rewind, at the start and before each sweep; blocks on disk."""
         if not self._enabled:
             return
         with suppress(FtrainError):  # the sweep reports a directory that can't be read
@@ -58,8 +58,8 @@ class RewindCheckpoints:
                 checkpoints.pins.update(zip(_PINS, itertools.cycle(pinned)))
 
     def follow(self, state: ReplayState, checkpoints: CheckpointAccess) -> None:
-        """In the thread that stores ``state``, and before that: with a rewind's skips but without
-        its marks, a later launch would resume after the spike."""
+        """Mark the checkpoints that a rewind leaves behind.  Call it before storing ``state``, in
+        that thread: with the skips but no marks, a later launch would resume after the spike."""
         self._rewinds = state.rewinds
         if (back := state.going_back) is not None and back != self._marked:
             self._bad.rule_out([Mark(back.epoch, back.step, back.reason)])

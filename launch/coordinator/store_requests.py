@@ -11,11 +11,7 @@ _ASK_AGAIN_S = 1.0  # the request or its answer may have been lost with a connec
 
 
 class StoreRequests:
-    """Repeats a request for a store until the agent answers.
-
-    Args:
-        send: gives a message to a node's agent, if it is connected.
-    """
+    """Repeats a store request until the agent answers; ``send`` reaches only connected agents."""
 
     def __init__(self, send: Callable[[int, object], None]) -> None:
         self._send = send
@@ -34,7 +30,7 @@ class StoreRequests:
         return answer.port
 
     def hear(self, message: StoreOpened) -> None:
-        """A node's answer, perhaps to what was asked before, or again."""
+        """Take a node's answer, ignoring stale and repeated ones."""
         answer = self._answer
         if answer is not None and not answer.done() and message.epoch == self._epoch:
             answer.set_result(message)

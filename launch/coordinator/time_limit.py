@@ -63,7 +63,7 @@ class TimeLimit:
         self._writes_s = dict(list(writes_s.items())[-_WRITES_KEPT:])
 
     async def run(self) -> None:
-        """Until the job has ended."""
+        """Check Slurm's time limit periodically, until the job has ended."""
         while self._allocation.job_id and self._machine.hard.ended < 0:
             await self.check(time.time())
             await asyncio.sleep(_CHECK_EVERY_S)

@@ -59,7 +59,7 @@ class JobWaits:
         return [_notice(wait) for wait in self._tracker.reported()]
 
     def stop_requested(self) -> None:
-        """The supervisor that asked ends its launch after the grace period."""
+        """Start the grace period, after which the supervisor that asked ends its launch."""
         if self._stop_deadline_s is None:
             self._stop_deadline_s = time.monotonic() + self._job.config.launch.stop_grace_s
 

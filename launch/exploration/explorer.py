@@ -87,7 +87,7 @@ class Explorer:
 
     @property
     def _shape(self) -> JobShape:
-        """From the first profile run alone, so that a probe's schedule never changes."""
+        """The job's shape in the first profile run only, so a probe's schedule never changes."""
         config, first = self._settings.config, self._profiles[0]
         lease_s = config.detection.node_lease_s
         first_second = sum(at_s < first.steps_s[0] + 1 for at_s in first.steps_s)

@@ -96,7 +96,7 @@ class Webhook:
         self._direct = is_loopback(parts.hostname or "")
 
     def deliver(self, message: Payload) -> None:
-        """Raises :class:`DeliveryError`."""
+        """Post the message once; raises :class:`DeliveryError`."""
         body = msgspec.json.encode(slack_payload(message["text"]) if self._slack else message)
         # No redirect handler: it would turn the POST into a GET, which succeeds with nothing sent.
         opener = urllib.request.OpenerDirector()
@@ -116,7 +116,7 @@ class Webhook:
             raise DeliveryError(f"HTTP status {status}: check the URL and notify.format", None)
 
     def abort(self) -> None:
-        """Nothing outlives this process."""
+        """Do nothing: no request outlives this process."""
 
 
 def _without_url(error: BaseException) -> str:
@@ -140,7 +140,7 @@ class Command:
         self._running: set[subprocess.Popen[bytes]] = set()
 
     def deliver(self, message: Payload) -> None:
-        """Raises :class:`DeliveryError`."""
+        """Run the command with the message on its stdin; raises :class:`DeliveryError`."""
         variables = {"FTRAIN_NOTIFY_KIND": message["kind"]}
         variables["FTRAIN_NOTIFY_TEXT"] = message["text"].replace("\0", "")
         try:
@@ -180,6 +180,6 @@ Receiver = Webhook | Command
 
 
 def receivers(config: NotifyConfig) -> list[Receiver]:
-    """The configured ones; raises as their constructors do."""
+    """Create the configured receivers; raises as their constructors do."""
     found: list[Receiver] = [Webhook(config.url, config.format)] if config.url else []
     return [*found, Command(config.command)] if config.command.strip() else found

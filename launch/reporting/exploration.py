@@ -65,7 +65,7 @@ class Exploration:
         return ""
 
     def encode(self) -> bytes:
-        """As JSON. Bytes of the user's text that are no UTF-8 are replaced."""
+        """Encode the result as JSON, replacing bytes of the user's text that are not UTF-8."""
         fields = {"verdict": self.verdict, **msgspec.to_builtins(self)}
         return json.dumps(fields, indent=1, ensure_ascii=False).encode(errors="replace")
 

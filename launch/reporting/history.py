@@ -84,7 +84,7 @@ class Incident:
 
     @property
     def pause_s(self) -> float:
-        """From the last step before the failure to the end of the first one after it."""
+        """Seconds from the last step before the failure to the end of the first one after it."""
         return (self.detection_s or 0.0) + self.restart_s
 
 
@@ -181,7 +181,7 @@ class JobHistory:
         self.ranks = sorted({*self.steps.logs, *self.suspects})
 
     def protection_lag(self) -> dict[str, tuple[Floats, Ints]]:
-        """By recovery level, times and the steps that a restore at each time would repeat."""
+        """Map each recovery level to times, and the steps that a restore at each would repeat."""
         wall_s, step, memory, parity = self._samples.T
         lag = {
             level: (wall_s[known], np.maximum(0, step - newest)[known].astype(np.int64))

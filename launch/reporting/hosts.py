@@ -146,7 +146,7 @@ class JobHosts:
         return replace(host, presence=Presence.GONE) if over else host
 
     def _is_current(self, host: Status[HostRecord]) -> bool:
-        """Not if the file is left from an earlier launch."""
+        """Whether the status file belongs to the newest launch, and not to an earlier one."""
         launch = self._summary.latest
         if launch is None or host.presence is Presence.ALIVE:
             return True

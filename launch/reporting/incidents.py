@@ -155,7 +155,7 @@ class ResumeRecord:
 
     @property
     def line(self) -> str:
-        """For the terminal."""
+        """The resume in one line for the terminal."""
         if (check := self.check) is None:
             return f"step {self.step}: resumed."
         caveat = f" {check.remedy}." * bool(check.remedy and check.outcome != CheckOutcome.DIFFERS)
@@ -167,7 +167,7 @@ class ResumeRecord:
         return _warning(self.check)
 
     def event(self, launch: str) -> ResumeEvent:
-        """It as an event of ``launch``."""
+        """The resume as an event of ``launch``."""
         check = self.check or RestartCheck(self.new_epoch, CheckOutcome.UNCHECKED, "")
         return ResumeEvent(
             launch=launch,
@@ -206,7 +206,7 @@ def make_record(
     """
     noticed = [failure.noticed_ns for failure in incident.failures]
     noticed += [phases.noticed_ns for _, phases in incident.phases if phases.noticed_ns]
-    # Of an older incident that was still open the failures may be long past.
+    # The failures of an older incident that was still open may be long past.
     begin_ns = min([n for n in noticed if n > 0] + [heard_ns]) if one_host else heard_ns
     ends = _latest((phases for _, phases in incident.phases), 0 if one_host else closed_ns)
     phases_s = {
@@ -310,11 +310,11 @@ class FailedStarts:
     _newest: tuple[int, str] = (0, "")  # the generation whose start failed last, and why
 
     def begin(self, hard: MembershipHard, phase: Phase) -> None:
-        """The machine is about to be told something."""
+        """Note the membership state before the machine gets an input."""
         self._before, self._starting = hard, phase in (Phase.FORMING, Phase.STARTING)
 
     def end(self, hard: MembershipHard, phase: Phase) -> str:
-        """It was told: a start that failed, as a line, once all ranks of it have had their say."""
+        """Describe a failed start after an input, once all its ranks have reported; else ""."""
         if self._starting and hard.counted_epoch != self._before.counted_epoch:
             self._pending = self._before
         self._before = hard

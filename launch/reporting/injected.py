@@ -29,7 +29,7 @@ class InjectedFaults:
         self._ends = {str(line.get("id")): line.get("wall_s") for line in ends}
 
     def of_incident(self, incident: IncidentEvent, formation: Formation | None) -> tuple[str, ...]:
-        """``formation``: the one that the incident ended."""
+        """The injected faults that explain ``incident``, which ended ``formation``."""
         ranks = {one.rank for one in incident.failures if not is_consequence(one)}
         where = ranks_to_nodes(formation.places if formation else ())
         nodes = {*dict(incident.nodes), *(where[rank] for rank in ranks if rank in where)}
@@ -41,7 +41,7 @@ class InjectedFaults:
         return _texts(one for one in found if swapped or one.fault not in _SLOW)
 
     def of_verdict(self, verdict: VerdictEvent) -> tuple[str, ...]:
-        """Only a slowdown explains a slow verdict, and it explains no other."""
+        """The injected faults that explain ``verdict``: slowdowns for a slow one, else the rest."""
         nodes = {*verdict.nodes, *(node for link in verdict.links for node in link)}
         found = self._matching((verdict.epoch,), verdict.wall_s, verdict.ranks, nodes)
         slow = verdict.syndrome.endswith("slow")

@@ -45,10 +45,7 @@ _Details = Callable[[IncidentEvent], Iterator[str]]
 
 
 def show_report(run_dir: str) -> int:
-    """Print the report of a run, or of a fleet; returns the exit code.
-
-    Raises :class:`RunDirectoryError` when the directory holds no run.
-    """
+    """Print a run's or fleet's report and return the exit code; RunDirectoryError without a run."""
     path = Path(run_dir)
     if groups := group_directories(path):
         _show_fleet(path, groups)

@@ -55,7 +55,7 @@ class ProtectionStatus:
     checkpoint_every_s: float | None = None  # once the default has followed the write time
 
     def lines(self) -> list[str]:
-        """For the terminal."""
+        """The costs and risks as lines for the terminal."""
         lines = [schedule_text(self.schedule)] if self.schedule else []
         if self.checkpoint_every_s:
             every = duration_text(self.checkpoint_every_s)

@@ -41,7 +41,7 @@ class GroupShare:
 
 @dataclass(frozen=True, slots=True)
 class DilocoStatus:
-    """As of the exchange that began at ``step``."""
+    """DiLoCo's progress as of the exchange that began at ``step``."""
 
     exchanges: int
     step: int
@@ -50,7 +50,7 @@ class DilocoStatus:
 
 
 def read_diloco(run_dirs: Iterable[Path]) -> DilocoStatus | None:
-    """From the group that has merged an exchange last; None if none has."""
+    """Read the status from the group that merged an exchange last; None if none has."""
     rounds = [one for path in run_dirs if (one := _newest(path / "rounds.jsonl"))]
     if (newest := max(rounds, key=lambda one: (one.count, one.wall_s), default=None)) is None:
         return None

@@ -97,7 +97,7 @@ class ScheduleRules:
         return f"snapshot.overhead_max={self.snapshot.overhead_max:g}"
 
     def _over_budget(self, now: ScheduleData) -> bool:
-        """By enough to show in the printed figure."""
+        """Whether the overhead exceeds the budget by enough to show in the printed figure."""
         return round(now.overhead, 3) > self.snapshot.budget
 
     def _is_bookkeeping(self, now: ScheduleData) -> bool:

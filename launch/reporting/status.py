@@ -107,7 +107,7 @@ class VerdictStatus:
 
     @classmethod
     def of(cls, finding: Finding, now_s: float) -> VerdictStatus:
-        """With its age at Unix time ``now_s``."""
+        """Summarize ``finding``, with its age at Unix time ``now_s``."""
         event = finding.event
         age_s = max(0.0, now_s - event.wall_s) if event.wall_s else 0.0
         text = verdict_text(finding)
@@ -144,7 +144,7 @@ class DiagnosisStatus:
         )
 
     def lines(self) -> list[str]:
-        """For the terminal; none if nothing was found."""
+        """The findings as lines for the terminal; empty if there are none."""
         earlier = self.verdict_count - len(self.stragglers) - len(self.recent)
         return [
             *([f"earlier verdicts: {earlier}; ftrain report lists them"] if earlier > 0 else []),
@@ -231,7 +231,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
 
 
 def open_lapses(nodes: Sequence[NodeStatus], summary: RunSummary) -> tuple[Lapse, ...]:
-    """Those of the newest launch, with the work that is at risk by now."""
+    """The newest launch's open lapses, with the work that is at risk by now."""
     lapses = summary.latest.lapses if summary.latest else {}
     if FINAL in lapses or not any(node.agent_pid for node in nodes):
         return (lapses[FINAL],) if FINAL in lapses else ()
@@ -244,7 +244,7 @@ def open_lapses(nodes: Sequence[NodeStatus], summary: RunSummary) -> tuple[Lapse
 
 
 def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> ProtectionStatus:
-    """From the ranks of ``nodes``; only the coordinator's ``summary`` knows the checkpoints."""
+    """Compute cost and risk from the ranks of ``nodes``; only ``summary`` knows the checkpoints."""
     interval = summary.latest.interval if summary.latest else None
     every_s = interval.data.every_s if interval else None
     lost_s = sum(summary.latest.account.protection_s.values()) if summary.latest else None
@@ -395,7 +395,7 @@ def marked_checkpoints(path: Path, *, newer: bool = False) -> tuple[str, ...]:
 
 
 def _newest_checkpoint(path: Path) -> tuple[int, str]:
-    """Its step; or -1, and the first reason why no version can be used."""
+    """The newest checkpoint's step; or -1, and the first reason why none can be used."""
     try:
         survey = DurableStore(versions_folder(path)).survey()
     except FtrainError:

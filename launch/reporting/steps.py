@@ -167,7 +167,7 @@ class JobSteps:
         return self.superseded.take(np.searchsorted(self.keys, keys), mode="clip")
 
     def rolled_back(self) -> dict[int, tuple[int, float]]:
-        """By generation, the first step that was rolled back and the time at which it began."""
+        """Map each generation to its first rolled-back step and the time at which that began."""
         where = np.flatnonzero(self.superseded)
         generations, firsts = np.unique(generation_of(self.keys[where]), return_index=True)
         return {

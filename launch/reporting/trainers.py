@@ -32,7 +32,7 @@ class TrainerStatus:
 
 
 def trainers_of(run_dir: Path) -> tuple[TrainerStatus, ...]:
-    """Oldest first; empty for a program with one trainer."""
+    """The run's trainers, oldest first; empty for a program with one trainer."""
     try:
         records = several_trainers(versions_folder(run_dir))
     except FtrainError:

@@ -61,7 +61,7 @@ def read_digests(run_dir: Path) -> tuple[StateDigest, ...]:
 
 
 def read_evidence(run_dir: Path) -> Evidence:
-    """This host's part."""
+    """Read the evidence from this host's logs."""
     events = list(read_log(run_dir / EVENTS_FILE))
     formations = [event.formation for event in events if isinstance(event, FormationEvent)]
     return Evidence(

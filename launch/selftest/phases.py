@@ -25,7 +25,7 @@ _ERRORS_MAX = 3
 
 
 class Status(Struct, frozen=True, kw_only=True):
-    """Of one host's command, or of all."""
+    """The progress of one host's command, or of all hosts' together."""
 
     running: bool = False
     step: int = 0

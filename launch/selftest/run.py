@@ -63,13 +63,9 @@ class _Verdict(NamedTuple):
 
 
 class Selftest:
-    """One host's part in a self-test.
+    """One host's part in a self-test; ``config`` is resolved from the command line ``request``.
 
-    Args:
-        request: the command line.
-        config: what it resolves to.
-        ranks_given: whether the user chose ``launch.nproc_per_node``.
-        say: receives lines of progress.
+    ``ranks_given``: the user chose ``launch.nproc_per_node``.  ``say`` receives lines of progress.
     """
 
     def __init__(
@@ -89,7 +85,7 @@ class Selftest:
         self._announced = ""
 
     def run(self) -> Report:
-        """Raises :class:`FtrainError` for wrong options, and KeyboardInterrupt."""
+        """Run the self-test; raises :class:`FtrainError` for wrong options, KeyboardInterrupt."""
         began_s, keep_logs, stopped = time.monotonic(), False, False
         try:
             self._test()

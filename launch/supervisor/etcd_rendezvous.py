@@ -94,7 +94,7 @@ class EtcdRendezvous:
         self._closer: threading.Thread | None = None
 
     def find_place(self, node_rank: int, *, fixed: bool) -> HostPlace:
-        """As :meth:`Rendezvous.find_place`; also raises etcd's refusals."""
+        """Get a node rank like :meth:`Rendezvous.find_place`; also raises etcd's refusals."""
         settings = self._config.launch
         request, why = NodeRankRequest(node_rank, fixed, settings.rdzv_id), ""
         awaited = f"the job's coordinator in etcd at {self._config.store.endpoints}"

@@ -134,7 +134,7 @@ def _lock_directory(directory: Path) -> None:
 
 
 def _check_shared(config: FtrainConfig, secret: str | None) -> None:
-    """In etcd the launches of one fleet find each other, and must not find another's."""
+    """Require a run id and a secret, so that launches find their fleet in etcd and no other."""
     if not (config.fleet.run_id or config.launch.run_id):
         raise UsageError(
             "store=etcd needs --run-id NAME, one that no other run has in that etcd, and equal in"
@@ -166,7 +166,7 @@ class FleetSupervisor:
         self._stopping = False
 
     async def run(self, metrics: socket.socket | None = None) -> int:
-        """Until the last group has ended."""
+        """Run the fleet until its last group has ended; returns the exit code."""
         self._console = Console(progress_piped_every_s=self._config.events.progress_piped_every_s)
         self._processes = ProcessSupervisor(self._console)
         self._groups = {n: self._group_service(n) for n in self._config.fleet.numbers}
@@ -210,7 +210,7 @@ class FleetSupervisor:
         self._stop(signal.SIGTERM)
 
     async def _may_restart(self) -> bool:
-        """Not in a lost directory, where the new process would read another launch's files."""
+        """Whether the directory is still ours; else a restart would read another launch's files."""
         await off_loop(self._claims.settle)
         return not self._claims.lost
 
@@ -251,8 +251,8 @@ class FleetSupervisor:
         return any(all(one.durable_step >= past.step for past in pasts) for one in pasts)
 
     def _print_summary(self, codes: Mapping[int, int]) -> None:
-        """Of several groups' errors the last ones need not be those that matter.  Where all failed
-        they do: the reason stays the last thing said."""
+        """Summarize several groups, since the last errors printed may not be those that matter.  If
+        all failed, print nothing, so that the reason stays the last line."""
         failed = [str(number) for number, code in codes.items() if code not in (0, EXIT_SAVED)]
         if len(codes) in (1, len(failed)):
             return

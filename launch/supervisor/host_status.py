@@ -33,7 +33,7 @@ class HostStatus:
         self._started = False
 
     def start(self) -> None:
-        """The host is part of the job, so the file of its node rank is its own."""
+        """Begin writing, once the host has joined the job and so owns its node rank's file."""
         self._started = True
         self._file.changed()
 

@@ -100,7 +100,7 @@ def with_command(request: LaunchRequest, config: FtrainConfig) -> LaunchRequest:
 
 
 def _installed(name: str) -> str:
-    """Beside this Python first: its environment need not be activated."""
+    """Find a program, beside this Python first: its environment need not be activated."""
     return shutil.which(name, path=os.path.dirname(sys.executable)) or shutil.which(name) or ""
 
 

@@ -237,7 +237,7 @@ def _launch_job(
 
 
 def _handoff_notes(config: FtrainConfig, *, first: bool) -> Iterator[str]:
-    """Every host checks, because its user may differ from the first host's."""
+    """Warn of an unusable handoff folder.  Every host checks, because their users may differ."""
     for handoff, create in ((launch_handoff(config), first), (run_handoff(config), False)):
         if problem := handoff.problem(create=create):
             yield (
@@ -365,7 +365,7 @@ def _rendezvous_wait(config: FtrainConfig) -> Wait:
 
 
 def with_own_address(config: FtrainConfig, notes: list[str]) -> FtrainConfig:
-    """With etcd, this host's address is by default the one from which it reaches etcd."""
+    """Fill in this host's address, by default the one from which it reaches etcd."""
     settings, host = config.launch, config.launch.host
     if settings.rdzv_endpoint:
         notes.append(f"--rdzv-endpoint {settings.rdzv_endpoint} is not used: hosts meet in etcd")
@@ -449,8 +449,8 @@ def _hosts(settings: LaunchConfig) -> int:
 
 
 def _run_directory(config: FtrainConfig, script: Script) -> Path:
-    """As asked for; else a group that joins a fleet is where the fleet's own would be, so that
-    launches of one machine do not meet in one directory."""
+    """The configured run directory, or the default.  A group that joins a fleet gets a ``group-K``
+    folder like the fleet's own groups, so that launches on one machine don't collide."""
     if config.launch.run_dir:
         return Path(config.launch.run_dir)
     default = Path(default_run_dir(script.stem))
@@ -473,7 +473,7 @@ async def _fetch(config: FtrainConfig, directory: RunDirectory) -> None:
 
 @contextmanager
 def _printer(events: EventsConfig) -> Iterator[Callable[[str], None]]:
-    """Where to say something while no supervisor does."""
+    """Yield a function that prints messages while no supervisor runs."""
     console = Console(progress_piped_every_s=events.progress_piped_every_s)
     try:
         yield lambda text: console.line(f"ftrain: {text}")
@@ -483,7 +483,7 @@ def _printer(events: EventsConfig) -> Iterator[Callable[[str], None]]:
 
 @contextmanager
 def _event_log(job: JobSpec, run_dir: Path) -> Iterator[EventLog]:
-    """The run's, whose writer, the coordinator, is gone."""
+    """Open the run's event log after its writer, the coordinator, has ended."""
     bytes_max = job.config.events.bytes_max
     try:
         log = EventLog(run_dir / "events.jsonl", bytes_max)

@@ -88,10 +88,7 @@ class Translation:
 
 
 def translate(options: Mapping[str, object], variables: Mapping[str, str]) -> Translation:
-    """Translate parsed ``options``; ``variables`` fill in those that are None.
-
-    Raises :class:`UsageError`.
-    """
+    """Translate ``options``, taking those that are None from ``variables``; raises UsageError."""
     result = Translation()
     given = _gather(options, variables, result.notes)
     result.flags = frozenset(name for name in FLAGS if name in given)

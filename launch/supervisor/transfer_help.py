@@ -49,7 +49,7 @@ class DownloadWatch:
         return now is not None and before is not None and now != before and not now.upload
 
     def join(self) -> bool:
-        """As :meth:`alive`, but blocks to do this host's part of a download."""
+        """Do this host's part of a download, blocking; returns what :meth:`alive` does."""
         before = self._seen
         alive = self.alive()
         transfer = self._seen

@@ -108,7 +108,7 @@ class WarmRankFailed:
 
 @dataclass(frozen=True, slots=True)
 class NextGeneration:
-    """To a parked or warm rank.  Comes with the descriptors of its new stdout and stderr."""
+    """Starts a parked or warm rank.  Comes with the descriptors of its new stdout and stderr."""
 
     environment: dict[str, str]  # the variables that have changed
     error_file: str
@@ -120,12 +120,9 @@ wire.register(RankCannotRestart)
 
 
 class AgentLink:
-    """The runtime's ``Launcher``; connects when it is first used.
+    """The runtime's ``Launcher``; connects to the agent's socket at ``address`` on first use.
 
-    Args:
-        address: of the agent's socket.
-        error_file: the current generation's.
-        describe: writes an error to such a file.
+    ``error_file`` is the current generation's, and ``describe`` writes an error to such a file.
     """
 
     def __init__(
@@ -152,23 +149,23 @@ class AgentLink:
         return os.path.exists(self.error_file) and self._send(RankWaits())
 
     def report_spike(self, spike: Spike, update_steps: int) -> None:
-        """Tell the coordinator, through the agent."""
+        """Report a spike to the coordinator, through the agent."""
         self._send(RankSpike(spike, update_steps))
 
     def report_learning(self, action: Action, step: int, text: str) -> None:
-        """Tell the coordinator, through the agent."""
+        """Tell the coordinator, through the agent, that learning has stopped or resumed."""
         self._send(RankLearning(action, step, text))
 
     def report_cannot_restart(self, text: str) -> None:
-        """Tell the coordinator, through the agent."""
+        """Tell the coordinator, through the agent, that a restore would be refused."""
         self._send(RankCannotRestart(text))
 
     def report_audit(self, verdict: Verdict) -> None:
-        """Tell the coordinator, through the agent."""
+        """Report an audit's verdict to the coordinator, through the agent."""
         self._send(RankAudit(verdict))
 
     def report_dataset(self, text: str) -> None:
-        """Put it into the event log, through the agent."""
+        """Log, through the agent, that the data is not the saved run's."""
         self._send(RankDataset(text))
 
     def park(self, earliest_step: int) -> RankEnvironment:
@@ -212,7 +209,7 @@ class AgentLink:
         os._exit(1)
 
     def distrust_warm_ranks(self, why: str) -> NoReturn:
-        """As :meth:`restart`, and have no spare warm up again."""
+        """Have all ranks restarted like :meth:`restart`, and have no spare warm up again."""
         self._ask(WarmRankFailed(why))
         os._exit(1)
 

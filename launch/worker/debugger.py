@@ -30,7 +30,7 @@ _NO_TERMINAL = (
 
 @guarded(DEBUGGER)
 def connect_debugger() -> None:
-    """From now on, pdb and its subclasses prompt on the terminal."""
+    """Make pdb and its subclasses prompt on the launch's terminal."""
     patches = Patches(DEBUGGER)
     patches.when_imported("pdb", lambda pdb: patches.wrap(pdb.Pdb, "interaction", _on_terminal))
 

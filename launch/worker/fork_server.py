@@ -71,7 +71,7 @@ from ftrain.runtime.base.patching.switches import disable
 
 STACK_SIGNAL = signal.SIGRTMIN + 1  # a rank writes all its stacks to its stderr
 _AGENT_GONE = 3  # exit code of a copy
-_LATE_IMPORTS = 4  # likewise
+_LATE_IMPORTS = 4  # exit code of a copy
 _RANK_OOM_SCORE = 300  # a rank is killed before the processes that can bring it back
 
 # What a training script pulls in by its first step; most of it through the constructor of

@@ -114,8 +114,7 @@ def watch_arguments(effects: ImportEffects) -> Iterator[None]:
 def watch_reordering(script_variables: set[str]) -> Iterator[list[str]]:
     """Collect the problems of an import that runs before the script's set-up, instead of after it.
 
-    Args:
-        script_variables: the environment variables that the script sets.
+    ``script_variables``: the environment variables that the script sets.
     """
     problems: list[str] = []
     settings, libraries = _torch_settings(), _native_libraries()
@@ -273,7 +272,7 @@ def _open_files() -> set[tuple[str, str]]:
 
 
 def _generator_states(*, refresh: bool) -> tuple[list[object], list[object]]:
-    """Of the global generators: what only seeding changes, and what any use changes.
+    """The global RNG states in two parts: what only seeding changes, and what any use changes.
 
     After ``refresh``, a Mersenne Twister's next 622 words change only its position.
     """

@@ -108,7 +108,7 @@ class _Scanner:
         return self._found
 
     def follow_main_module(self, name: str) -> None:
-        """As ``python -m name`` runs it: its packages first."""
+        """Scan a module in the order in which ``python -m name`` runs it: its packages first."""
         specs = list(_find_specs(f"{name}.__main__"))
         if self._own_package in _LIBRARY_PROGRAMS:
             package, self._own_package = self._own_package, ""
@@ -130,7 +130,7 @@ class _Scanner:
         self._follow_block(tree.body, name, package)
 
     def _end_unknown(self) -> None:
-        """Code runs that can't be read."""
+        """End the scan at code that can't be read, and so may set any variable."""
         self._ended = True
         self._found.later_variables.add(ANY_VARIABLE)
 

@@ -31,7 +31,7 @@ def warm_up(
     spare = WarmSpare(context, link)
 
     def current() -> Program:
-        """A new process would run the present text too."""
+        """Reseed and recompile, since a new process would run the script's present text too."""
         code = None
         with suppress(OSError, SyntaxError, ValueError):  # the run reports it
             code = None if program.module else spare.code.same_code(compile_script(program.argv[0]))

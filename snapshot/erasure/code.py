@@ -20,10 +20,9 @@ CHUNKS_MAX = 255  # of a stripe: there are no more numbers to tell them by
 
 @dataclass(frozen=True, slots=True)
 class ErasureCode:
-    """Of every ``data + parity`` chunks, whichever ``parity`` of them may be lost.
+    """A code that survives the loss of any ``parity`` of ``data + parity`` chunks.
 
-    Chunks are numbered: the data from 0 on, then the parity.  Raises StateError for numbers that
-    no stripe can have.
+    Chunks are numbered from 0, data before parity.  Raises StateError for impossible counts.
     """
 
     data: int

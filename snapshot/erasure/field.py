@@ -34,7 +34,7 @@ def multiply(a: int, b: int) -> int:
 
 
 def inverse(a: int) -> int:
-    """What gives 1 with ``a``; ZeroDivisionError for 0."""
+    """The multiplicative inverse of ``a``; ZeroDivisionError for 0."""
     if not a:
         raise ZeroDivisionError("0 has no inverse in GF(2^8)")
     return _EXPONENTS[_ORDER - _LOGARITHMS[a]]

@@ -14,11 +14,9 @@ from ftrain.comms.errors import StateError
 
 
 class Bundle:
-    """The images of one node by rank, read or written by place.
+    """One node's images of one version, by rank, read or written by position.
 
-    Args:
-        images: the ranks' images, of the same node and version.
-        chunk_bytes: of the group's stripes (``placement.chunk_bytes``).
+    ``chunk_bytes`` is the chunk size of the group's stripes (``placement.chunk_bytes``).
     """
 
     def __init__(self, images: Mapping[int, memoryview], chunk_bytes: int) -> None:
@@ -36,10 +34,7 @@ class Bundle:
         return min(max(self.nbytes - chunk * self._chunk_bytes, 0), self._chunk_bytes)
 
     def pieces(self, chunk: int, start: int, stop: int) -> Iterator[memoryview]:
-        """The bytes ``[start, stop)`` of a chunk, in order, in place.
-
-        Raises StateError beyond what is present.
-        """
+        """Views of a chunk's bytes ``[start, stop)``, in order; StateError past :meth:`present`."""
         if not 0 <= start <= stop <= self.present(chunk):
             raise StateError(
                 f"chunk {chunk} has {self.present(chunk)} bytes, not those from {start} to {stop}"

@@ -31,7 +31,7 @@ class Damage:
 
 
 def find_damage(reader: ParityReader, images: Sequence[Image], lanes: Lanes) -> list[Damage]:
-    """All of it in a round's parity and images, as long as they are not overwritten."""
+    """Find all damage in a round's parity and images, which must not be overwritten meanwhile."""
     return [*_in_images(reader.record, images, None, lanes), *_in_parity(reader, None, lanes)]
 
 

@@ -53,7 +53,7 @@ class NodeRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
     @property
     def nbytes(self) -> int:
-        """Size of all of them."""
+        """The total size of the images."""
         return sum(image.nbytes for image in self.images)
 
 
@@ -114,7 +114,7 @@ class ParityRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         raise StateError(f"node {node} is not of the parity group {self.group.nodes}")
 
     def without_digests(self) -> ParityRecord:
-        """The same for the rows that ``holder`` keeps, before any of them is there."""
+        """A copy that lists the rows that ``holder`` keeps, with zeros for their digests."""
         blank = bytes(DIGEST_BYTES * self.blocks)
         held = self.group.held_by(self.holder)
         return msgspec.structs.replace(
@@ -143,7 +143,7 @@ _decoder = msgspec.msgpack.Decoder(ParityRecord)
 
 
 def encode_record(record: ParityRecord) -> bytes:
-    """To be sent."""
+    """Encode a record for sending."""
     return _encoder.encode(record)
 
 
@@ -160,11 +160,8 @@ def decode_record(data: bytes, where: str = "what was sent") -> ParityRecord:
 class ParityWriter:
     """Writes a node's parity into ``buffer``: every block of :attr:`rows`, then :meth:`seal`.
 
-    Until then, and from now on, the buffer holds no parity.  Several threads may finish different
-    blocks.
-
-    Raises:
-        MemoryShortError: the buffer is too small.
+    The buffer holds no valid parity from now until sealed.  Several threads may finish different
+    blocks.  Raises MemoryShortError if the buffer is too small.
     """
 
     def __init__(self, buffer: memoryview, record: ParityRecord) -> None:
@@ -206,11 +203,7 @@ class ParityWriter:
 
 
 class ParityReader:
-    """Reads a node's parity in place.
-
-    Raises:
-        CorruptionError: there is none, or its record is torn.
-    """
+    """Reads a node's parity in place; CorruptionError if there is none or its record is torn."""
 
     def __init__(self, buffer: memoryview, where: str = "the parity") -> None:
         self.where = where
@@ -234,7 +227,7 @@ class ParityReader:
             yield from self.damaged_blocks(number, range(self.record.blocks))
 
     def damaged_blocks(self, number: int, blocks: range) -> Iterator[tuple[int, int]]:
-        """The same for some blocks of one row."""
+        """Yield ``(number, block)`` for each of a row's ``blocks`` that fails its digest."""
         held = self.record.rows[number]
         data = self.row(held.stripe, held.row)
         for block in blocks:

@@ -38,11 +38,8 @@ def loss(
 ) -> Risk:
     """The probability that some group loses more nodes than its parity can replace.
 
-    Args:
-        groups: of all nodes.
-        racks: of each node; "": it fails with no other.
-        node: probability that a node is lost within the time looked at.
-        rack: the same of a rack.
+    ``groups`` cover all nodes, and ``racks`` names each node's rack ("": it fails alone). ``node``
+    and ``rack`` are the probabilities of losing one node or rack in the period.
     """
     named = [{racks[n] for n in group.nodes} - {""} for group in groups]
     counts = Counter(chain(*named))
@@ -70,8 +67,8 @@ def loss_per_day(
     rack_mtbf_s: float | None,
     window_s: float,
 ) -> Risk:
-    """The same for a day, in which nodes are lost at a constant rate each and ``window_s`` passes
-    between the loss of one and the moment at which its redundancy is there again."""
+    """The probability of :func:`loss` per day, if nodes fail at a constant rate and redundancy is
+    restored ``window_s`` after each failure."""
     node = -expm1(-window_s / node_mtbf_s)
     rack = -expm1(-window_s / rack_mtbf_s) if rack_mtbf_s else 0.0
     risk = loss(groups, racks, node, rack)
@@ -95,7 +92,7 @@ def _group_loss(
     known: Collection[str],
     lost: Collection[str],
 ) -> Probability:
-    """Of one group, when it is known of some racks which of them are lost."""
+    """One group's loss probability, given which of the ``known`` racks are ``lost``."""
     members = Counter(racks[n] for n in group.nodes)
     alone = members.pop("", 0)
     counts: list[Probability] = _binomial(alone, node)  # probability of each number of lost nodes
@@ -112,7 +109,7 @@ def _binomial(size: int, chance: Probability) -> list[Probability]:
 
 
 def _together(left: Sequence[Probability], right: Sequence[Probability]) -> list[Probability]:
-    """Of the sum of two independent numbers."""
+    """The distribution of the sum of two independent counts."""
     found: list[Probability] = [Fraction(0)] * (len(left) + len(right) - 1)
     for i, a in enumerate(left):
         for j, b in enumerate(right):

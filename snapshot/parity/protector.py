@@ -158,7 +158,7 @@ class Protector:
         return self._slots.held()
 
     def set_group(self, group: SetGroup) -> None:
-        """Another membership, or the same told again."""
+        """Apply a new or repeated membership."""
         self._drop(self._keeping.new_group(group.epoch, group.kept))
         if group.epoch <= self._epoch:
             return
@@ -177,7 +177,7 @@ class Protector:
         self._driver.pump()
 
     def rebuilt(self) -> None:
-        """What :class:`SetGroup` wanted to be rebuilt is there, or never will be."""
+        """Start a waiting round: the rebuild for :class:`SetGroup` has succeeded or failed."""
         self._rebuilding = None
         waiting, self._waiting = self._waiting, None
         if waiting is not None:
@@ -196,7 +196,7 @@ class Protector:
             self._refuse(job.round.number)
 
     def freeze(self) -> None:
-        """What this node holds is being said for the last time before the next group."""
+        """Stop all rounds until the next group, because the final inventory is being taken."""
         self._keeping.freeze()
         self._give_up_job()
 
@@ -335,7 +335,7 @@ class Protector:
             self._store.custody.unpin(self._pins.pop(round_, []))
 
     def _tell(self, error: Exception) -> None:
-        """Each kind of reason once."""
+        """Warn the user, once per type of error."""
         kind = type(error)
         if kind not in self._told:
             self._told.add(kind)

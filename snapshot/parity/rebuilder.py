@@ -131,7 +131,7 @@ class Rebuilder:
         return Rebuilt(version, order.lost, nbytes, time.monotonic() - began_s, lost.damage)
 
     def _has_been(self, version: VersionId) -> bool:
-        """Whether it is here, or was: it is given up only for one that was captured since."""
+        """Whether ``version`` is here, or was: it is only given up for a newer snapshot."""
         custody = self._store.custody
         ranks = {rank for rank, _ in custody.sealed(version)}
         newer = any(sealed.epoch == custody.epoch for sealed in custody.sealed_versions())

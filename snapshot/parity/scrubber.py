@@ -34,13 +34,10 @@ _T = TypeVar("_T")
 
 
 class Scrubber:
-    """One look after the other, ``every_s`` apart; 0: none.
+    """Scrubs this node's images (in ``chunks``) and parity every ``every_s``; 0: never.
 
-    Args:
-        chunks: has this node's images.
-        address_of: where another node's manager listens.
-        on_repaired: a message for the user, about damage that was repaired.
-        on_trouble: ... about damage that still is.
+    ``address_of`` says where another node's manager listens.  ``on_repaired`` and ``on_trouble``
+    get messages for the user about damage that was repaired, and damage that remains.
     """
 
     def __init__(

@@ -168,7 +168,7 @@ _SLOTS_KEPT = 2
 
 
 def _fits(record: ParityRecord) -> str:
-    """What would take less."""
+    """Advice on settings that need less memory for parity."""
     if record.parity > 1:
         fewer = record.parity - 1
         share = fewer / (len(record.nodes) - fewer)

@@ -23,7 +23,7 @@ _AT_ONCE = 8  # sources of a sum that are in memory at the same time
 
 
 class _Scratch(threading.local):
-    """A thread's blocks for those sources. They outlive a round: new memory costs page faults."""
+    """A thread's scratch blocks.  They outlive a round: new memory costs page faults."""
 
     def __init__(self) -> None:
         self.blocks: list[memoryview] = []
@@ -74,11 +74,9 @@ def parity_parts(record: ParityRecord, stripe: int, row: int) -> list[Part]:
 
 
 def lost_parts(record: ParityRecord, node: int, chunk: int, there: Collection[int]) -> list[Part]:
-    """What chunk number ``chunk`` of a lost node is the sum of, when the nodes ``there`` have
-    what they hold of its stripe, be it data or parity.
+    """The parts whose sum is a lost node's ``chunk``.
 
-    Raises:
-        StateError: too much of its stripe is lost.
+    The nodes ``there`` still have their data or parity of its stripe; StateError if too few do.
     """
     group, code = record.group, record.erasure_code
     stripe = group.stripes_of(node)[chunk]
@@ -115,7 +113,7 @@ class Summer:
             done(block)
 
     def fill_next(self, block: memoryview, start: int, terms: Sequence[Term]) -> None:
-        """The same for one block, which begins at byte ``start`` of the chunks."""
+        """Fill ``block`` with the sum of ``terms``, from byte ``start`` of their chunks."""
         there = [term for term in terms if term.chunk.nbytes > start]
         if not there:
             block[:] = bytes(len(block))
@@ -136,7 +134,7 @@ class Summer:
                 self._engine.add(factor, source, block)
 
     def next_block(self, start: int, nbytes: int, terms: Sequence[Term]) -> memoryview:
-        """The same into memory of this thread, which its next call overwrites."""
+        """Sum the next block into this thread's scratch memory, which its next call overwrites."""
         self.fill_next(block := _scratch.block(_AT_ONCE, nbytes), start, terms)
         return block
 

@@ -47,7 +47,7 @@ def fetch_sum(
 def damaged_inputs(
     connections: Connections, record: ParityRecord, within: StripeRange, nodes: Iterable[int]
 ) -> dict[int, tuple[str, ...]]:
-    """Those of ``nodes`` whose part of a range is damaged, with the findings. FtrainError."""
+    """Map each node whose part of a range is damaged to the findings.  Raises FtrainError."""
     round_ = RoundId(record.epoch, record.round)
     with connections.lane() as source_of:
         answers = {node: source_of(node).sound(round_, node, within) for node in nodes}

@@ -134,7 +134,7 @@ def _with_least_loss(
 
 
 def _round(costs: Costs) -> Cost:
-    """Until a parity round has ended, it is taken to cost as much as a snapshot."""
+    """The cost of a parity round, taken to be a snapshot's until one round has ended."""
     return costs.parity or costs.snapshot
 
 

@@ -132,7 +132,7 @@ class _Episode:
 
 
 class _Contention:
-    """Of one kind of episodes.  Alone, each hides as much of it as its steps' noise."""
+    """Estimates contention over episodes of one kind: in a single one, step noise hides some."""
 
     def __init__(self) -> None:
         self._unexplained: deque[float] = deque(maxlen=_POOLED)  # in standard deviations
@@ -257,8 +257,8 @@ def _rest_s(update: Update) -> float:
 
 
 def _typical(costs: deque[Cost]) -> Cost | None:
-    """The median, of those that could be compared if there are any: the first ones of a generation
-    include page faults, and waits for the snapshot before."""
+    """The median cost, preferring those compared with a baseline: a generation's first ones include
+    page faults, and waits for the previous snapshot."""
     if not costs:
         return None
     chosen = [cost for cost in costs if cost.compared] or costs

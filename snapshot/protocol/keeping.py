@@ -57,7 +57,7 @@ class Keeping:
         return self._give_up(r for r in self._versions if r.epoch < epoch and r != kept)
 
     def freeze(self) -> None:
-        """What this node holds was said for the last time."""
+        """Let no round begin or end until the next group: the final inventory was taken."""
         self._frozen = True
 
     def begin(self, number: int, version: VersionId, first: int, over: int) -> list[RoundId]:

@@ -425,7 +425,7 @@ class ClientWelcome:
 
 @dataclass(frozen=True, slots=True)
 class RequestRefused:
-    """No; ``short`` says that it is memory that is lacking."""
+    """The manager refuses a request; ``short``: for lack of memory."""
 
     request: int
     reason: str
@@ -619,7 +619,7 @@ class FrozenAnswer:
 
 @dataclass(frozen=True, slots=True)
 class RowRequest:
-    """The same as an urgent :class:`ChunkRequest`, of a chunk of parity."""
+    """Asks for a chunk of parity.  Answered like an urgent :class:`ChunkRequest`."""
 
     round: RoundId
     stripe: int
@@ -630,7 +630,7 @@ class RowRequest:
 
 @dataclass(frozen=True, slots=True)
 class StripeRange:
-    """The same bytes of each chunk of a stripe."""
+    """A byte range that applies to each chunk of a stripe."""
 
     stripe: int
     start: int

@@ -58,15 +58,10 @@ def _stripes_of(group: ParityGroup, node: int) -> tuple[int, ...]:
 
 
 def groups_of(racks: Mapping[int, str], size: int, parity: int) -> tuple[ParityGroup, ...]:
-    """Groups of ``size`` nodes or somewhat more, spread over racks as evenly as they can be.
+    """Groups of ``size`` nodes or somewhat more, spread over racks as evenly as possible.
 
-    Args:
-        racks: what fails together with each node, by number; "": nothing that is known of.
-        size: nodes in a group; no group is smaller unless all nodes together are fewer.
-        parity: nodes of each group that may be lost.
-
-    Raises:
-        StateError: a group of ``size`` would have no room for data beside its parity.
+    ``racks`` names each node's rack ("": unknown).  A group is smaller only if the whole job is.
+    Each survives ``parity`` lost nodes; StateError if that leaves no room for data in ``size``.
     """
     if not 0 <= parity < size:
         raise StateError(

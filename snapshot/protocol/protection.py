@@ -54,7 +54,7 @@ class Protect:
 
 @dataclass(frozen=True, slots=True)
 class Unable:
-    """To the leader: one node takes no part in this round."""
+    """Tells the leader that a node takes no part in this round."""
 
     epoch: int
     round: int

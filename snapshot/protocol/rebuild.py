@@ -154,7 +154,7 @@ class RebuildSchedule:
         self._suspect += [Piece(span, region.mismatches, [region]) for span in spans]
 
     def inspected(self, task: Inspect, damaged: Collection[int]) -> None:
-        """These nodes' inputs to the piece are damaged."""
+        """Record which nodes' inputs to the piece are damaged, and queue the piece again."""
         task.piece.damaged = damaged
         self._enqueue(task.piece)
 

@@ -34,7 +34,7 @@ class Wish:
 
     @property
     def intervals(self) -> tuple[int, int]:
-        """Of snapshots and of parity."""
+        """The snapshot interval and the parity interval, in steps."""
         return self.every, self.parity_every
 
 
@@ -167,11 +167,11 @@ class Timetable:
 
     @property
     def newest(self) -> Schedule | None:
-        """It may not have begun."""
+        """The newest schedule, which may not have begun yet."""
         return self._schedules[-1] if self._schedules else None
 
     def add(self, schedule: Schedule) -> None:
-        """It replaces the others from its first step on."""
+        """Add ``schedule`` if it is newer; it replaces the others from its first step on."""
         known = self._schedules
         if not known or schedule.serial > known[-1].serial:
             earlier = [one for one in known if one.from_step < schedule.from_step]

@@ -29,7 +29,7 @@ class Standings:
         self._told: dict[int, _Standing] = {}
 
     def tell(self, *, repeat: bool = True) -> list[tuple[int, Standing]]:
-        """For every neighbour; without ``repeat``, only where it has changed."""
+        """The standing to send to each neighbour; without ``repeat``, only the changed ones."""
         return self._messages(self._neighbours.nodes, repeat=repeat)
 
     def hear(self, standing: Standing) -> list[tuple[int, Standing]]:

@@ -47,7 +47,7 @@ class Neighbours:
     def of(
         me: int, nodes: Collection[int], holders: Collection[int] | None, fan_out: int
     ) -> Neighbours:
-        """Of ``me`` among ``nodes``, which include it; ``holders`` None: all others."""
+        """The neighbours of ``me`` among ``nodes``, which include it; ``holders`` None: all."""
         if holders is None or len(holders) == len(nodes) - 1:
             return Neighbours(tuple(sorted(node for node in nodes if node != me)))
         parent, children = tree_of(me, nodes, fan_out)
@@ -55,5 +55,5 @@ class Neighbours:
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        """All of them."""
+        """The holders and the neighbours in the tree, sorted."""
         return tuple(sorted({*self.holders, *self.tree}))

@@ -25,20 +25,14 @@ class StoreSetup:
 
 @dataclass(frozen=True, slots=True)
 class StoreBeginFences:
-    """Copy the generations' records and the marks from ``directory``.
-
-    Answer: :class:`StoreDone`.
-    """
+    """Copy generation records and marks from ``directory``.  Answer: :class:`StoreDone`."""
 
     directory: str
 
 
 @dataclass(frozen=True, slots=True)
 class StoreUpload:
-    """Upload files of the version that is published in ``directory``.
-
-    Answer: :class:`StoreUploaded`.
-    """
+    """Upload files of a checkpoint published in ``directory``.  Answer: :class:`StoreUploaded`."""
 
     directory: str
     fence: int
@@ -147,7 +141,7 @@ class StoreTold:
 
 @dataclass(frozen=True, slots=True)
 class StoreDone:
-    """It is done. ``names``: the manifest's place, or what was removed."""
+    """The request succeeded.  ``names``: the manifest's place, or what was removed."""
 
     names: tuple[str, ...] = ()
 
