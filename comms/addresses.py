@@ -26,7 +26,7 @@ def parse_address(address: str) -> tuple[str, int]:
 
 
 def format_address(host: str, port: int) -> str:
-    """``host:port``."""
+    """Format an address as ``host:port``."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -43,14 +43,14 @@ def is_loopback(host: str) -> bool:
 def loopback_behind(host: str) -> str:
     """The loopback address that ``host`` stands for on this host; empty when it is another one.
 
-    A name may: many systems map their own name to 127.0.1.1 in /etc/hosts.
+    A name can be loopback: many systems map their own name to 127.0.1.1 in /etc/hosts.
     """
     if is_loopback(host):
         return host
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:
-        return ""  # who connects or binds says what is wrong
+        return ""  # connecting or binding will report the error
     addresses = [str(entry[4][0]) for entry in found]
     return addresses[0] if all(is_loopback(address) for address in addresses) else ""
 
@@ -64,8 +64,8 @@ def source_address(host: str, port: int) -> str:
 
 
 def gloo_environment(host: str) -> dict[str, str]:
-    """gloo listens on the address of this machine's name. If that is a loopback address such as
-    127.0.1.1, it has to be told the interface of ``host``, at which other nodes reach this one."""
+    """Variables that point gloo at the interface of ``host``, where other nodes reach this one.
+    Empty unless gloo's default, this machine's name, is a loopback address such as 127.0.1.1."""
     if is_loopback(host) or not loopback_behind(socket.gethostname()):
         return {}
     for _, name in socket.if_nameindex():
@@ -104,10 +104,7 @@ def check_interfaces(setting: str) -> None:
 
 
 def check_bind(host: str, secret_given: bool) -> None:
-    """Refuse to listen where other hosts can connect unless the user chose a secret.
-
-    Raises :class:`UsageError`.
-    """
+    """Raise UsageError for listening beyond loopback unless the user chose a secret."""
     if not secret_given and not is_loopback(host):
         raise UsageError(
             f"listening on {host} lets other hosts connect: set FTRAIN_SECRET to the same value on"
@@ -141,8 +138,7 @@ def bound_address(listener: socket.socket) -> str:
 
 
 def tune(sock: socket.socket) -> None:
-    """Options of every TCP connection: no Nagle delay, and a peer host that lost its power (and so
-    sends no FIN) is noticed after about ten seconds."""
+    """Disable Nagle's delay, and detect a powered-off peer (no FIN) after about ten seconds."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 4)

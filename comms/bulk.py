@@ -45,8 +45,7 @@ def _is_local(sock: socket.socket) -> bool:
 
 
 def send_unpaced(sock: socket.socket) -> None:
-    """On a short line: BBR, where that is the system's congestion control, sends by timers, which
-    cost such a line core time and gain it nothing."""
+    """Use Reno on a low-latency link, where BBR's pacing timers cost CPU time for no gain."""
     if _is_short(sock):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _PLAIN)
 
@@ -57,7 +56,7 @@ def _is_short(sock: socket.socket) -> bool:
 
 
 def round_trip_s(sock: socket.socket) -> float | None:
-    """The shortest that the kernel has seen on a TCP connection; None where it does not tell."""
+    """The shortest round trip that the kernel has seen on a TCP connection; None if unknown."""
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT_AT + 4)
     if len(info) < _MIN_RTT_AT + 4:
         return None

@@ -187,8 +187,8 @@ class Channel:
         *,
         raw: bool = False,
     ) -> None:
-        """The same for several buffers, by a thread of ``pool``: with its priority, and the loop
-        has nothing to do with it.  Messages that are sent meanwhile follow behind.
+        """Send buffers from a thread of ``pool``, at its priority and off the event loop.  Messages
+        that are sent meanwhile follow the data.
 
         That thread draws from ``views``.  ``urgent``: see :func:`send_frames`.  ``raw``: without
         frames, for :meth:`BlockingChannel.receive_raw`.
@@ -257,17 +257,15 @@ class Channel:
             self._receiver.expect_data(None)
 
     def require_host(self, timeout_s: float) -> None:
-        """End the channel once the peer's host has taken in nothing of what was sent for so long.
-        Its kernel does that whatever the process does, so one that is stopped is not meant.  While
-        nothing is sent, nobody looks."""
+        """End the channel when the peer's host acknowledges no data for ``timeout_s``.  A stopped
+        process's kernel still does, and an idle channel is not checked."""
         with suppress(OSError):  # it has ended
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)
             timeout_ms = round(timeout_s * 1000)
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
 
     def close(self) -> None:
-        """Close at once. What is waiting gets :class:`PeerLostError`; what the socket has no room
-        for is lost: see :meth:`finish`."""
+        """Close at once: waiters get PeerLostError, unsent data is lost (see :meth:`finish`)."""
         self._end(PeerLostError(f"the connection to {self.peer} was closed here"))
 
     async def finish(self, timeout_s: float = 1.0) -> None:

@@ -218,7 +218,7 @@ def unreachable(address: str, error: OSError | ProtocolError, timeout_s: float) 
 
 
 def shake_hands(sock: socket.socket, handshake: Handshake, deadline_s: float) -> Agreement:
-    """Either side of the challenge that begins a connection; raises as it does, and OSError."""
+    """Run either side of the handshake on ``sock``; raises its errors, and OSError."""
     sock.sendall(handshake.start())
     while True:
         sock.settimeout(max(0.001, deadline_s - time.monotonic()))

@@ -88,7 +88,7 @@ def before_read(nbytes: int = 0) -> None:
 
 
 def before_write(nbytes: int = 0) -> None:
-    """The same before writing ``nbytes`` (0: creating or syncing a file)."""
+    """Wait or raise OSError as the faults say, before writing ``nbytes`` (0: create or sync)."""
     _disk.use(nbytes, write=True)
 
 

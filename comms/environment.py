@@ -131,10 +131,7 @@ def verify_plan() -> VerifyPlan | None:
 
 
 def rank_environment(environment: Mapping[str, str] | None = None) -> RankEnvironment:
-    """This process's place, from ``environment`` (default: the process's own).
-
-    Raises :class:`ConfigError` naming the variable that is wrong.
-    """
+    """This process's place, from ``environment`` or its own; ConfigError names a bad variable."""
     variables = os.environ if environment is None else environment
     if environment is None and "WORLD_SIZE" not in variables:
         variables = {**variables, **_place_in_process_group()}
@@ -202,13 +199,13 @@ def current_environment() -> dict[str, str]:
 
 
 def command_environment() -> dict[str, str]:
-    """For a command that starts a launcher, which may take its options from MASTER_ADDR or RANK."""
+    """The environment for a command that starts a launcher: it keeps MASTER_ADDR, RANK, etc."""
     place = {name: os.environ[name] for name in _RANK_VARIABLES if name in os.environ}
     return inherited_environment() | place
 
 
 def adopt_environment(environment: Mapping[str, str]) -> None:
-    """Take on the variables that such a command has built, and keep ftrain's own."""
+    """Replace this process's environment, but keep its ``FTRAIN_`` variables."""
     own = {name: value for name, value in os.environ.items() if name.startswith("FTRAIN_")}
     replace_environment({**environment, **own})
 
@@ -269,7 +266,7 @@ def environment_snapshot() -> dict[bytes, bytes]:
 
 
 def changed_variables(snapshot: dict[bytes, bytes]) -> set[str]:
-    """The variables that were set, changed or removed since then."""
+    """The variables that were set, changed or removed since ``snapshot``."""
     return {os.fsdecode(name) for name, _ in snapshot.items() ^ environment_snapshot().items()}
 
 
@@ -280,10 +277,7 @@ def replace_environment(environment: Mapping[str, str]) -> None:
 
 
 def secret_from_environment() -> str | None:
-    """The job secret in ``FTRAIN_SECRET`` as hex (``bytes.fromhex`` gives the key), or None.
-
-    Raises :class:`ConfigError` when it is too short to keep anybody out.
-    """
+    """The job secret in ``FTRAIN_SECRET`` as hex, or None; ConfigError if it is too short."""
     text = os.environ.get(SECRET_VARIABLE)
     if text is None:
         return None
@@ -306,7 +300,7 @@ def notify_url_from_environment() -> str:
 
 
 def hide_from_children(credential: str) -> None:
-    """Replace it in the inherited variables that hold it, alone or as ``NAME=credential``."""
+    """Mask ``credential`` in inherited variables that hold it, alone or as ``NAME=credential``."""
     pattern = re.compile(rf"(?:^|(?<==)){re.escape(credential)}(?=$|[\s,])")
     for name, value in inherited_environment().items():
         if pattern.search(value):
@@ -334,7 +328,7 @@ def user_threads() -> int:
 
 
 def rack_from_environment() -> str:
-    """What fails together with this node, by ``FTRAIN_RACK``; "" when that is not said."""
+    """This node's failure domain, from ``FTRAIN_RACK``; "" if it is unset."""
     return os.environ.get(RACK_VARIABLE, "")
 
 
@@ -354,8 +348,7 @@ def variable(name: str) -> str:
 
 
 def default_run_dir(name: str) -> str:
-    """Where a script's run lives unless told otherwise: ``./ftrain-runs/<name>``, where the name is
-    that of the script without ``.py``, or of the module."""
+    """``./ftrain-runs/<name>``, named after the script (without ``.py``) or the module."""
     return str(Path.cwd() / "ftrain-runs" / (name or "python"))
 
 
@@ -369,8 +362,8 @@ def running_script() -> str:
 
 @contextmanager
 def quiet_grpc() -> Iterator[None]:
-    """While grpc is imported and used for the first time.  Unless the user has set these variables,
-    it then writes nothing to the terminal, and does nothing when this process starts a child."""
+    """Turn off grpc's logging and fork handlers, unless the user has set their variables.  Wrap
+    grpc's import and first use in this."""
     defaults = {"GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"}
     added = {name: value for name, value in defaults.items() if name not in os.environ}
     os.environ.update(added)

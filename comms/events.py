@@ -52,8 +52,7 @@ class EventLog:
             self._open()
 
     def write(self, kind: str, **fields: object) -> None:
-        """Append one event: the time by both clocks, ``kind``, then ``fields`` (JSON values,
-        dataclasses, paths)."""
+        """Append both clocks' time, ``kind`` and ``fields`` (JSON values, dataclasses, paths)."""
         if self.on_write is not None:
             self.on_write(kind, fields)
         stamp = {
@@ -112,7 +111,7 @@ class EventLog:
             self.lost += 1
 
     def _drop_oldest(self) -> bool:
-        """Whether there is room again; a crash within leaves the old file or the new one."""
+        """Drop the older half of the log atomically; returns whether that worked."""
         try:
             if not os.path.samestat(os.fstat(self._fd), self._path.stat()):
                 return False  # the name is another log's now

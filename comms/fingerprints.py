@@ -65,7 +65,7 @@ class Writer:
 
     @classmethod
     def of(cls, rank: int, world_size: int, epoch: int, origin: VersionId | None) -> Writer:
-        """``origin`` is None for a generation that restored nothing."""
+        """Describe a writer; ``origin`` is None for a generation that restored nothing."""
         return cls(rank, world_size, epoch, *(astuple(origin) if origin else (0, 0)))
 
     def repeats(self, other: Writer) -> bool:
@@ -77,7 +77,7 @@ class Writer:
 
 
 class FingerprintLog:
-    """A rank's access.  It reads only records that ``writer`` :meth:`~Writer.repeats`."""
+    """A rank's fingerprint records.  It reads only those that ``writer`` repeats."""
 
     def __init__(self, telemetry_fd: int, writer: Writer) -> None:
         self._map = mmap.mmap(telemetry_fd, FILE_BYTES - PAGE_BYTES, offset=PAGE_BYTES)
@@ -85,7 +85,7 @@ class FingerprintLog:
         self._serial = max(self._state_header(slot)[1][6] for slot in range(_STATES_KEPT))
 
     def hide_until_restored(self) -> None:
-        """Its records may be wrong: they count only after a restore of this generation's state."""
+        """Mark new records as suspect: they count only once this generation's state is restored."""
         self._signature = astuple(replace(self._writer, origin_epoch=-1))
 
     def close(self) -> None:
@@ -127,7 +127,7 @@ class FingerprintLog:
         return found
 
     def put_result(self, check: RestartCheck) -> None:
-        """For :func:`read_result`."""
+        """Store the result of the restart check for :func:`read_result`."""
         encoded = msgspec.msgpack.encode(check)
         assert len(encoded) <= _RESULT_BYTES - _TAG.size
         self._put(0, len(encoded), encoded)

@@ -85,10 +85,7 @@ def job_file_name(node_rank: int, *, elected: bool = False) -> str:
 
 
 def write_job(job: JobSpec, name: str = "job.json") -> Path:
-    """Write the job file atomically, readable by its owner only; returns its path.
-
-    Raises RunDirectoryError.
-    """
+    """Write the job file atomically, owner-only; returns its path or raises RunDirectoryError."""
     path = Path(job.run_dir) / name
     fresh = path.with_suffix(".json.new")
     try:

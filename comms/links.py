@@ -17,9 +17,8 @@ _QUEUED_MAX = 4096  # a slot of each rank of a large node is told in one message
 class LocalLink:
     """Owns a :class:`LocalSocket`. Ends when the peer is gone, sends garbage or never reads.
 
-    Args:
-        on_message: called with each message and its descriptors, which it has to close.
-        on_end: called once with the reason, unless :meth:`close` came first.
+    ``on_message`` gets each message and its descriptors, which it has to close.  ``on_end`` gets
+    the reason once, unless :meth:`close` came first.
     """
 
     def __init__(

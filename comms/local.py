@@ -173,10 +173,7 @@ def abstract_name(what: str) -> str:
 
 
 def listen_local(path: str | os.PathLike[str]) -> socket.socket:
-    """A listening socket at ``path``, for its owner only; replaces a dead process's socket there.
-
-    Raises :class:`RunDirectoryError` when that can't be.
-    """
+    """Listen at ``path``, owner-only, replacing a stale socket; raises RunDirectoryError."""
     path = Path(path)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
@@ -194,16 +191,13 @@ def listen_local(path: str | os.PathLike[str]) -> socket.socket:
 
 
 def accept_local(listener: socket.socket) -> LocalSocket:
-    """Accept one connection; as ``listener.accept`` and :class:`LocalSocket` raise."""
+    """Accept one connection; raises what ``listener.accept`` and :class:`LocalSocket` raise."""
     sock, _ = listener.accept()
     return LocalSocket(sock)
 
 
 def connect_local(path: str | os.PathLike[str], timeout_s: float) -> LocalSocket:
-    """Connect within ``timeout_s``, which later calls inherit.
-
-    Raises :class:`PeerLostError` when nobody listens there.
-    """
+    """Connect within ``timeout_s``, which later calls inherit; PeerLostError if nobody listens."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         sock.settimeout(timeout_s)
@@ -229,8 +223,7 @@ def from_descriptor(fd: int) -> LocalSocket:
 
 
 class _ShortPath:
-    """``path`` in few characters: a socket's name has room for 107 bytes, run directories may be
-    longer."""
+    """A short alias of ``path``, since run directories may exceed a socket name's 107 bytes."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -283,7 +276,7 @@ def _enclose(data: bytes, fds: Sequence[int]) -> list[int]:
 
 
 def _disclose(enclosure: Enclosure, carriers: Sequence[int]) -> tuple[Any, list[int]]:
-    """The message that :func:`_enclose` made these of; RemoteProtocolError."""
+    """Decode a message that :func:`_enclose` packed; raises RemoteProtocolError."""
     nbytes, count = enclosure.nbytes, enclosure.descriptors
     if not (0 <= nbytes <= MESSAGE_BYTES_MAX and 0 <= count <= DESCRIPTORS_MAX):
         raise RemoteProtocolError(f"a local message of {nbytes} bytes is over the limit")

@@ -36,11 +36,9 @@ _UNLIMITED_BYTES = 1 << 60  # cgroup v1 writes "no limit" as a number near 2**63
 def die_with_parent(expected_parent_pid: int) -> None:
     """Make the kernel SIGKILL this process when its parent dies.
 
-    To be called from the main thread, because the kernel forgets the wish when the thread that
-    made it ends. A parent that died before the call would never be noticed, so the parent is
-    looked at again afterwards; if it is not ``expected_parent_pid`` this process kills itself.
-    The parent must have forked from a thread that lives as long as it: the kernel watches that
-    thread.
+    Call it from the main thread: the setting ends with its thread.  If the parent is already not
+    ``expected_parent_pid``, this process kills itself.  The kernel watches the thread that forked,
+    so that thread must live as long as the parent.
     """
     if threading.current_thread() is not threading.main_thread():
         raise LocalProtocolError("die_with_parent must be called from the main thread")
@@ -50,15 +48,14 @@ def die_with_parent(expected_parent_pid: int) -> None:
 
 
 def hold_stop_signals(hold: bool) -> None:
-    """Have the kernel keep the signals that ask this process to stop, until this is called again:
-    while Python starts they would end it with a traceback."""
+    """Block or unblock the stop signals, which would end a starting Python with a traceback."""
     how = signal.SIG_BLOCK if hold else signal.SIG_UNBLOCK
     signal.pthread_sigmask(how, {*STOP_SIGNALS, signal.SIGHUP})
 
 
 def ignore_stop_signals() -> None:
     """Outlive the signals that ask the job to stop: systemd and SLURM send them to everybody, but
-    saving needs this process. Who started it decides when it ends, by SIGKILL."""
+    saving needs this process. Its parent decides when it ends, by SIGKILL."""
     for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
@@ -69,8 +66,7 @@ def become_subreaper() -> None:
 
 
 def lower_priority(nice: int) -> None:
-    """Let others go first: of this thread the CPU time, and its disk accesses as far as the disk's
-    scheduler heeds that. Best effort: a sandbox may forbid it."""
+    """Lower this thread's CPU and I/O priority, as far as sandbox and disk scheduler allow."""
     thread = threading.get_native_id()
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, thread, nice)  # on Linux a thread has one of its own
@@ -95,20 +91,16 @@ def _lower_io_priority(thread: int) -> None:
 
 
 def let_others_run_on() -> None:
-    """This thread takes its share of CPU time, but no core away in the moment when it is woken.
+    """Keep this thread's CPU share, but stop it from preempting others when it wakes.
 
-    Who wakes it would otherwise stand still for a time slice.  Best effort: a sandbox may forbid
-    it.
+    The thread that wakes it would lose a time slice.  Best effort: a sandbox may forbid this.
     """
     with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # 0: this thread
 
 
 def scheduler_times_s(pid: int) -> dict[int, tuple[float, float]]:
-    """For each thread of a process, its time on a CPU and its time waiting for one.
-
-    Empty if the process is gone or the kernel keeps no such statistics.
-    """
+    """Each thread's time on a CPU and waiting for one; empty without process or statistics."""
     times = {}
     with suppress(OSError):
         for thread in os.listdir(f"/proc/{pid}/task"):
@@ -128,8 +120,7 @@ def stat_fields(pid: int | str) -> list[str]:
 
 
 def start_ticks(pid: int) -> int:
-    """When ``pid`` started, in clock ticks since boot; with it a pid can't be mistaken for a later
-    process of the same number. Raises ProcessLookupError when there is no such process."""
+    """When ``pid`` started, in ticks since boot, to detect reuse; ProcessLookupError if gone."""
     try:
         return int(stat_fields(pid)[19])
     except (FileNotFoundError, ProcessLookupError):

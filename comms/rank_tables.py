@@ -76,7 +76,7 @@ class _Table:
             self._words[self.first_words[index % self._rows] + column] = value
 
     def rows(self, start: int = 0, end: int | None = None) -> Iterator[tuple[int, ...]]:
-        """From ``start`` on, without the oldest rows, which may be overwritten meanwhile."""
+        """Yield the rows from ``start`` on, except the oldest, which may be overwritten."""
         end = len(self) if end is None else end
         safe = 0 if end <= self._rows else end - self._rows * 7 // 8
         for index in range(max(start, safe), end):
@@ -156,7 +156,7 @@ class RankTables:
 
     @property
     def activity(self) -> int:
-        """Changes whenever an operation is enqueued or completed."""
+        """A value that changes whenever an operation is enqueued or completed."""
         return len(self._collectives) + self._page[Word.COLLECTIVES_COMPLETED]
 
     def groups(self) -> tuple[GroupProgress, ...]:

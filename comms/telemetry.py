@@ -180,7 +180,7 @@ class TelemetryPage:
         return fd
 
     def clear(self) -> None:
-        """Zero the page, but for what the last process broke, for the next one in its place."""
+        """Zero the page for the rank's next process, but keep the record of injected faults."""
         # Those words are not written at all, because the injector may be reading them.
         start, size = 0, self._words.itemsize
         for end in (*sorted(word * size for word in _OUTLIVING), PAGE_BYTES):

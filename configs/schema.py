@@ -81,7 +81,7 @@ class LaunchConfig:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """Those at which every rank has an equal share of ``global_accumulation``."""
+        """The node counts at which every rank has an equal share of ``global_accumulation``."""
         total = self.global_accumulation
         return tuple(n for n in self.node_range if not total % (n * self.nproc_per_node))
 
@@ -329,7 +329,7 @@ class FleetConfig:
 
     @property
     def numbers(self) -> range:
-        """Of the replica groups that this launch starts or is; none outside a fleet."""
+        """The numbers of the replica groups that this launch starts or is; none outside a fleet."""
         first = max(0, self.group)
         return range(first, first + (self.groups or bool(self.coordinator)))
 
@@ -373,7 +373,7 @@ class StoreConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FtrainConfig:
-    """Everything, as ranks and processes receive it."""
+    """The whole configuration, as ranks and other processes receive it."""
 
     launch: LaunchConfig = field(default_factory=LaunchConfig)
     snapshot: SnapshotConfig = field(default_factory=SnapshotConfig)

@@ -56,11 +56,7 @@ _TORCH: dict[Reduction, Callable[..., torch.Tensor]] = {
 
 @dataclass(frozen=True, slots=True)
 class Arithmetic:
-    """One reduction of one dtype.
-
-    Raises:
-        UsageError: a dtype that can't be reduced, or an average of integers.
-    """
+    """One reduction of one dtype; UsageError for an unsupported dtype or an integer average."""
 
     reduction: Reduction
     dtype: torch.dtype
@@ -73,9 +69,9 @@ class Arithmetic:
             raise UsageError(f"integers ({self.dtype}) have no average: reduce them with 'sum'")
 
     def combine(self, left: memoryview, right: memoryview, target: memoryview) -> None:
-        """``target`` becomes both combined, ``left`` first; equally long, whole elements.
+        """Reduce ``left`` and ``right``, in that order, into ``target``.
 
-        Whoever calls this has NumPy's warnings of inf and nan off.
+        All hold equally many whole elements.  The caller turns off NumPy's inf and nan warnings.
         """
         if not target.nbytes:
             return
@@ -89,7 +85,7 @@ class Arithmetic:
             _TORCH[self.reduction](a, b, out=c)
 
     def finish(self, result: memoryview, ranks: int) -> None:
-        """Make the result of all ranks what was asked for."""
+        """Divide ``result`` by ``ranks`` in place if the reduction is an average."""
         if self.reduction is not Reduction.AVG or not result.nbytes:
             return
         if self.dtype in _NUMPY:

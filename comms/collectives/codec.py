@@ -19,17 +19,17 @@ from ftrain.comms.protocol.ring import Kind
 
 
 class Codec(Protocol):
-    """Of one operation.  ``head`` is that of the chunk that goes out."""
+    """Encodes and reduces one operation's chunks.  ``head`` is the outgoing chunk's header."""
 
     def wire_bytes(self, nbytes: int) -> int:
-        """Of so many bytes of values, at most as many, or 15 where they are fewer."""
+        """The encoded size of ``nbytes`` of values; at most ``max(nbytes, 15)``."""
         ...
 
     def send(self, own: memoryview, out: OutLane, head: Head) -> None:
         """Put one's own values into the ring."""
 
     def keep(self, lane: InLane, target: memoryview, onward: OutLane | None, head: Head) -> None:
-        """The result has come; it may have further to go."""
+        """Receive a chunk of the result into ``target``, and forward it to ``onward``, if any."""
 
     def add_and_send(self, lane: InLane, own: memoryview, out: OutLane, head: Head) -> None:
         """Add one's own values to what has come, and send that."""
@@ -43,16 +43,13 @@ class Codec(Protocol):
         onward: OutLane | None,
         head: Head,
     ) -> None:
-        """The same at the last of the ranks: make it the result, keep and perhaps send it."""
+        """On a chunk's last rank: add ``own``, then store the result and perhaps forward it."""
 
 
 def codec_for(
     kind: Kind, arithmetic: Arithmetic | None, quantise: Quantisation | None, scratch: Scratch
 ) -> Codec:
-    """The codec of an operation.
-
-    Raises UsageError for what can't be quantised.
-    """
+    """The codec of an operation; raises UsageError for what can't be quantised."""
     if quantise is None:
         return Plain(arithmetic)
     if kind is not Kind.ALL_REDUCE or arithmetic is None:

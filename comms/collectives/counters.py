@@ -16,13 +16,13 @@ class Count:
     at_s: float = 0.0
 
     def add(self, nbytes: int) -> None:
-        """So many more."""
+        """Add ``nbytes`` to the count."""
         if nbytes:
             self.nbytes += nbytes
             self.at_s = time.monotonic()
 
     def reach(self, nbytes: int) -> None:
-        """So many by now."""
+        """Raise the count to ``nbytes`` if it is lower."""
         if nbytes > self.nbytes:
             self.nbytes, self.at_s = nbytes, time.monotonic()
 

@@ -32,11 +32,11 @@ _ESTABLISHED = 1
 
 
 class OutLane(Protocol):
-    """To the right neighbour."""
+    """The link that sends frames to the right neighbour."""
 
     @property
     def peer(self) -> Identity:
-        """Whose the other end is."""
+        """The neighbour's identity."""
         ...
 
     def traffic(self) -> int:
@@ -44,16 +44,16 @@ class OutLane(Protocol):
         ...
 
     def sockets(self) -> Sequence[socket.socket]:
-        """Its TCP connections; none for shared memory."""
+        """The lane's TCP connections; none for shared memory."""
         ...
 
     @property
     def behind(self) -> bool:
-        """There is something to :meth:`catch_up` with once :meth:`fileno` is writable."""
+        """Whether unsent data awaits :meth:`catch_up` once :meth:`fileno` is writable."""
         ...
 
     def fileno(self) -> int:
-        """Hung up when the neighbour is gone."""
+        """A descriptor that reports a hang-up when the neighbour is gone."""
         ...
 
     def catch_up(self) -> None:
@@ -73,21 +73,21 @@ class OutLane(Protocol):
         """
 
     def send(self, head: Head, chunk: memoryview) -> None:
-        """The same with bytes of somebody else's, who keeps them until the operation is over."""
+        """Send a chunk from the caller's buffer, which must last until the operation ends."""
 
     def shut(self) -> None:
-        """Whoever waits for it raises."""
+        """Shut the lane down, so that a thread blocked on it raises."""
 
     def close(self, in_order: bool) -> None:
         """End the link; ``in_order`` once all that was said has left, within a second."""
 
 
 class InLane(Protocol):
-    """From the left neighbour."""
+    """The link that receives frames from the left neighbour."""
 
     @property
     def peer(self) -> Identity:
-        """Whose the other end is."""
+        """The neighbour's identity."""
         ...
 
     def traffic(self) -> int:
@@ -95,35 +95,35 @@ class InLane(Protocol):
         ...
 
     def fileno(self) -> int:
-        """Readable when there is a next frame, or the end."""
+        """A descriptor that is readable when a frame arrives or the link ends."""
         ...
 
     def attend(self, out: OutLane) -> None:
-        """The lane to the other neighbour: if it is behind, it goes on while this one waits."""
+        """Keep sending the backlog of ``out`` while this lane waits for data."""
 
     def next(self) -> Head:
         """The next frame; if it announces a chunk, take that before asking again."""
         ...
 
     def take(self, target: memoryview) -> None:
-        """Put the announced chunk there; the target is as long."""
+        """Receive the announced chunk into ``target``, which has the same length."""
 
     def borrow(self) -> memoryview:
         """The announced chunk, until :meth:`give_back`."""
         ...
 
     def give_back(self) -> None:
-        """What was borrowed is needed no more."""
+        """Release the chunk that :meth:`borrow` returned."""
 
     def shut(self) -> None:
-        """Whoever waits for it raises."""
+        """Shut the lane down, so that a thread blocked on it raises."""
 
     def close(self) -> None:
         """End the link."""
 
 
 class BorrowedIn(ABC):
-    """What lanes share whose chunks lie in memory of their own."""
+    """Base class of incoming lanes that hold chunks in their own memory."""
 
     @abstractmethod
     def borrow(self) -> memoryview:
@@ -144,17 +144,17 @@ class BorrowedIn(ABC):
 
 
 def copy(source: memoryview, target: memoryview) -> None:
-    """Equally long; other threads go on meanwhile, as they don't while a memoryview copies."""
+    """Copy between equally long buffers.  Unlike memoryview assignment, this releases the GIL."""
     np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))
 
 
 def lost(peer: Identity, why: str | None) -> PeerLostError:
-    """The error that says so."""
+    """The error for a lost connection to ``peer``."""
     return PeerLostError(f"lost {peer}: {why}", node=peer.node)
 
 
 def garbled(peer: Identity, why: str) -> PeerGarbledError:
-    """The error that says what came from it breaks the protocol."""
+    """The error for a protocol violation by ``peer``."""
     return PeerGarbledError(f"{peer} broke the protocol: {why}", node=peer.node)
 
 
@@ -215,7 +215,7 @@ def _busy_s(before: _Sending, now: _Sending) -> float:
 
 
 def shut(sock: socket.socket) -> None:
-    """End a connection under whoever waits for it, who still has the descriptor."""
+    """Shut a connection down to wake threads blocked on it; its descriptor stays open."""
     with suppress(OSError):  # it has ended
         sock.shutdown(socket.SHUT_RDWR)
 
@@ -224,8 +224,7 @@ _open: WeakSet[socket.socket] = WeakSet()
 
 
 def not_in_children(sock: socket.socket) -> None:
-    """A process that is forked from this one (such as a data loader's) must not keep the link open:
-    the neighbour would not see it end when this process is killed."""
+    """Close ``sock`` in forked children (data loaders), which would hide this process's death."""
     _open.add(sock)
 
 

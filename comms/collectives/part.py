@@ -45,12 +45,12 @@ class Part:
         return start * itemsize, stop * itemsize
 
     def own(self, start: int, stop: int) -> memoryview:
-        """What this rank brings in."""
+        """A byte range of this rank's input."""
         before = self._own_start
         return self.work.source[start - before : stop - before]
 
     def result(self, start: int, stop: int) -> memoryview:
-        """Where the result goes, or is: the root of a broadcast has it in its source."""
+        """A byte range of the result buffer, which on a broadcast's root is the source."""
         before = self._result_start
         return self._result[start - before : stop - before]
 
@@ -59,14 +59,13 @@ class Part:
         return [self.plan.holds(chunk) for chunk in self.layout.ids()]
 
     def save(self, start: int, stop: int) -> None:
-        """Before the result takes the place of inputs: keep them, if they may have to be restored
-        and this was not done before."""
+        """Copy a range of the input to the backup, if any, before it is first overwritten."""
         if self.work.backup is not None and stop > start and (start, stop) not in self.saved:
             copy(self.work.target[start:stop], self.work.backup[start:stop])
             self.saved.add((start, stop))
 
     def restore(self) -> None:
-        """Put the inputs back that the result took the place of."""
+        """Restore the overwritten input from the backup."""
         if self.work.backup is not None:
             for start, stop in self.saved:
                 self.work.target[start:stop] = self.work.backup[start:stop]
@@ -75,7 +74,7 @@ class Part:
 
 @dataclass(slots=True)
 class Operation:
-    """What is under way."""
+    """A collective in progress on a ring: its parts and callbacks."""
 
     over: Callable[[], None]
     ask: Callable[[], None] | None = None  # whether the others may hear that all of it is here

@@ -16,7 +16,7 @@ _TRASH = memoryview(bytes(_PART_BYTES))
 
 
 def send_probe(sock: socket.socket, nbytes: int, seconds: float) -> tuple[int, float]:
-    """Send so much, for so long at most: bytes that have arrived, and in how many seconds.
+    """Send up to ``nbytes`` for up to ``seconds``; return the bytes delivered and their time.
 
     Only the second half counts, because TCP begins slowly; 0 bytes: nothing came through.
     Raises OSError.
@@ -41,7 +41,7 @@ def send_probe(sock: socket.socket, nbytes: int, seconds: float) -> tuple[int, f
 
 
 def take_probe(sock: socket.socket, nbytes: int, seconds: float) -> None:
-    """Take what the other side sends, so much and for so long at most.  Raises OSError."""
+    """Receive and discard up to ``nbytes``, for up to ``seconds``.  Raises OSError."""
     room = bytearray(_PART_BYTES)
     deadline_s = time.monotonic() + seconds
     while nbytes > 0 and (left_s := deadline_s - time.monotonic()) > 0:

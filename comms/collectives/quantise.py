@@ -72,11 +72,11 @@ class Quantisation:
 
     @property
     def steps(self) -> int:
-        """Between the least and the largest code."""
+        """The number of steps between the smallest and the largest code."""
         return int(2**self.bits) - 1
 
     def packed_bytes(self, elements: int) -> int:
-        """Of a chunk; an empty one has none."""
+        """The packed size of a chunk of ``elements`` values; 0 for an empty one."""
         return _HEADER.size + -(-elements * self.bits // 8) if elements else 0
 
 
@@ -89,18 +89,14 @@ class Scratch:
         self._floats = np.empty(0, np.float32)
 
     def floats(self, count: int) -> _Floats:
-        """So many, until the next call."""
+        """A buffer of ``count`` float32 values, valid until the next call."""
         if self._floats.size < count:
             self._floats = np.empty(count, np.float32)
         return self._floats[:count]
 
 
 class Quantiser:
-    """Packs and unpacks chunks of one dtype, whose values are handed over as their bytes.
-
-    Raises:
-        UsageError: a dtype other than float32, float16 and bfloat16.
-    """
+    """Packs and unpacks byte chunks of float32, float16 or bfloat16; UsageError for others."""
 
     def __init__(self, how: Quantisation, dtype: torch.dtype, scratch: Scratch) -> None:
         if dtype not in QUANTISED:
@@ -145,7 +141,7 @@ class Quantiser:
             self._pack_codes(codes, packed[self._bytes_of(part)])
 
     def unpack(self, packed: memoryview, out: memoryview) -> None:
-        """Fill a chunk with the values."""
+        """Decode a packed chunk into ``out``."""
         if self._dtype is torch.float32:
             self._unpack(packed, np.frombuffer(out, np.float32))
             return
@@ -159,10 +155,7 @@ class Quantiser:
                 narrow.copy_(torch.from_numpy(floats[part]))
 
     def unpack_add(self, packed: memoryview, own: memoryview) -> _Floats:
-        """A chunk's values and as many of one's own, added up in float32.
-
-        They lie in the scratch memory: good until it is used again.
-        """
+        """Decode a chunk and add ``own`` in float32; the sum lasts until the scratch is reused."""
         sums = self._scratch.floats(own.nbytes // self._dtype.itemsize)
         self._unpack(packed, sums)
         with np.errstate(all="ignore"):  # inf and nan are values like others
@@ -248,7 +241,6 @@ def error_bound(
             the ring's order (for segment ``s``: ranks ``s + 1``, ``s + 2``, ..., ``s``).  Known are
             each rank's own: their running sums are at least as wide.
         average: whether the sum is divided by N.
-        dtype: of the elements.
 
     Returns:
         The bound, for finite values, in the elements' own unit; infinite for a chunk that may come

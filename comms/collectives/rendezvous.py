@@ -77,8 +77,8 @@ _SEALS = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL
 
 @dataclass(frozen=True, slots=True)
 class RingSettings:
-    """Equal on all ranks of a ring, but for connections and their control, which each rank chooses
-    for what it sends.  Raises UsageError for what can't work."""
+    """A ring's settings; UsageError for invalid ones.  They must match on all ranks, except for
+    ``connections`` and ``congestion``, which each sender chooses."""
 
     chunk_bytes: int = 1024 * 1024
     starts: int = 3  # chunks of its own that a rank has in the ring
@@ -103,7 +103,7 @@ class _Arrival:
     agreement: Agreement
     sock: socket.socket
     fd: int  # of its memory, or -1
-    lanes: int  # that make up the link; 0: it is one by itself
+    lanes: int  # connections of a striped link; 0: not striped
 
     def ended(self) -> bool:
         """Whether its other end has hung up."""
@@ -118,14 +118,13 @@ class _Arrival:
 
 
 class RingRendezvous:
-    """One rank's place to meet others, for one ring after the other.
+    """Connects one rank to its neighbours, for one ring after another.
 
     Args:
-        identity: this rank's.
-        bind: host to listen on; any free port.
-        host: under which others reach it; "": as ``bind`` says.
+        bind: the host to listen on, at any free port.
+        host: the name at which others reach this rank; by default ``bind``.
         state: see :class:`Place`.
-        ways: addresses of this host's other interfaces, by which it is reached as well.
+        ways: addresses of this host's other interfaces, on which it listens too.
     """
 
     def __init__(
@@ -209,11 +208,8 @@ class RingRendezvous:
             return ring
 
     def measure(self, target: Place, nbytes: int, seconds: float) -> tuple[int, float, float]:
-        """Bytes that arrived there, in how many seconds (:func:`send_probe`), and the latency in
-        seconds, as half the shortest round trip.
-
-        Raises PeerLostError when it can't be reached.
-        """
+        """Probe ``target``: the bytes and seconds of :func:`send_probe`, and the latency in seconds
+        (half the shortest round trip).  Raises PeerLostError if it is unreachable."""
         nbytes, seconds = min(nbytes, _PROBE_BYTES_MAX), min(seconds, _PROBE_S_MAX)
         sock, agreement = self._connect(
             target, target.address, RingSettings(), time.monotonic() + _GREETING_S
@@ -223,7 +219,7 @@ class RingRendezvous:
             return *send_probe(sock, nbytes, seconds), (round_trip_s(sock) or 0.0) / 2
 
     def close(self) -> None:
-        """Be found no more; rings go on."""
+        """Stop listening; existing rings keep running."""
         with self._changed:
             self._closed = True
             for arrival in self._arrived.values():
@@ -246,7 +242,7 @@ class RingRendezvous:
     def _reach(
         self, right: Place, epoch: int, settings: RingSettings, deadline_s: float
     ) -> OutLane:
-        """The link to the right neighbour."""
+        """Open the link to the right neighbour."""
         slots, nbytes = settings.starts + 1, settings.chunk_bytes
         join = Head(FrameKind.JOIN, OpId(0, epoch))
         with ExitStack() as undo:
@@ -278,8 +274,8 @@ class RingRendezvous:
     def _connect_all(
         self, right: Place, settings: RingSettings, deadline_s: float
     ) -> list[tuple[socket.socket, Agreement]]:
-        """All connections at once, by all ways in turn.  When one is there the others have a
-        moment more: a way that is cut does not keep the neighbours apart."""
+        """Open all connections in parallel, spread over the network paths.  Once one is open, the
+        rest get only a moment more, so that a cut path does not keep the neighbours apart."""
         addresses = (right.address, *right.ways)
         pool = ThreadPoolExecutor(settings.connections, "ftrain-connect")
         tries = [
@@ -305,7 +301,7 @@ class RingRendezvous:
     def _connect(
         self, right: Place, where: str, settings: RingSettings, deadline_s: float
     ) -> tuple[socket.socket, Agreement]:
-        """A connection on which both know each other."""
+        """Open an authenticated connection."""
         with ExitStack() as undo, _reaching(right):
             sock = undo.enter_context(_connect(right, where, deadline_s))
             nonce = secrets.token_bytes(NONCE_BYTES)
@@ -325,7 +321,7 @@ class RingRendezvous:
     # ------------------------------------------------------------ the left neighbour
 
     def _found(self, left: Place, epoch: int, settings: RingSettings, deadline_s: float) -> InLane:
-        """The link from the left neighbour."""
+        """Wait for the link from the left neighbour."""
         slots, nbytes = settings.starts + 1, settings.chunk_bytes
         with ExitStack() as undo:
             arrivals = [self._await(left, epoch, 0, deadline_s)]
@@ -390,8 +386,7 @@ class RingRendezvous:
                 sock.close()
 
     def _make_room(self, key: tuple[int, int, int, int]) -> None:
-        """For a lane; the lock is held.  Nobody takes more than half, so that who opens lanes that
-        are of no ring does not keep the others out."""
+        """Make room for a lane, under the lock.  No peer gets over half, so none blocks others."""
         if before := self._arrived.pop(key, None):
             before.close()
         if len(self._arrived) >= _ARRIVED_FEW:
@@ -441,7 +436,7 @@ class RingRendezvous:
 
 
 def _connect(right: Place, where: str, deadline_s: float) -> socket.socket:
-    """``where``: host:port, or the name of an abstract unix socket."""
+    """Connect to ``where``: host:port, or the name of an abstract unix socket."""
     try:
         left_s = max(0.001, deadline_s - time.monotonic())
         if not where.startswith("\0"):
@@ -474,7 +469,7 @@ def _close_late(late: Future[tuple[socket.socket, Agreement]]) -> None:
 
 @contextmanager
 def _reaching(right: Place) -> Iterator[None]:
-    """What goes wrong in there is that the neighbour could not be reached."""
+    """Report an OSError in the block as a failure to reach the neighbour."""
     try:
         yield
     except FtrainError:  # some of which are OSErrors as well
@@ -534,6 +529,6 @@ def _receive_header(sock: socket.socket, fds: list[int], deadline_s: float) -> b
 
 
 def _host() -> str:
-    """Equal for processes that see each other's abstract sockets."""
+    """An ID that is equal for processes that see each other's abstract sockets."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot}-{os.stat('/proc/thread-self/ns/net').st_ino}"

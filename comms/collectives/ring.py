@@ -58,7 +58,7 @@ _UNEQUAL = (
 
 @dataclass(slots=True)
 class _Begun:
-    """Of one part; control frames may come before it is begun here."""
+    """One part's start barrier; control frames may arrive before the part begins here."""
 
     barrier: RingBarrier
     digest: int = 0  # that the left neighbour says
@@ -70,9 +70,8 @@ class Ring:
     Every rank brings in the same operations; those without an :class:`OpId` in the same order.
 
     Args:
-        rank: in the ring.
         lane_in, lane_out: from the left neighbour and to the right one; None in a ring of one rank.
-        chunk_bytes: at most; the same on all ranks.
+        chunk_bytes: the size limit of a chunk; the same on all ranks.
         starts: chunks that this rank may have put in and not yet seen taken out.
         failed: called once, by the ring's thread, when it breaks.  By default whatever is under way
             then ends with the error.
@@ -118,10 +117,9 @@ class Ring:
     # ------------------------------------------------------------ from any thread
 
     def begin(self, work: Work) -> Handle:
-        """Begin an operation of one part, numbered in the order of these calls; the memory is the
-        ring's until the handle is over.
+        """Begin a one-part operation, numbered in call order; UsageError for invalid work.
 
-        Raises UsageError for what can't be one.
+        The ring owns the memory until the handle is over.
         """
         handle = Handle()
         with self._lock:
@@ -148,13 +146,10 @@ class Ring:
         over: Callable[[], None],
         ask: Callable[[], None] | None = None,
     ) -> None:
-        """Begin a part of an operation.  On a ring that is broken it waits to be told of.
+        """Begin a part of an operation; UsageError for invalid work.  A broken ring just holds it.
 
-        ``over`` is called, by the ring's thread, when all ranks have all of the operation.  With
-        ``ask`` they are told that this one has only after :meth:`allow`, which ``ask``, called by
-        the ring's thread, has to see to.
-
-        Raises UsageError for what can't be one.
+        The ring's thread calls ``over`` when all ranks have the whole result, and ``ask``, if any,
+        when this rank has it.  The others are then told only once ``ask`` leads to :meth:`allow`.
         """
         layout = Layout(work.count, self.ranks, max(1, self._chunk_bytes // work.itemsize))
         work.check(self.rank, layout, self._chunk_bytes)
@@ -168,7 +163,7 @@ class Ring:
         self._put(op, part, made, last, Operation(over, ask, allowed=ask is None))
 
     def allow(self, op: OpId) -> None:
-        """The others may be told that all of an operation is here."""
+        """Let the other ranks be told that this one has the whole result of ``op``."""
         with self._lock:
             if op in self._running and not self._closed:
                 self._running[op].allowed = True
@@ -185,7 +180,7 @@ class Ring:
         over: Callable[[], None],
         ask: Callable[[], None] | None = None,
     ) -> None:
-        """Go on with a part that another ring left undone: its ranks hold all of its result."""
+        """Repair a part that an earlier ring left unfinished, from the chunks that ranks hold."""
         lacks = frozenset(chunk for chunk in sources if not part.plan.holds(chunk))
         plan = RepairOperation(self.rank, self.ranks, sources, lacks)
         made = Part(part.work, part.rank, part.layout, plan, 0, Plain(None), part.saved)
@@ -346,7 +341,7 @@ class Ring:
             raise garbled(lane.peer, str(error)) from None
 
     def _take(self, lane: InLane, head: Head) -> bool:
-        """False when nothing follows on this lane."""
+        """Handle one frame; False when nothing follows on this lane."""
         self.moved += 1
         if head.kind is _CHUNK:
             self._take_chunk(lane, head)
@@ -425,7 +420,7 @@ class Ring:
             out.say(_head(head.op, head.part, Phase.SPENT, chunk, 0))
 
     def _go_on(self) -> None:
-        """Parts were begun: start and say what can be."""
+        """Send the chunks and control frames that newly begun parts allow."""
         gone = self._in if self._left_over else self._out if self._right_over else None
         if gone is not None:
             self._raise_if_undone(gone, "it has left the ring")
@@ -436,7 +431,7 @@ class Ring:
             self._speak(op)
 
     def _start(self) -> None:
-        """Put as much of one's own into the ring as may be."""
+        """Send as many of this rank's own chunks as flow control allows."""
         while self._startable > 0:
             with self._lock:
                 found = self._startable_part()
@@ -457,7 +452,7 @@ class Ring:
                 self._speak(op)
 
     def _startable_part(self) -> tuple[OpId, int, Part] | None:
-        """Of what may put a chunk into the ring that with the highest priority, or the oldest."""
+        """The part that sends next: by priority, then age, among those with a chunk ready."""
         best: tuple[OpId, int, Part] | None = None
         for op, operation in self._running.items():
             for number, part in operation.parts.items():
@@ -468,7 +463,7 @@ class Ring:
         return best
 
     def _speak(self, op: OpId) -> None:
-        """Say to the right what there is to say about an operation, and end it when it is over."""
+        """Send an operation's due control frames, and end it once all ranks are done."""
         controls: list[Head] = []
         with self._lock:
             operation = self._running.get(op)
@@ -505,7 +500,7 @@ class Ring:
                 operation.over()
 
     def _unequal(self) -> FtrainError:
-        """What the left neighbour says of an operation is not what is meant here."""
+        """The error for an operation that differs from the left neighbour's."""
         if self._failed is None:
             return UsageError(_UNEQUAL)
         return garbled(self._left, _UNEQUAL)  # whoever made the ring may go on without one of them

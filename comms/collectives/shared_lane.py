@@ -51,7 +51,7 @@ class _Slots:
         return self._views[self._next]
 
     def advance(self, nbytes: int) -> None:
-        """So much of this one was used: the next."""
+        """Count ``nbytes`` as used and move to the next slot."""
         self.used_bytes += nbytes
         self._next = (self._next + 1) % len(self._views)
 
@@ -63,12 +63,10 @@ class _Slots:
 
 
 class SharedOut:
-    """Writes into the neighbour's slots; see :class:`~ftrain.comms.collectives.lanes.OutLane`.
+    """An :class:`~ftrain.comms.collectives.lanes.OutLane` that writes into shared slots.
 
-    Args:
-        sock: unix stream socket to it.
-        fd: the memory, ``slots`` times ``nbytes``; stays the caller's.
-        first: the first frame, which takes the memory along.
+    The caller keeps ``fd``, the memory of ``slots`` times ``nbytes``.  It is passed with the frame
+    ``first`` over ``sock``, a unix stream socket.
     """
 
     def __init__(
@@ -183,11 +181,9 @@ class SharedOut:
 
 
 class SharedIn(BorrowedIn):
-    """Reads the slots; see :class:`~ftrain.comms.collectives.lanes.InLane`.
+    """An :class:`~ftrain.comms.collectives.lanes.InLane` that reads shared slots.
 
-    Args:
-        fd: the memory, which can't become smaller; stays the caller's.
-        frames: so many have come already.
+    The caller keeps ``fd``, whose memory can't shrink.  ``frames`` were already received.
     """
 
     def __init__(

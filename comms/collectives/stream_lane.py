@@ -29,12 +29,9 @@ _LEAVE_S = 1.0
 
 
 class StreamOut:
-    """Sends as much as the socket takes, control frames first; see
-    :class:`~ftrain.comms.collectives.lanes.OutLane`.
+    """An :class:`OutLane` that sends as much as its socket takes, control frames first.
 
-    Args:
-        key: of this direction.
-        rooms: buffers of ``nbytes`` for chunks.
+    It has ``rooms`` chunk buffers of ``nbytes``.  ``key`` authenticates this direction.
     """
 
     def __init__(
@@ -48,7 +45,7 @@ class StreamOut:
         self._controls: deque[Head] = deque()
         self._chunks: deque[tuple[Head, memoryview, memoryview | None]] = deque()
         self._parts: list[memoryview] = []  # what the socket takes next
-        self._room: memoryview | None = None  # that those are in
+        self._room: memoryview | None = None  # the buffer that holds those parts
         not_in_children(sock)
         sock.setblocking(False)
 
@@ -136,7 +133,7 @@ class StreamOut:
 
 
 class StreamIn:
-    """Receives; ``frames`` have come already."""
+    """An :class:`InLane` on a stream socket, from which ``frames`` were already received."""
 
     def __init__(
         self, sock: socket.socket, key: bytes, peer: Identity, nbytes: int, frames: int = 0
@@ -202,7 +199,7 @@ class StreamIn:
         self._socket.close()
 
     def _wake_at(self, nbytes: int) -> None:
-        """Have the socket count as readable with so many bytes: each time less takes core time."""
+        """Make the socket readable only at ``nbytes``, since each early wake-up costs CPU time."""
         if nbytes != self._wakes_at:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, nbytes)
             self._wakes_at = nbytes
@@ -223,10 +220,9 @@ class StreamIn:
 
 
 def wait_for(sock: socket.socket | None, out: OutLane | None) -> None:
-    """Until more comes on a socket, or ``out`` has sent more.
+    """Wait until ``sock`` is readable or ``out`` has sent more of its backlog.
 
-    Whoever waits here sends meanwhile: else ranks that have half a chunk each would wait for each
-    other in a circle.
+    Without the sending, ranks that each have half a chunk would deadlock.
     """
     poll = select.poll()
     if sock is not None:

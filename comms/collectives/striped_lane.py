@@ -63,11 +63,11 @@ class _Way:
     sock: socket.socket
     sender: PieceSender
     rest: list[memoryview] = field(default_factory=list)  # of a piece that is sent in part
-    frame: int = -1  # which that is of
+    frame: int = -1  # the frame of that piece
     wants: bool = True  # another piece, if there is one
 
     def write(self) -> None:
-        """Give the kernel as much as it takes."""
+        """Write as much of the current piece as the kernel takes."""
         with suppress(BlockingIOError):
             sent = self.sock.sendmsg(self.rest)
             while self.rest and sent >= self.rest[0].nbytes:
@@ -82,11 +82,9 @@ class _Way:
 
 
 class StripedOut:
-    """Sends by a thread of its own, control frames first; see
-    :class:`~ftrain.comms.collectives.lanes.OutLane`.
+    """An :class:`OutLane` with a sender thread and ``2 * rooms`` chunk buffers of ``nbytes``.
 
-    Args:
-        rooms: buffers of ``nbytes`` for chunks.
+    Control frames go first.
     """
 
     behind = False
@@ -260,7 +258,7 @@ class StripedOut:
         self._frames[placed[0]] = head, placed[1], chunk, room
 
     def _look(self, way: _Way, now_s: float) -> None:
-        """Take note of what has arrived by a connection; offer it what there is."""
+        """Record what a connection has delivered, and let it take another piece."""
         way.wants = True
         if not self._striping.carries(way.number):
             return
@@ -280,7 +278,6 @@ class StripedOut:
                     self._changed.notify_all()
 
     def _drop(self, way: _Way) -> None:
-        """A connection has ended."""
         if way in self._ways:
             self._ways.remove(way)
             self._striping.gone(way.number)
@@ -288,7 +285,7 @@ class StripedOut:
                 other.wants = True
 
     def _lose(self, why: str) -> None:
-        """The link is over, which the ring sees in the socket."""
+        """Fail the link, which the ring sees as a hang-up of the socket."""
         with self._changed:
             self._why = self._why or why
             self._queue.clear()
@@ -315,13 +312,13 @@ class _Source:
     waits: bool = False  # for room
 
     def wait_for(self, nbytes: int) -> None:
-        """Be woken once so much has come, rather than for every packet."""
+        """Wake up only once ``nbytes`` have arrived, not for every packet."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(nbytes, _WAKE_BYTES_MAX))
 
 
 @dataclass(slots=True)
 class _Arriving:
-    """A frame of which some has come."""
+    """A partly received frame."""
 
     head: Head
     start: int
@@ -330,8 +327,7 @@ class _Arriving:
 
 
 class StripedIn(BorrowedIn):
-    """Receives by a thread of its own, into room for ``rooms`` chunks of ``nbytes``; see
-    :class:`~ftrain.comms.collectives.lanes.InLane`."""
+    """An :class:`InLane` with a receiver thread and room for ``2 * rooms`` chunks."""
 
     def __init__(
         self, connections: Sequence[Connection], peer: Identity, rooms: int, nbytes: int

@@ -62,7 +62,7 @@ class Work:
             )
 
     def keep_own(self, rank: int, layout: Layout) -> None:
-        """Put into the target what no chunk brings."""
+        """Copy the part of the result that no neighbour sends from the source to the target."""
         if self.kind is Kind.ALL_GATHER:
             start, stop = layout.segment(rank)
             self.target[start * self.itemsize : stop * self.itemsize] = self.source
@@ -93,6 +93,6 @@ class Handle:
             raise type(self.error)(*self.error.args)
 
     def end(self, error: FtrainError | None = None) -> None:
-        """The collective is over."""
+        """Mark the collective as ended, with ``error`` if it failed."""
         self.error = error
         self._over.set()

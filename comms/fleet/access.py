@@ -10,11 +10,9 @@ from ftrain.comms.protocol.handshake import Identity
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Of one peer.
+    """A peer's credentials and addresses.
 
-    Args:
-        bind: host to listen on.
-        host: under which others reach it; "": as ``bind`` says.
+    It listens on ``bind``, and others reach it at ``host`` (by default ``bind``).
     """
 
     identity: Identity
@@ -28,6 +26,5 @@ class Access:
 
 
 def run_of(name: str, ranks: int) -> str:
-    """What a fleet is called in handshakes: groups with another number of ranks are of another
-    one, because what their ranks hold would not fit together."""
+    """A fleet's name in handshakes; groups of another size, whose shards differ, get another."""
     return f"{name}, groups of {ranks}"

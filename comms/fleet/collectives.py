@@ -137,7 +137,7 @@ def memory(tensor: torch.Tensor) -> memoryview:
 
 
 def _require_apart(tensor: torch.Tensor, out: torch.Tensor) -> None:
-    """What a result overwrites of the input would be sent on, or added up again in a second try."""
+    """Refuse another dtype, or an overlap: overwritten input would be sent or summed again."""
     if out.dtype != tensor.dtype:
         raise UsageError(f"out has to be {tensor.dtype}, not {out.dtype}")
     last_start = max(one.data_ptr() for one in (tensor, out))

@@ -204,8 +204,7 @@ class Fleet:
 
     @property
     def ring(self) -> tuple[int, tuple[Place, ...]]:
-        """The number of the present membership, and the places of the lane's peers in order, as
-        far as they are known here: newcomers know all."""
+        """The view number and the lane's known places, in ring order; newcomers know them all."""
         with self._lock:
             places = self._places
             return self._view, tuple(places[peer] for peer in self._order if peer in places)
@@ -265,7 +264,7 @@ class Fleet:
             return self._view
 
     def stayed(self, member: int, view: int) -> bool:
-        """Whether a member is here and has been since a membership, in the same life."""
+        """Whether ``member`` has been in the fleet since ``view`` without restarting."""
         with self._lock:
             return member in self._members and self._lost_in.get(member, 0) <= view
 
@@ -324,8 +323,7 @@ class Fleet:
 
     @property
     def _idle(self) -> bool:
-        """Whether there are too few members: but a round that has begun comes to its end, and those
-        that come with a later one wait for it."""
+        """Whether too few members are left.  A begun round still ends, as joiners wait for it."""
         return self._waiting and not self._ops.in_round and self._switching is None
 
     def add(self, op: FleetOp, make: Make, *, last: bool) -> None:
@@ -336,8 +334,7 @@ class Fleet:
             self._put_all()
 
     def take_back(self, op: FleetOp) -> None:
-        """An operation that was opened is not wanted after all; nothing happens if it has parts, or
-        is not the newest of its tag."""
+        """Cancel an opened operation, unless it has parts or is not the newest of its tag."""
         with self._lock:
             self._ops.take_back(op)
 
@@ -420,7 +417,7 @@ class Fleet:
         return ring
 
     def _lose(self, view: int, error: FtrainError, *, reached: bool) -> None:
-        """A ring broke, or could not be made; by any thread."""
+        """Report that a ring broke or could not be built; thread-safe."""
         node = error.node if isinstance(error, PeerLostError) else self.peer
         garbled = isinstance(error, PeerGarbledError)
         how = {"reached": reached or garbled, "garbled": garbled}
@@ -438,7 +435,7 @@ class Fleet:
             self._spawn(beside[1].close)
 
     def _halt(self, effect: Halt) -> None:
-        with self._one_halt:  # who comes second finds what the first one left
+        with self._one_halt:  # a second caller finds what the first one left
             self._stop_rings()
             with self._lock:
                 if self._error is not None:  # what is gone from here was not over
@@ -521,7 +518,7 @@ class Fleet:
             self._go_on_switching()
 
     def _take_back(self, first: Counts) -> bool:
-        """Whether what is not before these is on no ring any more, and never was over."""
+        """Withdraw the operations from ``first`` on; False if one has ended or must stay."""
         late = [op for op in self._ops.beyond(first) if op.attempt]
         ring = self._ring
         if self._ops.over_beyond(first) or ring is None:
@@ -533,7 +530,7 @@ class Fleet:
         return True
 
     def _go_on_switching(self) -> None:
-        """Use the ring beside once all before it is over; the lock is held."""
+        """Switch to the prepared ring once all earlier operations have ended; the lock is held."""
         effect = self._switching
         if effect is None or (self._view and not self._ops.drained(effect.first)):
             return
@@ -568,7 +565,7 @@ class Fleet:
     # ------------------------------------------------------------------ operations
 
     def _put_all(self) -> None:
-        """Put on the ring what may be; the lock is held."""
+        """Put every operation that may start on the ring; the lock is held."""
         ring = self._ring
         if ring is None or self._holding or self._idle:
             return
@@ -601,13 +598,13 @@ class Fleet:
                 return
 
     def _ask(self, op: FleetOp, ring: Ring, view: int) -> Callable[[], None] | None:
-        """What has to pass before the ring hears that all of an operation is here."""
+        """The group barrier to pass before the ring hears that this rank has the whole result."""
         if self._group_peers is None:
             return None
         return partial(self._group_peers.reach, view, op.op, partial(ring.allow, op.op))
 
     def _over(self, op: FleetOp) -> None:
-        """By a ring's thread: everybody has the result."""
+        """Finish an operation whose result all ranks have; called by the ring's thread."""
         with self._lock:
             self._ops.returned(op)
             op.finish(self.backups)
@@ -620,7 +617,7 @@ class Fleet:
     # ------------------------------------------------------------------ inside
 
     def _watch(self) -> None:
-        """In every tick: whether operations make progress."""
+        """Report on every tick whether operations make progress."""
         with self._lock:
             ring, stall = self._ring, self._machine.status.stall
             stall = self._stalls.stall(ring) if ring is not None else stall
@@ -646,7 +643,7 @@ class Fleet:
             self._link.say(due)
 
     def _end(self, error: FtrainError) -> None:
-        """It is over; from any thread but a ring's."""
+        """Stop the rings and fail all operations; never call this from a ring's thread."""
         with self._changed:
             self._error, self._building = self._error or error, 0
         self._link.cancel()

@@ -2,7 +2,7 @@
 
 Each lane of a fleet has a ring of its own, and one may break when another is through.  So a rank
 says in its ring that it has the whole of an operation only once all ranks of its group do, each of
-its own part.  Who hears in any ring that everybody has everything knows it of all rings.
+its own part.  A rank that hears in one ring that everybody has everything knows it of all rings.
 """
 
 from __future__ import annotations
@@ -39,11 +39,9 @@ wire.register(Reached)
 
 
 class GroupPeers:
-    """One rank's connections to the others of its replica group.
+    """One rank's connections to the other ranks of its replica group.
 
-    Args:
-        rank, ranks: in the group.
-        lost: called, by any thread, when one of them is gone: then the group is.
+    ``lost`` is called, from any thread, when one of them is gone, which ends the whole group.
     """
 
     def __init__(
@@ -61,10 +59,7 @@ class GroupPeers:
         self.address = self._listener.address
 
     def connect(self, addresses: Sequence[str]) -> None:
-        """Reach the others, of whom ``addresses`` are those of all ranks in order.
-
-        Raises PeerLostError, AuthenticationError.
-        """
+        """Connect, given all ranks' addresses in order; PeerLostError or AuthenticationError."""
         identity, secret = self._access.identity, self._access.secret
         for peer in told_by(self._rank, self._ranks):
             channel = connect_blocking(addresses[peer], identity, secret, timeout_s=_CONNECT_S)
@@ -82,7 +77,7 @@ class GroupPeers:
         self._go_on(point)
 
     def forget_before(self, view: int) -> None:
-        """What was under way in the views before is decided."""
+        """Drop the barriers of earlier views, whose operations are decided."""
         with self._lock:
             self._oldest = view
             for point in [one for one in self._barriers if one[0] < view]:
@@ -90,7 +85,7 @@ class GroupPeers:
                 self._passed.pop(point, None)
 
     def close(self) -> None:
-        """Be none of them any more."""
+        """Close the listener and all connections."""
         with self._lock:
             self._closed = True
             channels = tuple(self._channels)

@@ -1,6 +1,6 @@
 """Where a fleet's coordinator is, when that may change: a file that the launcher keeps up to date.
 
-Who leads is known to a process of each launch, which watches the store; ranks only read its file.
+One process of each launch watches the store for the leader; ranks only read its file.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def write_leader(path: Path, leader: Leader) -> None:
 
 
 def read_leader(path: Path) -> Leader | None:
-    """Who led last, as far as is known here; None: nobody yet."""
+    """The last known leader; None if there is none yet or the file is unreadable."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Leader)
     except (OSError, *BAD_INPUT):

@@ -47,12 +47,10 @@ class OutageReporter:
 
 
 class FleetLink:
-    """Runs a :class:`FleetPeer`; what it wants done is done by ``perform``, in the same thread.
+    """Runs a :class:`FleetPeer` in one thread, which also calls ``perform`` and ``on_tick``.
 
-    Args:
-        find: where the coordinator listens at the moment.
-        on_tick: called in every tick, in the same thread.
-        refused: called when the coordinator does not let this process in at all.
+    ``find`` returns the coordinator's current address.  ``refused`` is called when the coordinator
+    does not admit this process at all.
     """
 
     def __init__(
@@ -87,7 +85,7 @@ class FleetLink:
         return 0.0 if self._channel is not None else time.monotonic() - self._connected_s
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread."""
         self._thread.start()
 
     def call(self, what: Callable[[], None]) -> None:
@@ -101,7 +99,7 @@ class FleetLink:
             self._loop.call_soon_threadsafe(self._send, None, message)
 
     def cancel(self) -> None:
-        """Say nothing more; from any thread."""
+        """Stop talking to the coordinator; thread-safe."""
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel)
 
@@ -176,7 +174,7 @@ class FleetLink:
             pause_s = min(2 * pause_s, _RECONNECT_S_MAX)
 
     async def _talk_until_moved(self, address: str) -> None:
-        """One that hangs, or whose host is gone, ends no connection and refuses none."""
+        """Talk until the coordinator moves: a hung or dead host closes and refuses nothing."""
         talk = self._loop.create_task(self._talk(address))
         try:
             while not talk.done() and not await self._has_moved(address):

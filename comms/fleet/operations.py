@@ -66,12 +66,10 @@ class FleetHandle(Handle):
 
 @dataclass(slots=True)
 class FleetOp:
-    """An operation that was begun here and is not over.
+    """An operation that has begun on this peer and not ended.
 
-    Args:
-        make: its parts' works, as of a ring: given rank and ranks, raises UsageError or
-            FleetChangedError.
-        retry: whether it is tried again among the rest when a change undoes it.
+    Each of ``works`` builds a part from (rank, ranks), or raises UsageError or FleetChangedError.
+    With ``retry``, the survivors repeat the operation if a membership change aborts it.
     """
 
     handle: FleetHandle
@@ -87,19 +85,19 @@ class FleetOp:
 
     @property
     def op(self) -> OpId:
-        """Its name."""
+        """The operation's ID."""
         return self.handle.op
 
     def undone(self) -> FleetChangedError:
-        """What its caller is told when it never was, and is not tried again."""
+        """The error for the caller when the operation is aborted and not retried."""
         return FleetChangedError(f"operation {self.op.number} was undone: members were lost")
 
     def halted(self, found: Operation) -> None:
-        """Its ring was stopped: remember how far it had come."""
+        """Record how far the operation had come when its ring was halted."""
         self.parts = dict(found.parts)
 
     def state(self) -> OpState:
-        """For the coordinator, after a halt."""
+        """The operation's progress, as reported to the coordinator after a halt."""
         parts = [self.parts[number] for number in sorted(self.parts)]
         if not self.attempt or not self.complete or len(parts) < len(self.works):
             return OpState(self.op, self.attempt, False)
@@ -109,14 +107,14 @@ class FleetOp:
         return OpState(self.op, self.attempt, whole, bitmap_of(held) if can_repair else b"")
 
     def undo(self, backups: BufferPool) -> None:
-        """It never was: put the inputs back."""
+        """Abort the attempt and restore the inputs."""
         for part in self.parts.values():
             part.restore()
         self._give_back(backups)
         self.parts, self.attempt, self.put = {}, 0, 0
 
     def finish(self, backups: BufferPool) -> None:
-        """Everybody has the result."""
+        """Release the backups and complete the handle, once all members have the result."""
         self._give_back(backups)
         self.handle.view, self.handle.members = self.attempt, self.members
         self.handle.lost = self.lost
@@ -140,7 +138,7 @@ class FleetOp:
 
 
 class Operations:
-    """All of a peer's; not thread-safe: whoever has it has a lock."""
+    """Numbers and tracks a peer's operations.  Not thread-safe: the owner holds a lock."""
 
     def __init__(self) -> None:
         self.counts: dict[int, int] = {}  # for each tag, the number of the next one
@@ -152,17 +150,17 @@ class Operations:
         self.undone: set[OpId] = set()
 
     def begin_at(self, first: Counts) -> None:
-        """Where this peer comes in."""
+        """Start numbering at ``first``, where this peer joins."""
         self.round = round_of(first)
         self.counts = {tag: max(number, self.next(tag)) for tag, number in first}
 
     def begin_round(self) -> None:
-        """The next ones are those of a round, the first in which nothing has begun."""
+        """Advance the numbering to the first round in which nothing has begun."""
         self.round = next_round(self.counts)
         self.counts = dict.fromkeys((*self.counts, TAGS_MAX - 1), self.round)
 
     def next(self, tag: int) -> int:
-        """Number of the next one with a tag."""
+        """The number of the next operation with ``tag``."""
         return self.counts.get(tag, self.round)
 
     @property
@@ -171,7 +169,7 @@ class Operations:
         return bool(self.round) and max(self.counts.values(), default=0) > self.round
 
     def open(self, tag: int, *, retry: bool) -> FleetOp:
-        """The next one with a tag."""
+        """Open the next operation with ``tag``."""
         number = self.next(tag)
         self.counts[tag] = number + 1
         op = FleetOp(FleetHandle(OpId(tag, number)), retry)
@@ -181,14 +179,14 @@ class Operations:
         return op
 
     def take_back(self, op: FleetOp) -> None:
-        """It is opened no more, if nobody can know of it."""
+        """Undo :meth:`open` if ``op`` has no parts and is the newest of its tag."""
         tag, number = op.op.tag, op.op.number
         if not op.works and self.counts.get(tag) == number + 1:
             self.running.pop(op.op, None)
             self.counts[tag] = number
 
     def settle(self, verdicts: Mapping[OpId, Verdict]) -> list[FleetOp]:
-        """Take note of what a change undid; what of that ends here."""
+        """Record the aborted operations; returns the running ones that are not retried."""
         ended: list[FleetOp] = []
         for op in (op for op, verdict in verdicts.items() if verdict is Verdict.UNDONE):
             running = self.running.get(op)
@@ -199,29 +197,29 @@ class Operations:
         return ended
 
     def returned(self, op: FleetOp) -> None:
-        """A ring is through with it: so everybody is in that, and knows what was undone before."""
+        """Close a completed operation, which proves that all members know of earlier aborts."""
         self.close(op)
         self.undone = {op for op in self.undone if op.number >= self.next(op.tag)}
 
     def close(self, op: FleetOp) -> None:
-        """It is over."""
+        """Record that ``op`` has ended."""
         self.running.pop(op.op, None)
         self.newest[op.op.tag] = max(op.op.number, self.newest.get(op.op.tag, -1))
 
     def waiting(self) -> list[FleetOp]:
-        """What is on no ring, in order."""
+        """The operations that are on no ring, in order."""
         return [op for _, op in sorted(self.running.items()) if not op.attempt]
 
     def begun(self) -> Counts:
-        """For each tag the number of the next one."""
+        """The number of the next operation of each tag."""
         return tuple(sorted(self.counts.items()))
 
     def started(self, *, waiting: bool, leaving: bool) -> Counts:
-        """For each tag the number of the first one that may as well begin in the next view: one
+        """For each tag, the first operation that may as well begin in the next view: one
         that has parts and is on no ring; while all are ``waiting``, any.  Where there are rounds it
         is the first one of a round, unless this peer is ``leaving`` and begins no more of them."""
         counts = dict(self.counts)
-        for op in sorted(self.undone):  # who comes in must not wait for the others there
+        for op in sorted(self.undone):  # a joiner must not wait for the others there
             if op.number == counts.get(op.tag, 0) and not leaving:
                 counts[op.tag] = op.number + 1
         for one in [one for one in self.waiting() if one.works or waiting]:
@@ -231,16 +229,16 @@ class Operations:
         return tuple(sorted(counts.items()))
 
     def drained(self, first: Counts) -> bool:
-        """Whether everything before these was begun here, and is over."""
+        """Whether all operations before ``first`` have begun and ended here."""
         under_way = any(is_before(op, first) for op in self.running)
         return not under_way and all(self.next(tag) >= number for tag, number in first)
 
     def beyond(self, first: Counts) -> list[FleetOp]:
-        """What is under way and not before these."""
+        """The running operations from ``first`` on."""
         return [op for op in self.running.values() if not is_before(op.op, first)]
 
     def over_beyond(self, first: Counts) -> bool:
-        """Whether something that is not before these is over."""
+        """Whether an operation from ``first`` on has ended."""
         return any(not is_before(OpId(*newest), first) for newest in self.newest.items())
 
     def states(self) -> tuple[OpState, ...]:
@@ -250,7 +248,7 @@ class Operations:
         return (*running, *(OpState(op, 0, False) for op in ended))
 
     def fail(self, error: FtrainError) -> None:
-        """All of it ends badly."""
+        """End all running operations with ``error``."""
         running, self.running = list(self.running.values()), {}
         for op in running:
             op.handle.end(error)
@@ -270,7 +268,7 @@ class StallDetector:
         self.deadline_s = self._overdue_at = math.inf
 
     def set_deadline(self, seconds: float) -> None:
-        """From ``seconds`` from now, a wait for other peers to begin is overdue."""
+        """Make a wait for other peers to begin overdue once ``seconds`` have passed."""
         self.deadline_s, self._overdue_at = seconds, time.monotonic() + seconds
 
     def begin(self) -> None:

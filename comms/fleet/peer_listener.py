@@ -23,11 +23,9 @@ _PAUSE_S = 0.02
 
 
 class PeerListener:
-    """Listens from now on until it is closed.
+    """Accepts peers until it is closed; ``timeout_s`` is their idle timeout.
 
-    Args:
-        serve: answers one peer until it raises FtrainError or OSError.
-        timeout_s: how long a connection may stay idle.
+    ``serve`` answers one peer until it raises FtrainError or OSError.
     """
 
     def __init__(
@@ -44,7 +42,7 @@ class PeerListener:
         self._thread.start()
 
     def close(self) -> None:
-        """Listen no more; whoever is being served is cut off."""
+        """Stop listening and disconnect all peers."""
         with self._lock:
             self._closed = True
             connections = dict(self._connections)

@@ -41,7 +41,7 @@ _YIELD_S = 5.0  # for a peer to be found out as lost whose place another launch 
 
 
 def encode_hard(hard: FleetHard) -> bytes:
-    """As it is stored."""
+    """Serialize the coordinator's persistent state."""
     return msgspec.json.encode(hard)
 
 
@@ -99,10 +99,7 @@ class FleetServer:
     async def run(
         self, listener: socket.socket | str, ready: Callable[[str], None] | None = None
     ) -> None:
-        """Serve; ``ready`` is told the address once peers can connect.
-
-        Raises LeadershipLostError when ``save`` does.
-        """
+        """Serve, telling ``ready`` the address; raises LeadershipLostError when ``save`` does."""
         self._server = await serve(listener, self._identity, self._secret, self._serve)
         pump = asyncio.get_running_loop().create_task(self._pump())
         try:
@@ -185,7 +182,7 @@ class FleetServer:
         return False
 
     async def _send_away(self, channel: Channel) -> None:
-        """Another process has its place."""
+        """Tell a peer to leave because another launch has its group number."""
         peer = channel.peer
         why = (
             "another launch has a replica group of this number in the fleet: give every launch"
@@ -240,7 +237,7 @@ class FleetServer:
                         self._announce(effect.notice)
 
     async def _store(self, state: bytes) -> None:
-        """Return once it is stored, and may be told."""
+        """Store ``state``, with retries, and wait until the lease allows announcing it."""
         told, self._storing = False, True
         while self._storing:
             try:

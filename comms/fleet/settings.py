@@ -9,7 +9,7 @@ from ftrain.comms.collectives.rendezvous import RingSettings
 
 @dataclass(frozen=True, slots=True)
 class FleetSettings:
-    """Of one peer; ``ring`` is equal on all."""
+    """One peer's settings; ``ring`` must be equal on all peers."""
 
     ring: RingSettings = field(default_factory=RingSettings)
     tick_s: float = 0.05
@@ -21,5 +21,5 @@ class FleetSettings:
     alone_s: float = 5.0  # without a coordinator, before who is to end gives up what waits for it
 
     def ticks(self, seconds: float) -> int:
-        """At least one."""
+        """Convert seconds to ticks, at least one."""
         return max(1, round(seconds / self.tick_s))

@@ -138,7 +138,7 @@ def synchronise(
 
 @dataclass(frozen=True, slots=True)
 class _Outcome:
-    """Of one round, on one peer."""
+    """One peer's result of one attempt."""
 
     plan: Plan | None = None
     error: StateError | None = None  # the same for all
@@ -181,7 +181,7 @@ def _fetch(
 def _contents(
     fetcher: Fetcher, messages: Mapping[int, StateWord], snapshot: Snapshot
 ) -> dict[bytes, Content]:
-    """Of each digest the list of tensors, from anybody who has it."""
+    """Fetch the tensor list of each digest from any member that has it."""
     found = {snapshot.digest: snapshot.content}
     error: Exception | None = None
     for number, message in messages.items():
@@ -202,7 +202,7 @@ def _contents(
 
 
 def _attempts(offers: Mapping[int, StateWord], ends: Mapping[int, StateWord]) -> int:
-    """How many have failed now; raises PeerLostError, on all members, after too many."""
+    """Count the failed attempts; raises PeerLostError, on all members, after too many."""
     if set(ends) != set(offers):
         return 0  # somebody went, or came: that is reason enough
     attempt = max(offer.attempt for offer in offers.values()) + 1
@@ -254,11 +254,11 @@ class Serving:
 
     @property
     def bytes_sent(self) -> int:
-        """Of tensors, so far."""
+        """The tensor bytes sent so far."""
         return self._server.sent_bytes
 
     def close(self) -> None:
-        """Offer it no more."""
+        """Stop offering the snapshot."""
         self._server.close()
         self._copies = ()
 

@@ -64,7 +64,7 @@ class Fetcher:
         self._lost: set[int] = set()  # members whose connection ended, in this attempt
 
     def tell(self, fault: str) -> None:
-        """Something went wrong that may be repaired."""
+        """Record an error from which the transfer may recover."""
         with self._lock:
             self.faults.append(fault)
 
@@ -151,7 +151,7 @@ class Fetcher:
     def _from(
         self, donor: Donor, blocks: list[BlockId], plan: Plan, landing: Landing
     ) -> list[BlockId]:
-        """Get blocks from one donor; those that did not come, or came wrong."""
+        """Fetch blocks from one donor; returns those that are missing or corrupt."""
         missing = dict.fromkeys(blocks)
         try:
             with connect_blocking(

@@ -22,11 +22,9 @@ Find = Callable[[str], Snapshot | StateAnswer | None]
 
 
 class StateServer:
-    """Serves from now on until it is closed; closes itself as a context manager.
+    """Serves snapshots until it is closed; closes itself as a context manager.
 
-    Args:
-        find: called by many threads.
-        timeout_s: how long a connection may stay idle.
+    Many threads call ``find``.  ``timeout_s`` is a connection's idle timeout.
     """
 
     def __init__(self, access: Access, find: Find, timeout_s: float) -> None:
@@ -38,12 +36,12 @@ class StateServer:
 
     @property
     def sent_bytes(self) -> int:
-        """Of tensors, so far."""
+        """The tensor bytes sent so far."""
         with self._lock:
             return self._sent_bytes
 
     def close(self) -> None:
-        """Serve no more; whoever is being served is cut off."""
+        """Stop serving and disconnect all peers."""
         self._listener.close()
 
     def __enter__(self) -> StateServer:

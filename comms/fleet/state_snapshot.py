@@ -26,8 +26,8 @@ wire.register(
 class TensorMemory:
     """A tensor's bytes in row-major order, on whatever device it is.
 
-    Those of a contiguous one on the CPU are read and written where they are.  From another device
-    they are copied block by block; one that is not contiguous has a copy that is, made now.
+    A contiguous CPU tensor is accessed in place, and one on another device is copied block by
+    block.  A non-contiguous tensor gets a contiguous copy at construction.
     """
 
     def __init__(self, key: str, tensor: torch.Tensor) -> None:
@@ -45,24 +45,24 @@ class TensorMemory:
         )
 
     def read(self, start: int, stop: int) -> memoryview:
-        """Some of them: in place, or a copy."""
+        """A byte range: a view on the CPU, otherwise a copy."""
         if self._here is not None:
             return self._here[start:stop]
         return self._bytes[start:stop].cpu().numpy().data
 
     def room(self, start: int, stop: int) -> memoryview:
-        """Memory in which to receive some of them: to be given to :meth:`write` then."""
+        """A buffer in which to receive a byte range; pass it to :meth:`write` afterwards."""
         return memoryview(bytearray(stop - start)) if self._here is None else self._here[start:stop]
 
     def write(self, start: int, data: memoryview) -> None:
-        """Put some of them in."""
+        """Write ``data`` at byte offset ``start``."""
         if self._here is None:
             self._bytes[start : start + data.nbytes] = torch.frombuffer(data, dtype=torch.uint8)
         elif data.obj is not self._here.obj:
             self._here[start : start + data.nbytes] = data
 
     def close(self) -> None:
-        """All that was written is the tensor's now."""
+        """Write the contiguous copy, if there is one, back to the tensor."""
         if self._plain.data_ptr() != self._tensor.data_ptr():
             self._tensor.copy_(self._plain)
 
@@ -72,14 +72,10 @@ class TensorMemory:
 
 
 class Snapshot:
-    """Tensors, at a revision, with the digests of what they hold now.
+    """Dense tensors at a revision, with current digests; UsageError if they can't be shared.
 
-    Args:
-        tensors: dense, of any shape, dtype and device; their memory is read later on.
-        small: what else whoever gets them has to know.
-        unknown: keys of those of which nothing here is of use, so that they need not be read.
-
-    Raises UsageError for tensors that can't be shared.
+    They may have any shape, dtype and device, and their memory is read later.  ``small`` is other
+    state that a receiver needs.  The ``unknown`` keys hold nothing useful and are not hashed.
     """
 
     def __init__(
@@ -121,12 +117,10 @@ class Snapshot:
 
 
 class Landing:
-    """Where the blocks of elected contents arrive; may be used from any thread.
+    """Receives the blocks of the elected content; thread-safe.
 
-    Args:
-        in_place: in the tensors at once; else beside them, until :meth:`commit`, so that they stay
-            as they were if the rest does not arrive.
-        before: of an attempt that failed: what arrived there beside the tensors is here, too.
+    Unless ``in_place``, blocks are buffered until :meth:`commit`, so a failed transfer leaves the
+    tensors unchanged.  The blocks that a failed attempt, ``before``, has buffered are reused.
     """
 
     def __init__(
@@ -144,7 +138,7 @@ class Landing:
         return memoryview(bytearray(stop - start))
 
     def arrived(self, plan: Plan, block: BlockId, room: memoryview) -> None:
-        """A block is there, and is right."""
+        """Accept a received and verified block."""
         if self._in_place:
             self._memories[block[0]].write(plan.content[block[0]].span(block[1])[0], room)
         else:
@@ -187,7 +181,7 @@ def _sorted(tensors: Mapping[str, torch.Tensor]) -> list[str]:
 
 
 def _digests(memory: TensorMemory, known: bool) -> tuple[bytes, ...]:
-    """Reads in place; the interpreter lock is released meanwhile."""
+    """Hash each block in place, with the GIL released; empty digests unless ``known``."""
     starts = range(0, memory.nbytes, BLOCK_BYTES)
     if not known:
         return (b"",) * len(starts)

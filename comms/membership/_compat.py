@@ -26,7 +26,7 @@ def last_version(
     committed: Committed,
     reached: int,
 ) -> LastVersion:
-    """What the present ``members`` of a group of ``nodes`` hold, or none of these."""
+    """Choose what to save from the snapshots of the present ``members`` of ``nodes`` nodes."""
     durable, newest = hard.durable, newest_everywhere(members, nodes, committed.withdrawn)
     known = max((v for v in (newest, committed.newest) if v is not None), default=None)
     if hard.giving_up and newest is not None and newest.step == 0:

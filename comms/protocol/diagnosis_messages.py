@@ -148,7 +148,7 @@ class TelemetryReport:
 
 @dataclass(frozen=True, slots=True)
 class ProbeOrder:
-    """To an agent: measure the links to these nodes."""
+    """Orders an agent to measure the links to these nodes."""
 
     epoch: int
     round: int
@@ -175,7 +175,7 @@ class ProbeData:
 
 @dataclass(frozen=True, slots=True)
 class StackRequest:
-    """To an agent: send the Python stack of this rank."""
+    """Asks an agent for the Python stack of a rank."""
 
     epoch: int
     rank: int
@@ -192,7 +192,7 @@ class StackReply:
 
 @dataclass(frozen=True, slots=True)
 class RestartOrder:
-    """To an agent: report these ranks as failed, which restarts the job's ranks."""
+    """Orders an agent to report these ranks as failed, which restarts the job's ranks."""
 
     epoch: int
     failures: tuple[RankFailure, ...]

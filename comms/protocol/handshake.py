@@ -66,7 +66,7 @@ _WORDS = {
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a process is. Raises LocalProtocolError for what does not fit the wire."""
+    """A process's identity. Raises LocalProtocolError for what does not fit the wire."""
 
     run_id: str
     role: str  # agent | coordinator | front | smp | rank | cli | rendezvous

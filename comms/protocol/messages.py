@@ -249,7 +249,7 @@ class ProtectionCost:
 
 @dataclass(frozen=True, slots=True)
 class Mtbf:
-    """To each node: the mean times between failures that the intervals assume; 0: none."""
+    """Tells each node the mean times between failures that the intervals assume; 0: none."""
 
     any_s: float = 0.0  # between failures of any kind
     node_s: float = 0.0  # between node losses
@@ -269,7 +269,7 @@ class Repair(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RepairOrder:
-    """To each node of a generation, until its report shows ``repair``."""
+    """Orders a repair; sent to each node of a generation until its report shows ``repair``."""
 
     epoch: int
     repair: Repair
@@ -531,11 +531,11 @@ class EarlierHangs:
     step: int = 0
 
     def at(self, step: int) -> int:
-        """Those that count for ``step``.  A slow first step of a process may come earlier."""
+        """The hangs that count for ``step``.  A slow first step of a process may come earlier."""
         return self.count if step <= self.step else 0
 
     def with_another(self, step: int) -> EarlierHangs:
-        """After one more at boundary ``step``.  Ranks may be a boundary apart."""
+        """A copy with one more hang, at boundary ``step``.  Ranks may be a boundary apart."""
         return EarlierHangs(self.at(step - 1) + 1, max(step, self.step))
 
 
@@ -628,7 +628,7 @@ class Directive:
 
 @dataclass(frozen=True, slots=True)
 class OpenStore:
-    """To the first node of a formation: have a fresh store opened for it. Said until answered."""
+    """Asks a formation's first node to open a fresh store; resent until answered."""
 
     epoch: int
 
@@ -644,7 +644,7 @@ class StoreOpened:
 
 @dataclass(frozen=True, slots=True)
 class LastStepAge:
-    """From an agent that connects: how long ago its ranks last completed a step."""
+    """Sent by an agent when it connects: how long ago its ranks last completed a step."""
 
     step: int
     age_s: float

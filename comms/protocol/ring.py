@@ -66,12 +66,9 @@ class ChunkId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """How the elements of an operation are cut.
+    """Cuts ``count`` elements into ``ranks`` segments, and these into chunks.
 
-    Args:
-        count: elements, of what is reduced or of the whole that is gathered.
-        ranks: of the ring.
-        chunk_elements: of a chunk at most.
+    For a gather, ``count`` is that of the whole result.  A chunk has at most ``chunk_elements``.
     """
 
     count: int
@@ -80,7 +77,7 @@ class Layout:
 
     @property
     def chunks(self) -> int:
-        """Of every segment, empty ones included."""
+        """The number of chunks per segment, empty ones included."""
         longest = -(-self.count // self.ranks)
         return max(1, -(-longest // self.chunk_elements))
 
@@ -144,8 +141,7 @@ class Plan:
         return len(self._to_start)
 
     def do_with(self, phase: int, chunk: ChunkId) -> Do:
-        """What to do with a chunk that is coming from the left; ValueError for one that can't come
-        now: twice, too early, or never in this ring."""
+        """What to do with an incoming chunk; ValueError if it is a duplicate, early or unknown."""
         do = self._awaited.get((phase, chunk))
         if do is None:
             raise ValueError(f"chunk {chunk} of phase {phase} is not awaited")
@@ -154,13 +150,13 @@ class Plan:
         return do
 
     def arrived(self, phase: int, chunk: ChunkId) -> None:
-        """What was to be done with a chunk is done."""
+        """Record that an incoming chunk has been handled."""
         del self._awaited[phase, chunk]
 
 
 @dataclass(slots=True)
 class RingOperation(Plan):
-    """Of a collective."""
+    """One rank's plan for a collective."""
 
     kind: Kind
     rank: int
@@ -182,7 +178,7 @@ class RingOperation(Plan):
         }
 
     def holds(self, chunk: ChunkId) -> bool:
-        """Whether a chunk of the whole result is here; never of a result that is only parts."""
+        """Whether this rank has a chunk of the result; always False for a reduce-scatter."""
         if self.kind is Kind.REDUCE_SCATTER:
             return False
         own = self.rank == self._owner(chunk.segment)
@@ -246,12 +242,10 @@ class RingOperation(Plan):
 
 @dataclass(slots=True)
 class RepairOperation(Plan):
-    """Of passing on a result that the ranks hold between them.
+    """One rank's plan for completing a result, maybe of an earlier ring, that ranks hold in parts.
 
-    Args:
-        ranks: of the present ring; the result may be one of another.
-        sources: the rank that passes a chunk on, for each chunk that somebody lacks, in order.
-        lacks: the chunks of those that this rank lacks.
+    ``ranks`` is the size of the present ring.  ``sources`` gives, in order, the sender of each
+    chunk that some rank lacks, and ``lacks`` the chunks that this rank lacks.
     """
 
     rank: int

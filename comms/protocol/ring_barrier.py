@@ -1,7 +1,7 @@
 """All ranks of a ring learn that all of them have come to a point, by messages to the right.
 
 A rank that has come to the point and heard that the ``h`` ranks to its left have, tells its right
-neighbour of ``h + 1``.  Who hears of all others knows it of everybody: after as many hops as there
+neighbour of ``h + 1``.  A rank passes once it has heard of all others: after as many hops as there
 are other ranks, where a token that goes round needs twice as many.
 """
 
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class RingBarrier:
-    """One rank's part.  Ask :meth:`to_say` after every call of the others."""
+    """One rank's barrier state.  Call :meth:`to_say` after :meth:`reach` and :meth:`heard`."""
 
     ranks: int
     _reached: bool = False
@@ -29,8 +29,7 @@ class RingBarrier:
         self._reached = True
 
     def heard(self, ranks: int) -> None:
-        """The left neighbour says that ``ranks`` in a row have, itself the last; ValueError for
-        more than there are others."""
+        """Record that the nearest ``ranks`` on the left have arrived; ValueError if impossible."""
         if not 0 < ranks < self.ranks:
             raise ValueError(f"{ranks} of {self.ranks} ranks can't have come there")
         self._heard = max(self._heard, ranks)

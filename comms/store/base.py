@@ -21,7 +21,7 @@ ADDRESS_BYTES_MAX = 1024
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads: where it listens, and the number of its term."""
+    """The leading coordinator's address and term number."""
 
     address: str
     term: int
@@ -58,10 +58,7 @@ class Term(Protocol):
         """
 
     def load(self) -> bytes | None:
-        """What was stored last, in whichever term; None: nothing ever was.
-
-        Raises LeadershipLostError and StoreUnreachableError: they say that nothing was read.
-        """
+        """The last state of any term, or None; LeadershipLostError or StoreUnreachableError."""
 
     def resign(self) -> None:
         """End the term, so that others need not wait for it to run out. Raises nothing."""
@@ -78,7 +75,7 @@ class LeaderWatch(Protocol):
     trouble: FtrainError | None
 
     def close(self) -> None:
-        """Tell no more; once this returns no call is under way, unless it is called from one."""
+        """Stop the callbacks; none runs once this returns, unless it is called from one."""
 
 
 class CoordinatorStore(Protocol):
@@ -96,8 +93,7 @@ class CoordinatorStore(Protocol):
         """
 
     def revoke_lease(self, number: int, timeout_s: float) -> None:
-        """The process that had the term ``number`` is known to have ended: nobody has to wait for
-        it any more.  Nothing happens if that term is over.
+        """End term ``number``, whose process is known to be dead, unless it is already over.
 
         Raises StoreUnreachableError after ``timeout_s``, and StoreRefusedError.
         """
@@ -105,10 +101,7 @@ class CoordinatorStore(Protocol):
     bury: Callable[..., None] = revoke_lease  # its released name
 
     def leader(self, timeout_s: float) -> Leader | None:
-        """Who leads now; None: nobody.
-
-        Raises StoreUnreachableError after ``timeout_s``, and StoreRefusedError.
-        """
+        """The current leader or None; StoreUnreachableError on timeout, or StoreRefusedError."""
 
     def watch_leader(self, heard: Callable[[Leader | None], None]) -> LeaderWatch:
         """Call ``heard``, from a thread of its own, with who leads now and whenever that changes.

@@ -42,10 +42,7 @@ _libc = ctypes.CDLL(None)
 
 
 class FileStore:
-    """A :class:`~ftrain.comms.store.base.CoordinatorStore` in ``directory``, made if need be.
-
-    Raises RunDirectoryError when that can't be.
-    """
+    """A :class:`CoordinatorStore` in ``directory``; RunDirectoryError if that can't be created."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -63,7 +60,7 @@ class FileStore:
             ) from None
 
     def campaign(self, address: str, timeout_s: float) -> FileTerm | None:
-        """As the protocol says; raises RunDirectoryError for a number of a term that is none."""
+        """Become the leader; None on timeout, RunDirectoryError for a corrupt term number."""
         check_address(address)
         deadline_s = time.monotonic() + timeout_s
         while not self._closing.is_set():
@@ -78,17 +75,17 @@ class FileStore:
         raise _closed(self._directory)
 
     def revoke_lease(self, number: int, timeout_s: float) -> None:
-        """As the protocol says; the kernel has done it."""
+        """Do nothing: the kernel has released the dead leader's lock."""
 
     bury = revoke_lease  # its released name
 
     def leader(self, timeout_s: float) -> Leader | None:
-        """As the protocol says; it takes no time."""
+        """The current leader, or None; does not wait."""
         with _said(self._directory):
             return _leader_of(self._directory)
 
     def watch_leader(self, heard: Callable[[Leader | None], None]) -> FileLeaderWatch:
-        """As the protocol says; changes are told within 0.1 s."""
+        """Call ``heard`` with the current leader, and within 0.1 s of each change."""
         if self._closing.is_set():
             raise _closed(self._directory)
         watch = FileLeaderWatch(self._directory, heard)
@@ -96,7 +93,7 @@ class FileStore:
         return watch
 
     def close(self) -> None:
-        """As the protocol says."""
+        """End all terms and watches of this store."""
         self._closing.set()
         for each in self._open:
             each.resign() if isinstance(each, FileTerm) else each.close()
@@ -117,10 +114,7 @@ class FileStore:
 
 
 class FileTerm:
-    """A :class:`~ftrain.comms.store.base.Term`: a lock that is held.
-
-    A process that is forked meanwhile, and runs no other program, holds it too.
-    """
+    """A :class:`Term` held as a file lock, which forked children share until they exec."""
 
     def __init__(self, directory: Path, fd: int, number: int) -> None:
         self.number = number
@@ -130,18 +124,18 @@ class FileTerm:
         self._mutex = threading.Lock()
 
     def assured_s(self) -> float:
-        """As the protocol says: for as long as the term is not over."""
+        """Infinity until the term is over, then 0."""
         return 0.0 if self.lost.is_set() else math.inf
 
     def save(self, state: bytes) -> None:
-        """As the protocol says."""
+        """Store ``state`` durably; see :meth:`~ftrain.comms.store.base.Term.save`."""
         check_state(state)
         with self._mutex, _said(self._directory):
             self._check()
             _replace(self._directory / "state", b"%d\n%b" % (len(state), state))
 
     def load(self) -> bytes | None:
-        """As the protocol says."""
+        """The state that was saved last, in any term; None if there is none."""
         with self._mutex, _said(self._directory):
             self._check()
             try:
@@ -152,7 +146,7 @@ class FileTerm:
             return rest[: int(length)] if length.isdigit() else content  # of an earlier ftrain
 
     def resign(self) -> None:
-        """As the protocol says."""
+        """End the term and release the lock."""
         with self._mutex:
             self.lost.set()
             if self._fd >= 0:
@@ -160,7 +154,7 @@ class FileTerm:
                 self._fd = -1
 
     def _check(self) -> None:
-        """The kernel sees to it that nobody else has the lock, unless its file was replaced."""
+        """Raise if the term is over.  The lock is exclusive unless its file was replaced."""
         if not self.lost.is_set():
             newest = _newest_term(self._directory)
             if newest == self.number and _is_lock_of(self._fd, self._directory):
@@ -185,7 +179,7 @@ class FileLeaderWatch:
         self._thread.start()
 
     def close(self) -> None:
-        """As the protocol says."""
+        """Stop the callbacks and the thread."""
         self._stopping.set()
         if threading.current_thread() is not self._thread:
             self._thread.join()
@@ -234,7 +228,7 @@ def _try_lock(directory: Path, how: int) -> int | None:
 
 
 def _leader_of(directory: Path) -> Leader | None:
-    # Who only looks shares the lock for a moment, and a candidate of that moment tries again.
+    # A reader shares the lock for a moment; a candidate that collides with it tries again.
     fd = _try_lock(directory, fcntl.LOCK_SH)
     if fd is not None:
         os.close(fd)
@@ -259,8 +253,7 @@ def _newest_term(directory: Path) -> int:
 
 
 def _replace(path: Path, content: bytes) -> None:
-    """Give a file other content, whole and synced, whenever the process or the host stops; behind
-    the content are blanks."""
+    """Replace a file's content atomically and durably, padded with spaces."""
     spare = path.with_name(f"{path.name}.spare")
     with _opened(spare) as fd:
         room = os.fstat(fd).st_size

@@ -14,7 +14,7 @@ While nothing changes it hears only link counters, and says nothing.  Theory of 
   order that avoids it (:mod:`.routing`).  Without one, a member goes after two failures to connect.
 * **Deadlines.**  While a peer reports that its wait is overdue, members that answer but wait for
   nothing have not begun the operation.  They are removed after ``silence_ticks``.
-* **Who comes or leaves in order** stops nobody: the next ring is built beside the present one
+* **An orderly join or leave** stops nobody: the next ring is built beside the present one
   (PREPARE), then all say what they have begun (HOLD), and the new view holds from the first
   operation that nobody has begun.  What disturbs that only puts it off.
 * A member that was in a view never comes back in the same life (``incarnation``): a process that
@@ -126,7 +126,7 @@ class FleetCoordinator:
 
     @property
     def phase(self) -> Phase:
-        """What it is busy with."""
+        """The coordinator's current phase."""
         return self._phase
 
     @property
@@ -179,20 +179,20 @@ class FleetCoordinator:
         self._slow_links.receive(self._hard.view, peer, counters)
 
     def refuse(self, peer: int, incarnation: int, why: str) -> None:
-        """A peer said what it can't: it is in no view any more, and never will be again."""
+        """Evict for good an incarnation that has sent an impossible message."""
         self._peers.give_up(peer, incarnation, f"it is broken: {why}")
         self._unheeded = True
 
     def reorder(self, order: Sequence[int]) -> None:
-        """Members, by number, should stand in this order; who is not among them, behind them."""
+        """Prefer this ring order of member numbers; unlisted members come last."""
         self._router.prefer(order)
 
     def connected(self, peer: int, incarnation: int) -> None:
-        """There is a connection to a peer."""
+        """Record that a peer has connected."""
         self._peers.connected(peer, incarnation)
 
     def disconnected(self, peer: int, incarnation: int) -> None:
-        """There is none any more."""
+        """Record that a peer's connection has ended."""
         self._peers.disconnected(peer, incarnation)
         self._unheeded = True
 
@@ -209,8 +209,8 @@ class FleetCoordinator:
     # ------------------------------------------------------------------ phases
 
     def _check_number(self, status: PeerStatus) -> None:
-        """Whatever number is said to anybody is stored before, so a higher one is of a fleet whose
-        store was lost: the first view gets a higher one.  Later it can only be a mistake."""
+        """Handle a view number above the stored one.  Numbers are stored before they are sent, so
+        before the first view it means a lost store and is adopted; later, a broken peer."""
         claimed = (status.number, status.view, *(lost.number for lost in status.lost))
         if max(claimed) <= self._hard.number:
             return
@@ -251,7 +251,7 @@ class FleetCoordinator:
     def _enter(self, phase: Phase, why: str = "") -> None:
         self._phase, self._ticks, self._stuck_ticks = phase, 0, 0
         self._sets.clear()
-        if phase is not Phase.HALTING:  # who was silent before is silent still
+        if phase is not Phase.HALTING:  # silence timers keep running in a halt
             self._peers.rest()
         self._peers.accuse(set())
         self._outbox.add_all()
@@ -422,7 +422,7 @@ class FleetCoordinator:
             self._router.end_attempt()
         if reorders and not detour:
             self._router.abandon(self._next.numbers)
-        # Who is refused has to come again, in another life.
+        # A refused joiner has to come back as a new incarnation.
         for joiner in broken or (joiners if late and not detour else ()):
             for peer in self._peers.numbers(joiner):
                 why = "it could not be connected with the others: it has to join again"
@@ -536,8 +536,7 @@ class FleetCoordinator:
         return tuple(member for member in found if self._fits(member, found[0]))
 
     def _fits(self, joiner: Member, first: Member) -> bool:
-        """Whether a newcomer means to do what the others do; if not, it is told so.  Where there
-        are none, the first one says what that is."""
+        """Refuse a joiner whose settings differ from the fleet's (if empty, from ``first``'s)."""
         others = self._hard.view.members or (first,)
         model = next((found[0] for one in others if (found := self._peers.of((one,)))), None)
         terms = self._peers.of((joiner,))[0].terms
@@ -553,7 +552,7 @@ class FleetCoordinator:
         return False
 
     def _behind(self, members: Sequence[Member]) -> bool:
-        """Whether some of them do not use the newest view yet."""
+        """Whether any of ``members`` does not use the newest view yet."""
         return any(s.view < self._hard.view.number for s in self._peers.of(members))
 
     def _all_at(self, members: Sequence[Member], *stages: Stage) -> bool:

@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 
 
 def told_by(rank: int, ranks: int) -> tuple[int, ...]:
-    """Whom a rank tells, by round."""
+    """The ranks that ``rank`` notifies, one per round."""
     return tuple((rank + (1 << k)) % ranks for k in range((ranks - 1).bit_length()))
 
 
 @dataclass(slots=True)
 class GroupBarrier:
-    """One rank's part.  Ask :meth:`to_say` after every call of the others."""
+    """One rank's barrier state.  Call :meth:`to_say` after :meth:`reach` and :meth:`heard`."""
 
     ranks: int
     _reached: bool = False

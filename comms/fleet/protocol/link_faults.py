@@ -101,9 +101,7 @@ class LinkFaults:
 
         One failure is tolerated, because a member may have been paused.  The one with more
         ``failed_links`` is evicted, and in a tie the later one in the ring.
-
-        Args:
-            views: the numbers of the view in which ``links`` failed, and of the next one.
+        ``views`` are the numbers of the view in which ``links`` failed, and of the next one.
         """
         places = {member.member: place for place, member in enumerate(members)}
         before, self._unreachable = self._unreachable, set()
@@ -154,5 +152,5 @@ class SilentLinks:
         return [link for link in found if link in ring_pairs(view.numbers)]
 
     def clear(self) -> None:
-        """The rings in which they were found are gone."""
+        """Forget the dead links, once their rings are gone."""
         self._dead.clear()

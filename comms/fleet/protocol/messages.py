@@ -99,7 +99,7 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """About one operation of one lane."""
+    """The verdict on one operation of one lane."""
 
     op: OpId
     lane: int
@@ -119,7 +119,7 @@ class Order(Enum):
 
 
 class Farewell(Enum):
-    """What it means for a peer's next life that this one has to leave."""
+    """Whether a peer that has to leave may rejoin after a restart."""
 
     COME_AGAIN = "come again"
     UNFIT = "unfit"  # it would be refused again
@@ -181,7 +181,7 @@ class LinkCounters:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A replica group, in one of its lives."""
+    """One incarnation of a replica group."""
 
     member: int
     incarnation: int

@@ -19,7 +19,6 @@ def refusal(
 
 
 def _difference(member: int, terms: Terms, wanted: Terms) -> str:
-    """Describe the settings in which a member differs from the fleet."""
     shared = {name for name, _ in terms} & {name for name, _ in wanted}
     if any(one[0] in shared and one not in wanted for one in terms):
         # A setting differs.  Those that only one side reports are its consequence: leave them out.
@@ -37,9 +36,7 @@ def view_change_notice(
 ) -> Notice:
     """Describe the change from one view to the next.
 
-    Args:
-        lost: the members that failed, and how each failure was detected.
-        why: the reason for halting the rings; empty if they were not halted.
+    ``lost`` says how each failed member was detected, and ``why`` why the rings halted, if so.
     """
     come = {member.member for member in {*new.members} - {*old.members}}
     gone = {member.member for member in {*old.members} - {*new.members}}
@@ -66,11 +63,9 @@ def view_change_notice(
 
 
 def dead_link_notice(link: Link, ring: Sequence[int], *, avoided: bool, silent: bool) -> Notice:
-    """The verdict on a dead link.
+    """Describe a dead link and ``ring``, the new order of the members.
 
-    Args:
-        ring: the order of the members from now on.
-        silent: it stopped acknowledging data; otherwise two attempts to connect failed.
+    A ``silent`` link stopped acknowledging data; otherwise two attempts to connect failed.
     """
     symptom = "data is not acknowledged" if silent else "two attempts to connect failed"
     outcome = "the ring avoids it" if avoided else "no ring order was found that avoids it"

@@ -48,8 +48,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Go on as before: the hold is over, and a ring that was built beside is dropped, too, if
-    ``drop``."""
+    """End the hold; with ``drop``, also discard the ring prepared for the next view."""
 
     drop: bool
 
@@ -93,14 +92,14 @@ class Switch:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """It is over for this incarnation. No answer."""
+    """Leave the fleet for good, in this incarnation. No answer."""
 
     reason: str
     farewell: Farewell
 
 
 class FleetPeer:
-    """The machine of one peer, in one life.
+    """The machine of one peer, in one incarnation.
 
     Receives :class:`FleetDirective`; sends :class:`PeerStatus` to the coordinator.
     """
@@ -129,12 +128,12 @@ class FleetPeer:
 
     @property
     def status(self) -> PeerStatus:
-        """What it says of itself."""
+        """The status that this peer reports to the coordinator."""
         return self._status
 
     @property
     def over(self) -> bool:
-        """It was told to leave."""
+        """Whether this peer was told to leave."""
         return self._over
 
     # ------------------------------------------------------------------ inputs
@@ -152,7 +151,7 @@ class FleetPeer:
         self._change(pong=0)
 
     def receive(self, message: object) -> None:
-        """What the coordinator wants."""
+        """Follow a directive of the coordinator, unless it is stale."""
         if not isinstance(message, FleetDirective) or self._over:
             return
         mine = (message.peer, message.incarnation) == (
@@ -210,10 +209,7 @@ class FleetPeer:
     def lost(
         self, view: int, peer: int, why: str, *, reached: bool = True, garbled: bool = False
     ) -> None:
-        """A neighbour in the ring of a view is gone, or could not be reached for it.
-
-        Also the answer to effects that need the neighbour.
-        """
+        """Report a neighbour as lost or unreachable; also answers the effects that need it."""
         if view < self._status.view:
             return
         lost = Lost(peer, why[:WHY_CHARS_MAX], view, reached, garbled)
@@ -221,7 +217,7 @@ class FleetPeer:
             self._change(lost=(*self._status.lost, lost)[-LOST_MAX:])
 
     def stall(self, stall: Stall) -> None:
-        """Whether operations make progress, as of now."""
+        """Record whether operations currently make progress."""
         if stall is not self._status.stall:
             self._change(stall=stall)
 
@@ -249,7 +245,7 @@ class FleetPeer:
     # ------------------------------------------------------------------ inside
 
     def _begin_change(self, directive: FleetDirective) -> None:
-        """What the change before had come to is over; an order to halt drops it itself."""
+        """Discard the previous view change's ring and hold, unless a halt will do that."""
         beside = self._status.stage in (Stage.BUILT, Stage.HELD)
         if directive.order is not Order.HALT and (beside or isinstance(self._busy, Build | Hold)):
             self._effects.append(Release(drop=True))

@@ -32,7 +32,7 @@ class _Record:
     status: PeerStatus | None = None
     linked: bool = False
     down_ticks: int = 0  # since there is no connection
-    silent_ticks: int = 0  # that it owes an answer
+    silent_ticks: int = 0  # for how long it has owed an answer
     ended: str = ""  # why it is gone for good
     farewell: Farewell = Farewell.COME_AGAIN
 
@@ -72,7 +72,7 @@ class Peers:
             record.silent_ticks = record.silent_ticks + 1 if owes else 0
 
     def ask(self, *, patiently: bool = False) -> None:
-        """Something is wrong: have everybody answer, again and again until :meth:`rest`."""
+        """Ping all peers, repeatedly until :meth:`rest`, because something is wrong."""
         limits = self._limits
         self._silence_ticks = limits.patient_ticks if patiently else limits.silence_ticks
         if not self._asking or self._asked_ticks >= self._ping_ticks:
@@ -83,24 +83,24 @@ class Peers:
             self._asked_at.pop(self.ping - _DELAYS, None)
 
     def accuse(self, peers: set[int]) -> None:
-        """Others have lost these: one whose connection here has ended as well is gone."""
+        """Record the peers that others have lost; one that is also disconnected here is gone."""
         self._accused = peers
 
     def rest(self) -> None:
-        """Nothing is wrong any more."""
+        """Stop pinging and reset the silence timers."""
         self._asking = False
         for record in self._records.values():
             record.silent_ticks = 0
 
     def accept(self, status: PeerStatus) -> bool:
-        """Whether a peer's message is new."""
+        """Store a peer's status unless it is stale; returns whether it was new."""
         record = self._record(status.peer, status.incarnation)
         if record is None or (record.status and record.status.sequence >= status.sequence):
             return False
         if record.status and record.status.place != status.place:
             self.give_up(status.peer, status.incarnation, "it says to be somewhere else")
         answers = not record.status or record.status.pong < status.pong
-        works = status.view > 0  # who waits to be let in is quick however busy the others are
+        works = status.view > 0  # a waiting joiner is quick however busy the others are
         if answers and works and status.pong in self._asked_at:
             self._delays_ticks.append(self._age_ticks - self._asked_at[status.pong])
         record.status = status
@@ -108,13 +108,13 @@ class Peers:
         return True
 
     def connected(self, peer: int, incarnation: int) -> None:
-        """There is a connection to it."""
+        """Record that a peer has connected."""
         record = self._record(peer, incarnation)
         if record is not None:
             record.linked, record.down_ticks = True, 0
 
     def disconnected(self, peer: int, incarnation: int) -> None:
-        """There is none any more."""
+        """Record that a peer's connection has ended."""
         record = self._records.get(peer)
         if record is not None and record.incarnation == incarnation:
             record.linked = False
@@ -122,7 +122,7 @@ class Peers:
     def give_up(
         self, peer: int, incarnation: int, why: str, farewell: Farewell = Farewell.COME_AGAIN
     ) -> None:
-        """Count it as gone whatever it may say."""
+        """Count an incarnation as gone, whatever it reports later."""
         record = self._record(peer, incarnation)
         if record is not None and not record.ended:
             record.ended, record.farewell = why, farewell
@@ -180,7 +180,7 @@ class Peers:
         return record.ended if record is not None and record.incarnation == incarnation else ""
 
     def farewell(self, peer: int) -> Farewell:
-        """What its end means for its next life."""
+        """Whether a peer that is gone may rejoin after a restart."""
         record = self._records.get(peer)
         return record.farewell if record is not None else Farewell.COME_AGAIN
 
@@ -190,23 +190,23 @@ class Peers:
         return record.status if record is not None and record.linked else None
 
     def forget(self, keep: Callable[[Member], bool]) -> None:
-        """Drop who was not connected for long, but not those to ``keep``."""
+        """Drop the peers that have long been disconnected, except those to ``keep``."""
         for peer, record in list(self._records.items()):
             gone = not record.linked and record.down_ticks > self._limits.halt_ticks
             if gone and not keep(Member(peer // self._width, record.incarnation)):
                 del self._records[peer]
 
     def newest(self, peer: int) -> PeerStatus | None:
-        """Its newest message."""
+        """A peer's newest status."""
         record = self._records.get(peer)
         return record.status if record is not None else None
 
     def statuses(self) -> Iterable[PeerStatus]:
-        """The newest messages of all."""
+        """The newest status of every peer."""
         return [r.status for _, r in sorted(self._records.items()) if r.status is not None]
 
     def of(self, members: Sequence[Member]) -> list[PeerStatus]:
-        """The newest messages of the members' peers, as far as they were heard of in this life."""
+        """The newest statuses of the members' peers, from these incarnations only."""
         found = []
         for member in members:
             for peer in self.numbers(member):
@@ -220,7 +220,7 @@ class Peers:
         return range(member.member * self._width, (member.member + 1) * self._width)
 
     def present(self, members: Sequence[Member]) -> tuple[Member, ...]:
-        """Those of ``members`` that have not failed."""
+        """The ``members`` that have not failed."""
         return tuple(member for member in members if not self.why_gone(member))
 
     def leaves(self, member: Member) -> bool:
@@ -236,7 +236,7 @@ class Peers:
         return status.stage
 
     def complete(self) -> tuple[Member, ...]:
-        """Members all of whose peers are there, in the same life."""
+        """The members whose peers are all connected, in the same incarnation."""
         found = []
         for number in sorted({peer // self._width for peer in self._records}):
             peers = range(number * self._width, (number + 1) * self._width)
@@ -251,7 +251,7 @@ class Peers:
         return tuple(found)
 
     def _record(self, peer: int, incarnation: int) -> _Record | None:
-        """None for an incarnation that was followed by another one."""
+        """A peer's record, created if needed; None for a superseded incarnation."""
         record = self._records.get(peer)
         if record is None or record.incarnation < incarnation:
             record = self._records[peer] = _Record(incarnation)

@@ -1,8 +1,8 @@
-"""What a peer or a coordinator of a fleet can't say, whatever happens.
+"""Detects impossible messages from a fleet's peers and coordinator.
 
-Who says such a thing holds the secret, so it is broken rather than a stranger; what it says must
-not get further than to whoever hears it first.  Numbers are bounded by what a frame of the ring has
-room for (:mod:`ftrain.comms.protocol.chunk_frames`), lists by what an honest peer says at most.
+Their sender holds the secret, so it is broken rather than a stranger.  The first receiver must not
+pass them on.  Numbers are bounded by what fits a ring frame
+(:mod:`ftrain.comms.protocol.chunk_frames`), lists by the most that a sound peer sends.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ def fault_of_directive(directive: FleetDirective) -> str:
 
 
 def needed(peer: int, ring: Sequence[int], *, new: bool) -> list[int]:
-    """Those whose places a peer needs, rising: its own and its neighbours' in the ring; those of
-    all if it is ``new``, to get the fleet's state from."""
+    """The peers whose places ``peer`` needs, sorted: itself and its ring neighbours, or all if it
+    is ``new`` and has to fetch the fleet's state."""
     if peer not in ring:
         return []
     if new:
@@ -103,8 +103,7 @@ def needed(peer: int, ring: Sequence[int], *, new: bool) -> list[int]:
 
 
 def ahead(holders: Sequence[PeerStatus]) -> list[PeerStatus]:
-    """Those that claim to be further ahead than a ring lets anybody be, the middle one as the
-    measure."""
+    """The statuses that claim to be further ahead of the median than a ring allows."""
     found: list[PeerStatus] = []
     counts = [(holder, dict(holder.counts)) for holder in holders]
     for tag in sorted({tag for _, mine in counts for tag in mine}):

@@ -22,7 +22,7 @@ def next_round(counts: Mapping[int, int]) -> int:
 
 
 def first_of_tag(first: Counts, tag: int) -> int:
-    """Where a view begins with a tag; with one that nobody has used, as its round does."""
+    """A view's first operation number for ``tag``; for an unused tag, that of its round."""
     return dict(first).get(tag, round_of(first))
 
 

@@ -63,7 +63,7 @@ def ring_avoiding(order: tuple[int, ...], avoided: frozenset[_Pair]) -> tuple[in
 
 @dataclass(slots=True)
 class _History:
-    """Of a link that has failed."""
+    """The failure history of one link."""
 
     failures: int = 0  # kept when it works again, so that a flapping link is retried less often
     retry_at: int = 0  # tick

@@ -41,8 +41,7 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TensorEntry:
-    """One tensor; ``digests`` (xxh3-128) of its blocks, which are ``BLOCK_BYTES`` long but the
-    last one."""
+    """One tensor, with xxh3-128 ``digests`` of its blocks (``BLOCK_BYTES``, except the last)."""
 
     key: str
     dtype: str
@@ -83,13 +82,13 @@ class Offer:
         return self.role is not Role.RECEIVE_ONLY
 
     def has(self, block: BlockId, digest: bytes) -> bool:
-        """Whether one of its blocks is this."""
+        """Whether the offered ``block`` has this digest."""
         return self.content[block[0]].digests[block[1]] == digest
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The same for everybody.
+    """The elected content and the transfers that spread it; identical on all members.
 
     ``fetches``: for each member that lacks something, for each donor the blocks it gets from there.
     """
@@ -100,7 +99,7 @@ class Plan:
     offers: tuple[Offer, ...] = field(repr=False)
 
     def digest(self, block: BlockId) -> bytes:
-        """Of a block of the elected content."""
+        """The digest of a block of the elected content."""
         return self.content[block[0]].digests[block[1]]
 
     def holders(self, block: BlockId) -> tuple[int, ...]:
@@ -114,7 +113,7 @@ class Plan:
 
 
 def agree(offers: Iterable[Offer]) -> Plan:
-    """What everybody does; of each member one offer, in any order.
+    """Make the plan from one offer per member, in any order.
 
     Raises StateError, with the same text on all of them: their tensors have different keys, dtypes
     or shapes, two that are SEND_ONLY differ, nobody's content counts, or there is something to
@@ -230,7 +229,7 @@ def _holders(offers: Sequence[Offer], block: BlockId, digest: bytes) -> tuple[in
 
 
 def _check_forms(offers: Sequence[Offer]) -> None:
-    """Against what most have, so that the odd one is blamed."""
+    """Compare keys, dtypes and shapes with the most common ones, so that the outlier is blamed."""
     forms = [tuple((entry.key, entry.form) for entry in offer.content) for offer in offers]
     votes = Counter(forms)
     usual = max(votes, key=lambda form: (votes[form], -forms.index(form)))

@@ -34,7 +34,7 @@ class StateWord:
 
 @dataclass(frozen=True, slots=True)
 class StateContent:
-    """What there is under a name; ``small``: what else whoever gets it has to know."""
+    """The tensor list offered under a name; ``small`` is other state that the receiver needs."""
 
     content: Content
     small: bytes = b""
@@ -42,7 +42,7 @@ class StateContent:
 
 @dataclass(frozen=True, slots=True)
 class StateAsk:
-    """Wants what is offered under a name: its content, or blocks of it."""
+    """A request for the content offered under a name, or for blocks of it."""
 
     name: str
     blocks: tuple[BlockId, ...] = ()  # none: the content
@@ -50,9 +50,9 @@ class StateAsk:
 
 @dataclass(frozen=True, slots=True)
 class StateAnswer:
-    """Comes before the content (so many bytes of data) or before the blocks.
+    """The reply that precedes the content (``nbytes`` of data) or the blocks.
 
-    Who has nothing under the name because it is ``new`` itself says with which revision it came.
+    A peer that has nothing to offer because it is ``new`` gives the revision that it joined with.
     """
 
     found: bool

@@ -36,7 +36,7 @@ PROBING = ProbingConfig(
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """Whether the ring should have another order."""
+    """The input of :func:`better_order`: hosts, link rates and the current order."""
 
     hosts: tuple[tuple[int, ...], ...]  # numbers of the members of each
     measured: tuple[tuple[float | None, ...], ...]  # bytes/s between hosts
@@ -52,7 +52,7 @@ class Better:
 
 
 def better_order(question: Question) -> Better | None:
-    """The answer; None: the ring stays as it is."""
+    """A ring order that is worth a change, or None."""
     ring = best_ring(question.measured)
     decision = decide(question.measured, question.current, ring)
     if not decision.change:
@@ -62,12 +62,9 @@ def better_order(question: Question) -> Better | None:
 
 
 class Topology:
-    """Has the links of a fleet measured, and asks what follows from them.
+    """Schedules link probes for a fleet whose members have ``width`` ranks.
 
-    Args:
-        width: ranks of a member.
-        tick_s: seconds of one tick.
-        settle_ticks: between two questions at least.
+    It yields a :meth:`question` at most every ``settle_ticks``; a tick lasts ``tick_s`` seconds.
     """
 
     def __init__(
@@ -90,7 +87,7 @@ class Topology:
         self._quiet_ticks = 0
 
     def stands(self, view: View) -> None:
-        """This is the fleet now, and nothing is about to change."""
+        """Adopt the fleet's current view, when no change is pending."""
         if view.number == self._view:
             return
         self._view, self._changed = view.number, True

@@ -24,7 +24,7 @@ from ftrain.comms.protocol.ring import OpId
 
 @dataclass(slots=True)
 class _Report:
-    """What a halted peer says, so that an operation is found at once."""
+    """A halted peer's status, indexed by operation."""
 
     status: PeerStatus
     counts: dict[int, int] = field(init=False)
@@ -94,7 +94,7 @@ def _torn(op: OpId, reports: Sequence[_Report]) -> bool:
 
 
 def _repair(op: OpId, lane: int, reports: Sequence[_Report]) -> Decision:
-    """Also of a lane in which all have the whole: nobody returns before the other lanes may."""
+    """Order a repair, even in a complete lane: no peer may return before the other lanes can."""
     states = ((report.peer, _state(op, report)) for report in reports)
     held = tuple((peer, state.held) for peer, state in states if state is not None)
     return Decision(op, lane, Verdict.MEND, held)

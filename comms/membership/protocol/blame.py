@@ -58,7 +58,7 @@ class Strike:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """``fault`` cost its node the node rank after ``epoch``."""
+    """A node's replacement after ``epoch``, which tests whether it has caused ``fault``."""
 
     fault: NodeFault
     epoch: int
@@ -75,7 +75,7 @@ class Blame:
     script_epoch: int = 0  # the last one in which a failure followed a rank to a spare
 
     def since(self, oldest: int, row_epoch: int) -> Blame:
-        """Without what happened before tick ``oldest``, unless nothing was trained since."""
+        """A copy without the evidence before tick ``oldest``, unless nothing was trained since."""
         return replace(
             self,
             strikes=tuple(s for s in self.strikes if s.at > oldest or s.epoch >= row_epoch),
@@ -88,7 +88,7 @@ class Blame:
         return sum(strike.node == node for strike in self.strikes)
 
     def with_strikes(self, *strikes: Strike) -> Blame:
-        """With these strikes added."""
+        """A copy with ``strikes`` added."""
         return replace(self, strikes=(*self.strikes, *strikes))
 
     def with_trial(self, trial: Trial) -> Blame:
@@ -117,7 +117,7 @@ class Blame:
         )
 
     def without(self, trials: Sequence[Trial]) -> Blame:
-        """Without these trials."""
+        """A copy without ``trials``."""
         return replace(self, trials=tuple(trial for trial in self.trials if trial not in trials))
 
     def with_script_symptom(self, symptom: str, now: int) -> Blame:

@@ -32,7 +32,7 @@ class Outbox:
     def due(
         self, told: Sequence[tuple[NodeReport, Directive]], *, flush_answered: set[int]
     ) -> Iterator[tuple[int, Directive]]:
-        """Who has to be told what now, for the first time or again, of all that is to be told."""
+        """Yield the (node, directive) pairs of ``told`` that are new or due for a resend."""
         # A formation is as large as the job, so each is compared once, and then by identity.
         earlier, self._directives = self._directives, []
         same: dict[int, Directive] = {}
@@ -64,7 +64,7 @@ class Addresses:
         self._kept: tuple[Formation, list[tuple[int, str]], Formation] | None = None
 
     def apply(self, formation: Formation, reports: Sequence[NodeReport]) -> Formation:
-        """The same object until the formation or an address changes."""
+        """The formation with current addresses; the same object until either changes."""
         now, kept = [(report.node, report.smp_address) for report in reports], self._kept
         if kept is None or kept[0] is not formation or kept[1] != now:
             kept = self._kept = formation, now, with_addresses(formation, reports)
@@ -111,7 +111,7 @@ def for_spares(
 ) -> Directive:
     """What nodes without a seat are told while members are told ``directive``.
 
-    To be at rest, which a spare is; a node whose seat was taken while it was silent may not be.
+    They must have no ranks; a node that was replaced while it was silent may still have some.
     """
     if directive.order in (Order.STOP, Order.FINISH):
         return directive

@@ -34,7 +34,7 @@ class ParkedRanks:
 
     formation: Formation
     earliest_step: int
-    nodes: frozenset[int]  # that have them
+    nodes: frozenset[int]  # the nodes with parked ranks
     lost: frozenset[int] = frozenset()  # ranks of those nodes without a process
     reason: Park = Park.ROLLBACK
 
@@ -239,10 +239,7 @@ class UpdatePeers:
 
 @dataclass(frozen=True, slots=True)
 class FinishCaptures:
-    """Let the surviving ranks finish their captures and those of the dead ranks.
-
-    Answer: ``captures_finished``.
-    """
+    """Let survivors finish their own and dead ranks' captures. Answer: ``captures_finished``."""
 
     epoch: int
     dead: tuple[int, ...]  # global ranks

@@ -49,8 +49,7 @@ class FlushRound:
         self._prepared: set[int] = set()
 
     def tick(self, reached: int, *, over: bool) -> None:
-        """One unit of logical time has passed, which counts once the target can be written: the
-        ranks have come to boundary ``reached``, or (``over``) to their end."""
+        """Advance the timeout once the ranks have ``reached`` the target or ended (``over``)."""
         if self._reached < min(reached, self.target.step):
             self._reached, self.age_ticks = reached, 0
         if over or not self.waits(reached):
@@ -58,7 +57,7 @@ class FlushRound:
         self.ended_ticks += over
 
     def waits(self, reached: int) -> bool:
-        """Whether it is for a boundary that ranks at ``reached`` may be long away from."""
+        """Whether the target is a scheduled step that the ranks have not ``reached`` yet."""
         return bool(self.every) and reached < self.target.step
 
     def hear(self, report: NodeReport) -> None:
@@ -88,7 +87,7 @@ class FlushRound:
         return self._tally.newest()
 
     def silence(self) -> str:
-        """That nodes did not answer for very long, in words."""
+        """The error message that names the nodes which did not answer in time."""
         silent = sorted(self._tally.members - self.answered)
         nodes = name_some([f"node {node}" for node in silent], ", ")
         return f"{nodes} did not write step {self.target.step} in time (checkpoint.stall_timeout_s)"
@@ -115,19 +114,19 @@ class CheckpointRequest:
     written: VersionId | None = None  # what is being written is for it
 
     def begin(self, at: VersionId) -> None:
-        """It is being written from now on, for all who asked up to ``at``."""
+        """Mark the requests up to ``at`` as being written."""
         self.waits, self.written = None, at
 
     def broken_off(self) -> None:
-        """The ranks end: what is written for it may never be whole."""
+        """Reopen the request: the ranks are ending, so its checkpoint may never complete."""
         self.waits, self.written = self.waits or self.written, None
 
     def renew(self, at: VersionId) -> None:
-        """Ranks of another epoch go on from ``at``; nobody will ask again."""
+        """Move an open request to ``at``, where a new epoch starts; it won't be made again."""
         self.waits = self.waits and at
 
     def fulfil(self, durable: VersionId) -> None:
-        """This version is durable."""
+        """Close the requests that the checkpoint ``durable`` satisfies."""
         if self.waits is not None and self.waits <= durable:
             self.waits = None
         self.written = None

@@ -24,9 +24,7 @@ class LeaderGuard:
 
     Without a valid lease, messages are dropped (they are repeated) and effects wait.  Directives
     carry the term, so that a node that has heard a later leader ignores them.
-
-    Args:
-        lease_valid: whether no other coordinator can lead at this moment.
+    ``lease_valid`` returns whether no other coordinator can lead at this moment.
     """
 
     def __init__(
@@ -43,7 +41,7 @@ class LeaderGuard:
         self._waiting: deque[object] = deque()
 
     def send(self, address: Address, message: object) -> None:
-        """Send now or never."""
+        """Send a message if the lease is valid; otherwise drop it."""
         if isinstance(message, Directive):
             message = replace(message, term=self._term)
         if self._lease_valid():
@@ -55,8 +53,7 @@ class LeaderGuard:
         self.resume()
 
     def resume(self) -> bool:
-        """Perform the effects that wait.  Returns whether timeouts may advance: nodes can't obey
-        what they are not told."""
+        """Perform queued effects.  False: no lease, so nodes get no orders and timeouts pause."""
         while self._waiting and self._lease_valid():
             self._perform(self._waiting.popleft())
         return self._lease_valid()

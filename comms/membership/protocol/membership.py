@@ -338,10 +338,7 @@ class Membership:
         self._advance()
 
     def published(self, fence: int, version: VersionId, rescued: bool = False) -> None:
-        """Answer to :class:`Publish`: the manifest is there, for good.
-
-        ``rescued``: but not where the same command would look for it.
-        """
+        """Answer to :class:`Publish`: done.  ``rescued``: not where the same command would look."""
         asked = self._checkpoint.publishing
         if asked is None or (fence, version) != (asked.fence, asked.version):
             return
@@ -476,7 +473,7 @@ class Membership:
             self._ask_stop(f"{signals[0]} at node {report.node}")
 
     def _hear_gone(self, gone: NodeGone) -> None:
-        """A new coordinator is also told of agents whose successors have long had ranks."""
+        """Record an agent's end, unless a successor has ranks: new coordinators hear old news."""
         if not any(p.node == gone.node and p.incarnation > gone.incarnation for p in self._places):
             self._roster.gone(gone)
 
@@ -815,7 +812,7 @@ class Membership:
         return self._phase is not Phase.RUNNING
 
     def _restart_after_warm_failure(self) -> bool:
-        """It is ftrain's shortcut that has failed, so this counts against no limit and no node."""
+        """Restart if a warm rank failed: ftrain's fault, so it counts against no limit or node."""
         found = self._in_place.hear_warm_failure(self._hard.epoch, self.member_reports())
         if found is None:
             return False
@@ -1076,7 +1073,7 @@ class Membership:
             self._drain(leaving)
 
     def _drain(self, leaving: Iterable[int]) -> None:
-        """The spares' set-up gets half of the time in which they have to take over."""
+        """Plan a move off ``leaving``; the spares' set-up gets half of the time to take over."""
         why = f"was drained ({DRAIN_SIGNAL})"
         trouble = Trouble(nodes=tuple((node, why) for node in leaving))
         self._plan_move(trouble, self._save_reserve_ticks // 2)
@@ -1105,7 +1102,7 @@ class Membership:
             self._retry_flush(why)
 
     def _overdue_commit(self) -> str:
-        """The run's last step gets the full timeout.  A stop's handover needs no commit."""
+        """Why to end a round early; never for the last step.  A stop's handover needs no commit."""
         flush = self._checkpoint.round
         last = flush and self._phase is Phase.RUNNING and flush.target.step == self._kept
         if flush is None or last or self._checkpoint.publishing:
@@ -1129,7 +1126,7 @@ class Membership:
             self._discard(before.target if before else None)
 
     def _discard(self, failed: VersionId | None) -> None:
-        """The files of a failed attempt may take the room that the next one needs."""
+        """Delete a failed attempt's files, which may take the space that the next one needs."""
         step = max((v.step for v in (failed, self._committed.newest) if v), default=0)
         if (retry := self._checkpoint.round) is not None:
             step = min(step, retry.target.step - 1)

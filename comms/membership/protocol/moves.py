@@ -26,7 +26,7 @@ from ftrain.comms.protocol.messages import (
 def standby_formation(
     running: Formation, places: tuple[NodePlace, ...], step: int, cause: str
 ) -> Formation:
-    """For the nodes of ``places`` that are not in ``running``, to run the set-up alone."""
+    """The formation in which the nodes of ``places`` that are new to ``running`` set up alone."""
     members = {place.node for place in running.places}
     arriving = (place for place in places if place.node not in members)
     return replace(

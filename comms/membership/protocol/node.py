@@ -286,7 +286,7 @@ class NodeMember:
             self._urgent = True
 
     def receive(self, message: object) -> None:
-        """The coordinator's wish."""
+        """Follow a directive of the coordinator, unless it is stale."""
         if self._phase is Phase.EXITING or self._abandoned:
             return
         if not isinstance(message, Directive):

@@ -46,7 +46,7 @@ def vacant_node_ranks(
 
 
 def describe_changes(last: Sequence[int], now: Sequence[int]) -> str:
-    """Who takes whose place; empty where everybody keeps his."""
+    """Describe which nodes replace which; empty if none is replaced."""
     pairs = zip(last or range(len(now)), now, strict=True)
     moved = [f"node {new} takes the place of node {old}" for old, new in pairs if old != new]
     return ", ".join(moved)

@@ -66,9 +66,9 @@ class QuarantineState:
 
 
 class Quarantine:
-    """``now`` is the time in ticks, on a clock that keeps running while no coordinator does.
+    """Decides which nodes may run ranks, from the newest reports of those that are ``present``.
 
-    Methods take the newest reports of the nodes that are ``present``.
+    ``now`` is the time in ticks, on a clock that keeps running while no coordinator does.
     """
 
     def __init__(

@@ -41,14 +41,14 @@ class OpenIncident:
     samples_lost: int = 0
 
     def joined(self, trouble: Trouble, places: tuple[NodePlace, ...]) -> OpenIncident:
-        """With what became known since: the first report is seldom the most telling one."""
+        """A copy with later failures added: the first report seldom names the root cause."""
         known = Trouble(self.failures, self.nodes).joined(trouble).located(places)
         return replace(
             self, cause=known.describe(places), failures=known.failures, nodes=known.nodes
         )
 
     def rewound(self, reached: int, restored: int) -> OpenIncident:
-        """With the steps counted that a formation goes back over."""
+        """A copy that counts the steps from ``restored`` to ``reached`` as recomputed."""
         # A new coordinator may have opened it before any node had reported its step.
         step = self.step if self.step or self.failures else reached
         return replace(self, step=step, recomputed=self.recomputed + max(0, reached - restored))
@@ -170,7 +170,7 @@ def end_on_purpose(hard: MembershipHard, committed: VersionId | None) -> Members
 
 
 def follow_ruling(hard: MembershipHard, ruling: Ruling) -> MembershipHard:
-    """With the ruling's state; the open incident gets the samples that it skips."""
+    """Store the ruling's state, and add the samples that it skips to the open incident."""
     incident, lost = hard.incident, sum(one.samples_lost for one, _ in ruling.decisions)
     if incident is not None and lost:
         incident = replace(incident, samples_lost=incident.samples_lost + lost)
@@ -178,7 +178,7 @@ def follow_ruling(hard: MembershipHard, ruling: Ruling) -> MembershipHard:
 
 
 def end_for_replay(hard: MembershipHard, committed: VersionId | None) -> MembershipHard:
-    """As :func:`end_on_purpose`, even if a peer's lost connection was heard and counted first."""
+    """Call :func:`end_on_purpose`, uncounting a peer's lost connection that was heard first."""
     counted = hard.counted_epoch == hard.epoch
     return end_on_purpose(replace(hard, failures_in_row=hard.failures_in_row - counted), committed)
 
@@ -211,7 +211,7 @@ def count_trouble(
 
 
 def describe_failures(hard: MembershipHard) -> str:
-    """How often it failed since it got further."""
+    """Describe the consecutive failures since the job last made progress."""
     row, same = hard.failures_in_row, hard.same_in_row
     said = f"{row} failures in a row without getting any further"
     return said + f", {same} of them identical" * (same > 1) + hard.script.advice()

@@ -41,7 +41,7 @@ class FailedStep:
 
     @property
     def step(self) -> int:
-        """From 0."""
+        """The failed step, counted from 0."""
         return self.failure.step
 
     @property
@@ -76,7 +76,7 @@ class Rewind:
 
 @dataclass(frozen=True, slots=True)
 class GoingBack:
-    """What the history of generation ``epoch`` has after ``step`` is unsound."""
+    """Marks the history of generation ``epoch`` after ``step`` as unsound."""
 
     epoch: int
     step: int

@@ -40,28 +40,26 @@ class Trouble:
         return bool(self.failures or self.nodes)
 
     def telling(self) -> Trouble:
-        """Without what only follows from the rest: that a rank lost its peer, or that a node has
-        stopped, says nothing once it is known who went, and how."""
+        """The root causes, if known: without ranks that lost a peer or nodes that just stopped."""
         roots = tuple(f for f in self.failures if not is_consequence(f))
         lost = self.losses().nodes
         return Trouble(roots, lost) if roots or lost else self
 
     def losses(self) -> Trouble:
-        """Without nodes that merely do what a stopping group is told to."""
+        """A copy that keeps only the lost nodes, not those that merely obey a stop."""
         return replace(self, nodes=tuple((n, why) for n, why in self.nodes if "lost" in why))
 
     def mistakes(self) -> Trouble:
-        """Only what comes again however often the ranks are started: what the script does wrongly,
-        and an end that no disk took."""
+        """The failures that no restart can fix: script errors, and a failed final checkpoint."""
         return Trouble(tuple(f for f in self.failures if f.kind in _MISTAKES))
 
     @property
     def exit_code(self) -> int:
-        """Of a job that ends because of :meth:`mistakes`."""
+        """The exit code of a job that ends because of :meth:`mistakes`."""
         return 2 if any(f.kind == FailureKind.USAGE for f in self.failures) else 1
 
     def joined(self, later: Trouble) -> Trouble:
-        """With what became known since: each failure once, of each node the newest message."""
+        """Merge in ``later``, keeping each failure once and each node's newest message."""
         failures = dict.fromkeys(self.failures)
         counts = Counter((f.kind, is_consequence(f)) for f in failures)
         for failure in later.failures:
@@ -73,7 +71,7 @@ class Trouble:
         return Trouble(tuple(failures), tuple(sorted(nodes.items())))
 
     def located(self, places: tuple[NodePlace, ...]) -> Trouble:
-        """With the node in each failure that lacks it: a spare may take the rank afterwards."""
+        """A copy in which each failure names its node, since a spare may take the rank later."""
         where = ranks_to_nodes(places) if self.failures else {}
         found = (replace(f, node=where.get(f.rank, -1)) if f.node < 0 else f for f in self.failures)
         return replace(self, failures=tuple(found))
@@ -213,7 +211,7 @@ class Roster:
         return True
 
     def disconnected(self, node: int) -> None:
-        """Shorten its lease: a host that is alive reconnects at once."""
+        """Shorten a disconnected node's lease: a host that is alive reconnects at once."""
         if 0 <= node < self.nodes and (entry := self._entries[node]).report is not None:
             left_ticks = max(1, self.lease_ticks // _RECONNECTS_PER_LEASE)
             entry.silent_ticks = max(entry.silent_ticks, self.lease_ticks - left_ticks)
@@ -289,8 +287,7 @@ class Roster:
         )
 
     def unheard(self, *, for_ever: bool = False) -> tuple[int, ...]:
-        """Nodes that never reported and whose lease, counted from the start, still runs; or
-        (``for_ever``) has run out since."""
+        """Nodes that never reported; unless ``for_ever``, only while their first lease runs."""
         return tuple(
             n
             for n, e in enumerate(self._entries)

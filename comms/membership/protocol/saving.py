@@ -30,7 +30,7 @@ from ftrain.comms.protocol.messages import (
 
 _PARENTS_MAX = 64
 _SAVE_TRIES = 3  # to write the end of the run
-_COMMIT_TICKS = 100  # that a snapshot has to be committed in once the ranks have ended
+_COMMIT_TICKS = 100  # timeout for committing a snapshot once the ranks have ended
 _End = tuple[int, str]  # the job's exit code and final message
 
 
@@ -209,8 +209,7 @@ def ended_at(reports: Collection[NodeReport], agreed: int) -> int | None:
 
 
 def formed(hard: MembershipHard, formation: Formation, reached: int, step: int) -> MembershipHard:
-    """What is known once a formation is made that goes on from ``step``, when ranks had come to
-    boundary ``reached``."""
+    """Record a new formation that resumes from ``step``, after the ranks got to ``reached``."""
     restore = formation.restore
     return replace(
         hard,

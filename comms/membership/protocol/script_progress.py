@@ -47,7 +47,7 @@ class ScriptProgress:
         return replace(self, failed=(*self.failed, given))
 
     def choose(self, matches: Sequence[OwnCheckpoint]) -> OwnCheckpoint:
-        """The first of those that have failed least.  Starting without one could overwrite all."""
+        """The first match with the fewest failures.  Starting without one could overwrite all."""
         failed = [(one.path, one.modified_ns) for one in self.failed]
         return min(matches, key=lambda one: failed.count((one.path, one.modified_ns)))
 

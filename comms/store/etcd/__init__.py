@@ -13,11 +13,9 @@ from ftrain.comms.store.etcd.options import EtcdOptions
 
 
 def open_etcd(options: EtcdOptions) -> CoordinatorStore:
-    """The store that ``options`` name; nothing is asked of it yet.
+    """Open the store that ``options`` name, without contacting it yet.
 
-    Raises:
-        UsageError: what it takes is not installed.
-        ConfigError: a certificate or key can't be read.
+    Raises UsageError for missing packages, ConfigError for an unreadable certificate or key.
     """
     try:
         with quiet_grpc():

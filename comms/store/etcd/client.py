@@ -43,12 +43,12 @@ class Watching:
         self._ended = ended
 
     def __iter__(self) -> Iterator[Message]:
-        """Answers; raises grpc.RpcError when the stream ends."""
+        """Yield the responses; raises grpc.RpcError when the stream ends."""
         answers: Iterator[Message] = iter(self._call)
         return answers
 
     def cancel(self) -> None:
-        """End it, also under another thread that waits for an answer."""
+        """End the stream, even while another thread waits for a response."""
         self._ended.set()
         self._call.cancel()
 

@@ -89,7 +89,7 @@ def put(key: bytes, value: bytes, lease: int = 0) -> Message:
 def transaction(
     conditions: Iterable[Message], then: Iterable[Message], otherwise: Iterable[Message]
 ) -> Message:
-    """What etcd does at once, and for good or not at all."""
+    """A request that etcd applies atomically and durably."""
     return TXN.request(compare=conditions, success=then, failure=otherwise)
 
 

@@ -52,12 +52,12 @@ class EtcdOptions:
 
     @property
     def leader_key(self) -> bytes:
-        """Under the leader's lease, holds its address; was created at the number of its term."""
+        """The leased key with the leader's address; its creation revision is the term number."""
         return f"{self.prefix}/leader".encode()
 
     @property
     def state_key(self) -> bytes:
-        """Holds what was saved."""
+        """The key that holds the saved state."""
         return f"{self.prefix}/state".encode()
 
     @property

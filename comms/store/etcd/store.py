@@ -27,7 +27,7 @@ class EtcdStore:
         self._watches: list[EtcdLeaderWatch] = []
 
     def campaign(self, address: str, timeout_s: float) -> EtcdTerm | None:
-        """As the protocol says."""
+        """Become the leader once there is none; None after ``timeout_s``."""
         check_address(address)
         deadline_s = time.monotonic() + timeout_s
         least_s = min(timeout_s, _LOOK_AGAIN_S)  # for an answer, however close the deadline is
@@ -46,7 +46,7 @@ class EtcdStore:
             watch.close()
 
     def revoke_lease(self, number: int, timeout_s: float) -> None:
-        """As the protocol says; if etcd fails in the middle of it, the lease is waited for."""
+        """Revoke the lease of term ``number``; if etcd fails midway, the lease has to expire."""
         found, _ = self._client.get(self._options.leader_key, timeout_s)
         if found is not None and found.create_revision == number:
             revoke(self._client, found.lease)
@@ -54,18 +54,18 @@ class EtcdStore:
     bury = revoke_lease  # its released name
 
     def leader(self, timeout_s: float) -> Leader | None:
-        """As the protocol says."""
+        """The current leader, or None."""
         return leader_in(self._client.get(self._options.leader_key, timeout_s)[0])
 
     def watch_leader(self, heard: Callable[[Leader | None], None]) -> EtcdLeaderWatch:
-        """As the protocol says; through a node that hangs it may take 5 s and a call longer."""
+        """Report leader changes; a hung etcd node may delay them by 5 s plus one call."""
         self._client.require_open()
         watch = EtcdLeaderWatch(self._client, heard)
         self._watches = [other for other in self._watches if not other.ended] + [watch]
         return watch
 
     def close(self) -> None:
-        """As the protocol says."""
+        """End all terms and watches, and close the client."""
         for watch in self._watches:
             watch.close()
         for term in self._terms:

@@ -53,11 +53,11 @@ class EtcdTerm:
         self._thread.start()
 
     def assured_s(self) -> float:
-        """As the protocol says: what is left of the lease since it was last asked to be renewed."""
+        """The seconds left of the lease, counted from when its last renewal was requested."""
         return 0.0 if self.lost.is_set() else self._assured_until_s - now_s()
 
     def save(self, state: bytes) -> None:
-        """As the protocol says.
+        """Store ``state`` durably; see :meth:`~ftrain.comms.store.base.Term.save`.
 
         A request may be on its way for long, while the same or a later state is stored through
         another node. So each is only good for the revision of the state that it was made for.
@@ -79,7 +79,7 @@ class EtcdTerm:
                     return  # an attempt of which the answer was not heard
 
     def load(self) -> bytes | None:
-        """As the protocol says."""
+        """The state that was saved last, in any term; None if there is none."""
         self._check()
         options = self._client.options
         request = messages.transaction(
@@ -94,7 +94,7 @@ class EtcdTerm:
         return None if found is None else bytes(found.value)
 
     def resign(self) -> None:
-        """As the protocol says; takes up to a second when etcd does not answer."""
+        """End the term; takes up to a second when etcd does not answer."""
         if not self._stopping.is_set():
             self._stopping.set()
             self.lost.set()

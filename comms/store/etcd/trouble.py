@@ -33,7 +33,7 @@ _GRPC_PLACE = re.compile(r"^\w+: (ipv[46]|dns|unix):\S+: ")
 
 
 def details(error: grpc.RpcError) -> str:
-    """What it says, in small letters and without etcd's name before it."""
+    """The error's text, in lower case and without the ``etcdserver:`` prefix."""
     return str(error.details() or error.code().name).lower().removeprefix("etcdserver: ")
 
 
@@ -79,7 +79,7 @@ def explain(error: grpc.RpcError, endpoint: str, options: EtcdOptions) -> Object
 
 
 def unreachable(options: EtcdOptions, timeout_s: float, last: FtrainError | None) -> FtrainError:
-    """The error to raise when nobody did it in time."""
+    """The error to raise when no etcd node has answered in time."""
     why = f" (the last: {last})" if last else ""
     return StoreUnreachableError(
         f"{options.place} did not answer within {round(timeout_s, 1):g} s{why}:"
@@ -103,10 +103,10 @@ def _advice(said: str, options: EtcdOptions) -> str:
 
 
 def closed(options: EtcdOptions) -> FtrainError:
-    """The error to raise for a call of what was closed."""
+    """The error to raise for a call on a closed store."""
     return StoreUnreachableError(f"the store in {options.place} was closed here: open it again")
 
 
 def _shortened(said: str) -> str:
-    """The end is the cause; before it stands what grpc was about."""
+    """Cut a grpc error message down to the cause at its end."""
     return _GRPC_PLACE.sub("", said.rpartition("last error: ")[2])[:200]

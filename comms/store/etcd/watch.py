@@ -1,4 +1,4 @@
-"""Who leads, told whenever that changes."""
+"""Watches etcd for changes of the leader."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _DELETED = 1  # an Event's type
 
 
 def leader_in(found: Message | None) -> Leader | None:
-    """Whom the leader's key tells of."""
+    """The leader that the leader key names; None without a key."""
     if found is None:
         return None
     return Leader(found.value.decode(errors="replace"), found.create_revision)
@@ -47,7 +47,7 @@ class EtcdLeaderWatch:
         self._thread.start()
 
     def close(self) -> None:
-        """As the protocol says; the thread may take a call's time to end."""
+        """Stop the callbacks; the thread may take as long as one call to end."""
         self._stopping.set()
         stream = self._stream
         if stream is not None:

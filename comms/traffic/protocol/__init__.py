@@ -1,1 +1,1 @@
-"""Pure parts of it: ring order, probing, shares of paths."""
+"""Pure traffic logic: ring order, link probing and striping over paths."""

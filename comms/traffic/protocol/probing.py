@@ -38,21 +38,16 @@ _SECONDS_MIN = 1e-9  # of a probe; with less a rate could be infinite
 
 @dataclass(frozen=True, slots=True)
 class ProbingConfig:
-    """Limits of probing.
+    """Limits of probing; raises ConfigError if they allow no probe.
 
     Args:
-        bytes_max: of one probe.
-        probe_ticks: after so many a probe ends with what it has sent by then.
-        answer_ticks: what its order and its result may take on top of that; then it has failed.
-        window_ticks: any so many ticks in a row ...
-        window_bytes: ... are touched only by probes that carry this much together.
-        ring_ticks: after so many a link of the ring is probed again.
-        other_ticks: the same for other links.
-        results_kept: of one link, for the median.
-        failures_max: so many in a row make a link broken.
-        retry_ticks: after a failure, doubled with each further one in a row.
-
-    Raises ConfigError for limits under which nothing could be probed.
+        bytes_max, probe_ticks: a probe ends at this size or duration.
+        answer_ticks: extra time for its order and result, after which it has failed.
+        window_ticks, window_bytes: the byte budget of all probes that touch any such window.
+        ring_ticks, other_ticks: the probe interval of the ring's links, and of other links.
+        results_kept: results per link for the median.
+        failures_max: consecutive failures that mark a link as broken.
+        retry_ticks: the delay after a failure, doubled with each consecutive one.
     """
 
     bytes_max: int = 8 << 20
@@ -197,14 +192,11 @@ class Probing:
         return tuple(self._begin())
 
     def source(self, number: int) -> Member | None:
-        """Who makes a probe; None: it is over."""
+        """The member that sends a probe; None if the probe has ended."""
         return self._running[number][0].source if number in self._running else None
 
     def measured(self, number: int, sent_bytes: int, seconds: float) -> None:
-        """A probe ended: so many bytes arrived in so many seconds.
-
-        Raises RemoteProtocolError for numbers that can't be.
-        """
+        """Record a probe's result; raises RemoteProtocolError for impossible numbers."""
         if number not in self._running:
             return
         probe, _, spent = self._running[number]
@@ -282,7 +274,7 @@ class Probing:
         return self._links.get((probe.source, probe.target))
 
     def _retire(self, probe: Probe, known: _Known) -> None:
-        """A link was probed: when it will be the next time."""
+        """Schedule the next probe of a link that was just probed."""
         link = probe.source, probe.target
         known.tried, known.last_tick = True, self.now
         self._set_due(link, known)
@@ -319,7 +311,7 @@ class Probing:
             heapq.heappush(self._ready, (*self._turn(link, known), known.entry, link))
 
     def _turn(self, link: Link, known: _Known) -> tuple[int, int, int]:
-        """What decides which link comes first: whichever has the least."""
+        """A link's sort key in the probe queue; the lowest goes first."""
         if not known.results and known.failures < self.config.failures_max:
             return 0, link not in self._ring, known.place
         return 1, known.due_tick, known.place

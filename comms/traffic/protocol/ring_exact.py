@@ -17,7 +17,7 @@ _NO_WAY = -(1 << 80)
 
 
 def best_slowest(links: RingLinks) -> float:
-    """Rate of the slowest link of the ring in which that is fastest, in bytes/s; two or more."""
+    """The best slowest-link rate of any ring, in bytes/s; needs two or more members."""
     pairs = (row[:a] + row[a + 1 :] for a, row in enumerate(links.rates))
     rates = sorted({rate for row in pairs for rate in row})
     low, high = 0, len(rates)  # with all links there is a ring
@@ -54,7 +54,7 @@ def has_ring(rates: Sequence[Sequence[float]], floor: float) -> bool:
 def best_total(links: RingLinks, floor: float) -> tuple[int, ...]:
     """The ring of links of at least ``floor`` bytes/s with the largest sum of scores.
 
-    Of several the first in the order of tuples that begin with 0.  There has to be one.
+    Such a ring must exist.  Ties go to the smallest tuple that begins with 0.
     """
     count, rates = links.count, links.rates
     ways = [

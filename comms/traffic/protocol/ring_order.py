@@ -52,7 +52,7 @@ class Ring:
 
     @property
     def gap(self) -> float:
-        """By which part of the bound the slowest link may be slower than the best one can be."""
+        """The fraction of ``bound`` by which the slowest link may fall short of the optimum."""
         return 1 - self.slowest / self.bound if 0 < self.bound < math.inf else 0.0
 
 

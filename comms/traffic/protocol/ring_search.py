@@ -25,7 +25,7 @@ _SWEEPS_MAX = 20
 
 
 class Nearest:
-    """Of each member the others, the fastest link first: ``out`` that it sends to, ``back``."""
+    """Each member's peers, fastest link first: ``out`` for sending, ``back`` for receiving."""
 
     __slots__ = ("back", "out")
 

@@ -74,7 +74,7 @@ class _Path:
         return self.owes > 0
 
     def doubt(self) -> None:
-        """Nothing is known of how it is now."""
+        """Distrust the path until enough pieces have arrived in time."""
         if not self.owes:
             self.price = min(4 * self.price, _PRICE_MAX)
         self.owes, self.good = self.price // 2, 0
@@ -93,8 +93,8 @@ class Striping:
     """Stripes what is sent to one peer over several connections (``paths``, numbered from 0).
 
     Args:
-        window_bytes: of frames that may be under way; twice the longest at least.
-        header_bytes: that a piece takes on top of its own.
+        window_bytes: the limit of frame bytes in flight; at least twice the longest frame.
+        header_bytes: the overhead of each piece.
         piece_bytes_min: frames are cut into two pieces for each path, but not into smaller ones.
     """
 
@@ -124,12 +124,11 @@ class Striping:
 
     @property
     def doubted(self) -> tuple[bool, ...]:
-        """Of each path, whether only copies go by it."""
+        """For each path, whether it is distrusted and so carries only copies."""
         return tuple(path.doubted for path in self._paths)
 
     def put(self, size: int) -> tuple[int, int] | None:
-        """A frame of so many bytes is to be sent: its number, and the place of its first byte among
-        those of all frames.  None: it has to wait until others have arrived."""
+        """Queue a frame; returns its number and stream offset, or None if the window is full."""
         start, window = self._end, self._window_bytes
         if start % window + size > window:
             start += window - start % window
@@ -164,8 +163,7 @@ class Striping:
         return piece
 
     def arrived(self, number: int, waiting_bytes: int, now_s: float) -> list[int]:
-        """All that a path was given has arrived but for the last ``waiting_bytes``; which frames
-        are whole now."""
+        """Record that a path delivered all but ``waiting_bytes``; returns the completed frames."""
         path = self._paths[number]
         whole: list[int] = []
         while path.under_way and path.under_way[0][0] <= path.given - waiting_bytes:
@@ -201,14 +199,14 @@ class Striping:
         return all(path.doubted for path in self._paths)
 
     def _latest_s(self, number: int, now_s: float) -> float:
-        """What was sent before this is late for a path that is so far: where all are equally slow,
-        as when TCP begins, none is to blame."""
+        """The send time before which a piece is late, relative to this path's progress: if all
+        paths are equally slow, as in TCP slow start, none is to blame."""
         under_way = self._paths[number].under_way
         since_s = under_way[0][1] if under_way else now_s
         return min(now_s, since_s + self.late_s / 2) - self.late_s
 
     def _doubt_slower(self, number: int, now_s: float) -> None:
-        """Other paths may stand still with what has arrived by this one."""
+        """Doubt the paths with an overdue piece, even one that this path has delivered since."""
         latest_s = self._latest_s(number, now_s)
         for path in self._paths:
             if path.under_way and path.under_way[0][1] < latest_s:
@@ -233,7 +231,7 @@ class Striping:
         return piece if len(piece.paths) < _WORD_COPIES else None
 
     def _copy(self, number: int) -> Piece | None:
-        """For a path that is doubted: what another one was given last."""
+        """The newest piece of another path, for an idle doubted path to duplicate."""
         if self._paths[number].under_way:
             return None
         piece = next(reversed(self._pieces), None)
